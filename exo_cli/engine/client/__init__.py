@@ -73,12 +73,11 @@ class LocalConnection:
                     raise decode_error(message["error"])
                 return cast("JsonObject", message.get("result") or {})
         finally:
-            if not finished:
+            if not finished:  # The caller left early or the request failed, so cancel it on the node.
                 with suppress(ExoError):
                     self._send({"id": request_id, "cancel": True})
 
     def close(self) -> None:
-        """Close the socket."""
         self._socket.close()
 
     def _connect(self) -> socket.socket:
@@ -116,8 +115,8 @@ class LocalConnection:
                 self._socket.settimeout(min(remaining, IDLE_PROBE_SECONDS))
                 return self._socket.recv(1 << 16)
             except TimeoutError:
+                # Once the handshake is done, probe an idle node: a new handshake raises if it is hung or gone.
                 if self.hello and remaining > IDLE_PROBE_SECONDS:
-                    # Liveness probe: a new handshake raises if the node is hung or gone.
                     LocalConnection(self._endpoint, self._path).close()
             except OSError:
                 return b""
@@ -221,6 +220,7 @@ def consume_stream(stream: Generator[EventT, None, ResultT], on_event: Callable[
 
 
 def _open_connection(endpoint: Endpoint) -> ControlConnection:
+    """Connect over the Unix socket of a local endpoint, or over the peer transport for HOST:PORT."""
     if (path := endpoint.socket_path) is not None:
         return LocalConnection(endpoint, path)
     with waiting_for("a connection to the node"):

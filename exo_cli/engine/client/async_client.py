@@ -95,6 +95,7 @@ class AsyncClient:
             with self._stream_in_thread(request) as receive:
                 yield AsyncResponseStream(receive)
             return
+        # The limiter covers only the handshake. The stack keeps the connection open for the whole request.
         async with AsyncExitStack() as stack:
             try:
                 async with self._connect_limiter:
@@ -122,11 +123,11 @@ class AsyncClient:
     @contextmanager
     def _stream_in_thread(self, request: Request[Any, Any]) -> Iterator[Callable[[], Awaitable[JsonObject]]]:
         """Run a request on the blocking client in a thread, and yield a function that returns its next frame."""
-        send, frames = trio.open_memory_channel[JsonObject | Exception](16)
-        token = trio.lowlevel.current_trio_token()
+        frame_sender, frame_receiver = trio.open_memory_channel[JsonObject | Exception](16)
+        trio_token = trio.lowlevel.current_trio_token()
 
         def forward(frame: JsonObject | Exception) -> None:
-            trio.from_thread.run(send.send, frame, trio_token=token)
+            trio.from_thread.run(frame_sender.send, frame, trio_token=trio_token)
 
         def run_request() -> None:
             try:
@@ -140,12 +141,12 @@ class AsyncClient:
                     forward(error)
 
         async def receive() -> JsonObject:
-            frame = await frames.receive()
+            frame = await frame_receiver.receive()
             if isinstance(frame, Exception):
                 raise frame
             return frame
 
-        with frames:
+        with frame_receiver:
             threading.Thread(target=run_request, daemon=True).start()
             yield receive
 

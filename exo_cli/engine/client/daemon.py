@@ -69,7 +69,7 @@ class NodeProcess:
                 client.close()
             if exit_code is not None and not exit_noticed:
                 exit_noticed = True
-                # On a conflict, the node that holds the home lock is about to respond or to exit.
+                # Stop waiting now, unless another node holds the home's lock: that node is about to respond or exit.
                 awaits_other_node = exit_code == ExitCode.CONFLICT and not match_pid
                 grace_seconds = CONFLICT_GRACE_SECONDS if awaits_other_node else 0.0
                 deadline = time.monotonic() + grace_seconds
@@ -160,14 +160,14 @@ def start_detached_node(log: Path, *arguments: str) -> rpc.Node:
 
 
 def warn_if_logout_isolates(paths: Paths, report: Callable[[str], None]) -> None:
-    """Report that a detached cluster node will lose its peers, if it was started over SSH on macOS 15 or newer.
+    """Warn that a detached cluster node will lose its peers at logout, if started over SSH on macOS 15 or newer.
 
     Its exemption from Local Network privacy ends with the session that started it.
     """
     system = os.uname()
     if system.sysname != "Darwin" or int(system.release.partition(".")[0]) < _MACOS_15_DARWIN_VERSION:
         return
-    if os.environ.get("SSH_CONNECTION") and paths.secret.exists():
+    if os.environ.get("SSH_CONNECTION") and paths.secret.exists():  # Only a cluster member has a secret.
         report("warning: macOS will block this node's access to the local network when this SSH session ends")
         for line in format_hint(Hint("exo node stop && exo node service install --system", "before you log out")):
             report(line)
@@ -179,8 +179,9 @@ def _wait_for_peers(client: Client) -> rpc.Node:
     deadline = time.monotonic() + PEER_WAIT_SECONDS
     while True:
         status = client.call(rpc.node())["item"]
-        is_settled = status["phase"] in {"following", "leaving"} or not status["uncontacted_seeds"]
-        if is_settled or time.monotonic() > deadline:
+        # A "following" node has found its master, and a "leaving" one is shutting down.
+        is_done_waiting = status["phase"] in {"following", "leaving"} or not status["uncontacted_seeds"]
+        if is_done_waiting or time.monotonic() > deadline:
             return status
         time.sleep(0.05)
 
@@ -207,6 +208,7 @@ def _defer_interrupts() -> Iterator[Callable[[], None]]:
 
 
 def _open_new_log(log: Path) -> BinaryIO:
+    """Rotate any existing log to `NAME.1`, and open a new one that only the user can read."""
     ensure_dir(log.parent)
     try:
         if log.exists():
@@ -218,7 +220,10 @@ def _open_new_log(log: Path) -> BinaryIO:
 
 
 def start_solo(log: Path, endpoint: Endpoint, timeout_seconds: float) -> Client:
-    """Start a solo node and connect to it, or to the node of a concurrent command that won the race."""
+    """Start a solo node (one that exits with its last client) and connect to it.
+
+    If a concurrent command starts a node first, connect to that one, or try again if it exits in the meantime.
+    """
     deadline = time.monotonic() + timeout_seconds
     while True:
         process = NodeProcess(log, "--solo")
@@ -230,6 +235,7 @@ def start_solo(log: Path, endpoint: Endpoint, timeout_seconds: float) -> Client:
 
 
 def _try_connect(endpoint: Endpoint) -> Client | None:
+    """Connect to a node, or return None if it is absent or drops the connection. Other errors are raised."""
     try:
         return Client(endpoint)
     except UnavailableError as error:
@@ -242,7 +248,7 @@ def _try_connect(endpoint: Endpoint) -> Client | None:
 def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], None]) -> None:
     """Stop the node and wait for it to exit. `report` receives a progress line. Raises WaitTimeoutError."""
     pid = client.call(rpc.stop()).get("pid")
-    report(f"stopping the node, pid {pid}")  # An ID would make the console ask the stopping node for its name.
+    report(f"stopping the node, pid {pid}")  # Not the node ID, whose name the console would ask the node for.
     deadline = time.monotonic() + timeout_seconds
     while not _has_node_stopped(client, pid):
         if time.monotonic() > deadline:
@@ -256,12 +262,13 @@ def wait_for_restart(
 ) -> str | None:
     """Wait until the node at `endpoint` sees a restarted node rejoin.
 
-    Return None once it has, or the description of the version mismatch that keeps it out.
-    `warn` receives each of the node's conditions once, since one of them may keep it out.
+    `old` identifies the restarted node as it was before. Return None once it has rejoined with a higher incarnation,
+    or else the description of the version mismatch that keeps it out. If the wait is long, `warn` receives each other
+    kind of fault that the node has, once.
 
     Raises:
-        FailedError: the node, which `is_local` to this machine, has exited.
-        WaitTimeoutError: it has not rejoined in time.
+        FailedError: the restarted node `is_local` to this machine, and its process has exited.
+        WaitTimeoutError: the node has not rejoined in time.
     """
     started_at = time.monotonic()
     node_id = old["node_id"]
@@ -292,6 +299,7 @@ def wait_for_restart(
 
 
 def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTimeoutError:
+    """Build the error for a node that did not stop, with a hint to kill it if it is a local process."""
     message = f"the node is still running after {timeout:g} s (pid {pid})"
     if client.endpoint.socket_path is None or not isinstance(pid, int):
         return WaitTimeoutError(message, f"exo node show --endpoint {client.endpoint.address}")
@@ -308,13 +316,14 @@ def _has_node_stopped(client: Client, pid: object) -> bool:
         if error.details.get("reason") != "absent":
             return False
     else:
-        return False
+        return False  # It still accepts connections.
     if client.endpoint.socket_path is None or not isinstance(pid, int):
         return True
     return not _is_process_alive(pid)
 
 
 def _is_process_alive(pid: int) -> bool:
+    """Whether a local process is running, according to /proc, or to signal 0 on systems without it."""
     if state := process_state(pid):
         # A zombie counts as exited.
         return state not in {"Z", "X"}

@@ -71,7 +71,7 @@ def decode_error(payload: JsonObject) -> ExoError:
 def unavailable_error(endpoint: Endpoint, message: str, reason: str) -> UnavailableError:
     """Build an UnavailableError with hints. `reason` is "absent", "hung", "lost" or "foreign" (not an exo node)."""
     hints: tuple[str, ...] = ("exo node logs",)
-    if endpoint.source is not None:
+    if endpoint.source is not None:  # The user chose the endpoint, which may be wrong.
         hints = (endpoint_hint(endpoint.source),)
     elif reason == "absent":
         hints = ("exo node start --detach",)
@@ -123,7 +123,7 @@ class FrameDecoder:
         """`endpoint` identifies the node in errors."""
         self._endpoint = endpoint
         self._buffer = bytearray()
-        self._scanned = 0
+        self._scanned = 0  # The length of the buffer's prefix that is known to have no newline.
 
     def feed(self, data: bytes) -> None:
         """Buffer received bytes. Raises UnavailableError if `data` is empty (end of stream)."""
@@ -160,9 +160,9 @@ def parse_hello(endpoint: Endpoint, frame: JsonObject) -> rpc.Hello:
     if not isinstance(hello, dict) or "control" not in hello:
         raise foreign_service_error(endpoint)
     if hello["control"] != CONTROL_VERSION:
-        older = "node" if cast("int", hello["control"]) < CONTROL_VERSION else "command"
+        older_side = "node" if cast("int", hello["control"]) < CONTROL_VERSION else "command"
         raise ConflictError(
-            f"the {older} is out of date (control protocol: node {hello['control']}, command {CONTROL_VERSION})",
+            f"the {older_side} is out of date (control protocol: node {hello['control']}, command {CONTROL_VERSION})",
             "exo node stop",
         )
     return cast("rpc.Hello", hello)
@@ -189,6 +189,7 @@ def process_state(pid: int) -> str | None:
 
 
 def _home_lock_pid() -> int | None:
+    """Return the PID in the lock file of this process's exo home, or None if there is no valid one."""
     from exo_cli.engine.system.home.paths import find_paths
 
     try:

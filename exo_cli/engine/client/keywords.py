@@ -14,7 +14,7 @@ _INTERNAL_MODULES = ("exo_cli.api", "exo_cli.compat", "exo_cli.engine.client", "
 
 
 def check_request(method: rpc.Request[Any, Any] | str, keywords: JsonObject) -> rpc.Request[Any, Any]:
-    """Return the request for a client's arguments, after a `UserWarning` for each keyword that has no effect."""
+    """Build the request for a client's arguments, and warn of each keyword that would have no effect."""
     request = to_request(method, keywords)
     name = request.method.name
     is_request_object = request is method
@@ -27,7 +27,7 @@ def check_request(method: rpc.Request[Any, Any] | str, keywords: JsonObject) -> 
 
 
 def _find_unknown_keys(name: str, params: JsonObject) -> Iterator[str]:
-    """Yield the undeclared keys that are not null. A method that this release lacks is left to the node."""
+    """Yield the non-null keys that the RPC method `name` does not accept. An unknown method is not checked."""
     if (method := _METHODS.get(name)) is None:
         return
     declared = method.params.__annotations__
@@ -36,7 +36,7 @@ def _find_unknown_keys(name: str, params: JsonObject) -> Iterator[str]:
             continue
         if key in declared:
             yield from (f"{key}.{nested}" for nested in _find_unknown_nested_keys(key, value))
-        elif not _is_option(name, key):
+        elif not _is_placement_option(name, key):
             yield key
 
 
@@ -44,7 +44,8 @@ def _find_unknown_nested_keys(key: str, value: object) -> Iterator[str]:
     """Yield the unknown keys inside `placement` (placement options) or `create` (a list of `place` parameters)."""
     if key == "placement" and isinstance(value, dict):
         for option, setting in value.items():
-            if setting is not None and option != "context_is_minimum" and not _is_option("place", option):
+            # The node accepts `context_is_minimum` here too, although it is not a placement option.
+            if setting is not None and option != "context_is_minimum" and not _is_placement_option("place", option):
                 yield option
     elif key == "create" and isinstance(value, list):
         for params in value:
@@ -52,7 +53,7 @@ def _find_unknown_nested_keys(key: str, value: object) -> Iterator[str]:
                 yield from _find_unknown_keys("place", params)
 
 
-def _is_option(name: str, key: str) -> bool:
+def _is_placement_option(name: str, key: str) -> bool:
     """Return whether `key` is a placement option that the method accepts without declaring it."""
     if name not in {"place", "add_preset"}:
         return False
@@ -62,19 +63,19 @@ def _is_option(name: str, key: str) -> bool:
 
 
 def _suggest_parent(name: str, key: str) -> str:
-    """Return advice for a keyword that belongs in a nested dict, or ""."""
+    """Return advice to move an unknown keyword into `sampling` or `placement` if it belongs there, or else ""."""
     from exo_cli.engine.core.sampling import Sampling
 
     declared = _METHODS[name].params.__annotations__
     if "sampling" in declared and key in Sampling.model_fields:
         return f"; pass sampling={{{key!r}: ...}}"
-    if "placement" in declared and _is_option("place", key):
+    if "placement" in declared and _is_placement_option("place", key):
         return f"; pass placement={{{key!r}: ...}}"
     return ""
 
 
 def _warn(message: str) -> None:
-    """Warn at the line that called the API. The clients' generators and wrappers put it at varying depths."""
+    """Issue a warning that points at the first stack frame outside exo's client, whose depth varies."""
     frame = sys._getframe()  # Importing `inspect` would slow down every command's start.
     level = 1
     while frame.f_back and frame.f_globals.get("__name__", "").startswith(_INTERNAL_MODULES):

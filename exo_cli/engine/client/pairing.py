@@ -39,8 +39,8 @@ _MessageT = TypeVar("_MessageT", bound=FrozenModel)
 def redeem_at_any(addresses: Sequence[tuple[str, int]], code: JoinCode) -> tuple[str, ClusterCredentials]:
     """Redeem a join code at the first of the inviter's addresses that answers. Return that host and the credentials.
 
-    Raises the errors of `redeem_join_code`. An address that this machine has too, such as a VPN's, is skipped unless
-    the inviter runs here.
+    Addresses that this machine also has, such as a VPN's, are skipped, unless all are local because the inviter runs
+    here. Raises the errors of `redeem_join_code`.
     """
     failures = list[str]()
     remote_addresses = [(host, port) for host, port in addresses if not is_local_ip(host)]
@@ -65,6 +65,7 @@ def redeem_join_code(host: str, port: int, code: JoinCode) -> ClusterCredentials
     try:
         with socket.create_connection((host, port), CONNECT_TIMEOUT_SECONDS) as connection:
             channel = _PairingChannel(connection, address)
+            # Derive a shared key from the code (PAKE), prove that we have it, and receive the encrypted credentials.
             channel.send(PairingRequest(invitation=code.invitation_id, half=exchange.message))
             response = channel.receive(KeyExchangeResponse)
             try:
@@ -108,7 +109,7 @@ class _PairingChannel:
             if not chunk or len(line) > _MAX_LINE_BYTES:
                 raise self.protocol_error()
         try:
-            is_rejection = "closed" in json.loads(line)
+            is_rejection = "closed" in json.loads(line)  # Only a rejection has this field, its reason.
             if is_rejection:
                 raise _rejection_error(PairingRejection.model_validate_json(bytes(line)))
             return message_type.model_validate_json(bytes(line))

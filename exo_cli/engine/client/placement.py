@@ -18,9 +18,9 @@ _PRESET_MESSAGES_PROTOCOL = 6
 def call_place(
     client: Client, request: rpc.Request[rpc.Placement, Never], on_progress: Callable[[str], None] | None = None
 ) -> rpc.Placement:
-    """Call `place`, repeating the call while a node hashes a large local model.
+    """Send a `place` request and return its reply, retrying while the node hashes a large local model.
 
-    `on_progress` also learns which GGUF file a catalog name stands for, and which tuned options apply.
+    `on_progress` receives notices of delays, the GGUF file that a catalog name stands for, and any tuned options.
     """
     require_option_support(client, request.params)
     while True:
@@ -43,7 +43,7 @@ def call_place(
 
 @contextmanager
 def _report_delay(on_progress: Callable[[str], None]) -> Iterator[None]:
-    """Say at intervals what the block is waiting for, since `place` has no events."""
+    """Call `on_progress` from a thread at intervals while the block runs, since `place` sends no progress events."""
     is_done = threading.Event()
 
     def report() -> None:
@@ -74,7 +74,7 @@ def get_node_protocol(client: Client) -> int:
     """Return the protocol version of the node that a client is connected to."""
     if protocol := client.hello.get("protocol"):
         return protocol
-    # Remote and older nodes do not greet with it, but the state has it.
+    # The handshake of a remote or older node lacks the version, so read it from the cluster state.
     nodes = client.call(rpc.state())["item"]["nodes"]
     facts = nodes.get(client.hello["node_id"], {}).get("facts", {})
     return int(facts.get("protocol") or 1)

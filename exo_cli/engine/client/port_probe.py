@@ -50,7 +50,7 @@ def probe_node_ports(address: str, secret: Secret | None) -> list[PortProbe]:
     items = list[PortProbe]()
     for port_offset, role in PORT_ROLES:
         status, detail, seconds = _probe_tcp(host, port, port_offset)
-        if status == PORT_HEALTHY and port_offset in _PROBE_REQUESTS:
+        if status == PORT_HEALTHY and port_offset in _PROBE_REQUESTS:  # The events port takes no requests.
             status, detail, seconds = _probe_protocol(address, port_offset, secret)
         items.append(
             {
@@ -70,25 +70,25 @@ def probe_packets(address: str) -> PortProbe | None:
     host, port = split_address(address)
     if host == "localhost" or is_local_ip(host):
         return None
-    path = PathDiagnosis(address)
-    sample = None
-    path.suspect(time.monotonic())
+    diagnosis = PathDiagnosis(address)
+    last_sample = None
+    diagnosis.suspect(time.monotonic())  # This makes a thorough probe due at once.
     for _ in range(_MAX_PATH_PROBES):
-        if path.is_settled:
+        if diagnosis.is_settled:  # It has reached a verdict.
             break
-        probe = path.take_due(contact_at=float("-inf"), now=time.monotonic())
+        probe = diagnosis.take_due(contact_at=float("-inf"), now=time.monotonic())
         if probe is None:
             break
-        sample = probe_path(host, port + probe.port_offset, probe.handshakes)
-        path.record(probe, sample, time.monotonic())
-    if sample is None or sample.error:
+        last_sample = probe_path(host, port + probe.port_offset, probe.handshakes)
+        diagnosis.record(probe, last_sample, time.monotonic())
+    if last_sample is None or last_sample.error:
         return None
-    if path.fault:
-        status = path.fault.kind.removeprefix("link_")
-        detail = path.fault.detail
+    if diagnosis.fault:
+        status = diagnosis.fault.kind.removeprefix("link_")
+        detail = diagnosis.fault.detail
     else:
         status = PORT_HEALTHY
-        detail = f"{sample.handshakes - sample.lost} of {sample.handshakes} handshakes answered"
+        detail = f"{last_sample.handshakes - last_sample.lost} of {last_sample.handshakes} handshakes answered"
     return {
         "peer": address,
         "port": port,
@@ -100,9 +100,12 @@ def probe_packets(address: str) -> PortProbe | None:
 
 
 def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
-    """Have a node listen on one of its ring ports, as for a bandwidth test, and connect to it."""
+    """Test whether this machine can reach a node's ring ports, over which the ranks of a split model connect.
+
+    Such a port listens only on demand, so this requests a bandwidth test. The status is "off" if none is offered.
+    """
     host, _ = split_address(address)
-    item: PortProbe = {
+    result: PortProbe = {
         "peer": address,
         "port": RING_PORTS[0],
         "service": "ring",
@@ -113,7 +116,7 @@ def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
     with suppress(OSError, WrongSecretError, ValueError), closing(BlockingRequester(address, secret)) as requester:
 
         def request(message: messages.Message, cluster: str = "") -> messages.Envelope:
-            payload = requester.request(_encode(message, cluster), _OFFER_SECONDS, True)
+            payload = requester.request(_encode(message, cluster), _OFFER_SECONDS, data=True)
             return messages.decode_peer_envelope(payload)
 
         # The response to an empty poll reveals the cluster ID, which the next request carries.
@@ -123,11 +126,11 @@ def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
         if isinstance(offer, messages.BandwidthTestOffer):
             status, _, seconds = _probe_tcp(host, offer.port, 0)
             is_open = status == PORT_HEALTHY
-            item["port"] = offer.port
-            item["status"] = PORT_HEALTHY if is_open else "blocked"
-            item["round_trip_ms"] = None if seconds is None else round(seconds * 1000, 2)
-            item["detail"] = None if is_open else describe_ring_firewall(host)
-    return item
+            result["port"] = offer.port
+            result["status"] = PORT_HEALTHY if is_open else "blocked"
+            result["round_trip_ms"] = None if seconds is None else round(seconds * 1000, 2)
+            result["detail"] = None if is_open else describe_ring_firewall(host)
+    return result
 
 
 def describe_ring_firewall(host: str) -> str:

@@ -54,18 +54,19 @@ class RemoteConnection:
             raise
         except ExoError as error:
             self.close()
-            # If the port is open but speaks another protocol, it may be a node's events or data port.
-            is_listening = not isinstance(error, UnavailableError) or type(error.__context__) is ConnectionError
-            address = _find_base_address(self._requester.address, secret) if is_listening else None
-            if address:
-                hint = f"exo node show --endpoint {quote(address)}"
-                raise UnavailableError(f"the node is listening at {address}, not at {endpoint}", hint) from None
+            # If the port is open but speaks another protocol, which the requester reports as a plain ConnectionError,
+            # it may be a node's events or data port. Then name the control port in the error.
+            is_port_open = not isinstance(error, UnavailableError) or type(error.__context__) is ConnectionError
+            control_address = _find_base_address(self._requester.address, secret) if is_port_open else None
+            if control_address:
+                hint = f"exo node show --endpoint {quote(control_address)}"
+                raise UnavailableError(f"the node is listening at {control_address}, not at {endpoint}", hint) from None
             raise
         if not isinstance(reply, messages.ControlResponse):
             self.close()
             raise foreign_service_error(endpoint)
-        item = cast("JsonObject", (reply.result or {}).get("item") or {})
-        identity = cast("rpc.Hello", {key: item.get(key) for key in ("node_id", "name", "version", "pid")})
+        node_status = cast("JsonObject", (reply.result or {}).get("item") or {})
+        identity = cast("rpc.Hello", {key: node_status.get(key) for key in ("node_id", "name", "version", "pid")})
         self.hello: rpc.Hello = {**identity, "control": CONTROL_VERSION, "solo": False}
 
     def request(self, method: str, params: JsonObject, deadline_seconds: float | None) -> ResponseStream:
@@ -87,18 +88,18 @@ class RemoteConnection:
 
     def _read_stream(self, stream_id: str, deadline: float | None) -> ResponseStream:
         """Long-poll a stream, yield its events and return its result. Leaving early cancels it on the node."""
-        received = 0
+        n_frames_received = 0
         finished = False
         try:
             while True:
                 if deadline is not None and time.monotonic() > deadline:
                     raise unavailable_error(self._endpoint, "the node is not responding", "hung")
-                poll = messages.PollRequest(after={stream_id: received - 1}, wait_seconds=LONG_POLL_SECONDS)
+                poll = messages.PollRequest(after={stream_id: n_frames_received - 1}, wait_seconds=LONG_POLL_SECONDS)
                 reply = self._poll_frames(poll)
                 if not isinstance(reply, messages.PollResponse) or stream_id in reply.unknown:
                     raise unavailable_error(self._endpoint, "the node lost the stream", "lost")
                 for frame in reply.control.get(stream_id, ()):
-                    received += 1
+                    n_frames_received += 1
                     if "event" in frame:
                         yield cast("JsonObject", frame["event"])
                         continue
@@ -128,6 +129,7 @@ class RemoteConnection:
             self._requester = BlockingRequester(self._endpoint.address, read_secret(find_paths().secret))
 
     def _round_trip(self, body: messages.Message, timeout_seconds: float, *, data: bool = False) -> messages.Message:
+        """Send a message to the control or `data` port and return the reply. Failures are raised as an ExoError."""
         try:
             payload = self._requester.request(_encode_request(body), max(0.001, timeout_seconds), data)
             response = messages.decode_envelope(payload).body
@@ -153,7 +155,7 @@ def _encode_request(body: messages.Message) -> bytes:
 
 
 def _find_base_address(address: str, secret: Secret | None) -> str | None:
-    """Return a node's control address if `address` is its events or data port, else None."""
+    """Return a node's control address if `address` is its events or data port, else None. Try the ports below it."""
     host, port = split_address(address)
     for base_port in range(max(1, port - PORTS_PER_NODE + 1), port):
         with (

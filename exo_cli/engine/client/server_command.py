@@ -27,9 +27,9 @@ def build_server_argv(options: NodeOptions, paths: Paths) -> list[str]:
 
 
 def parse_server_error(exit_code: int, stderr: str, node_command: str) -> ExoError:
-    """Return the error with which the server exited.
+    """Return the error with which the server exited: the JSON on its last line of stderr, or else its exit status.
 
-    The server's hints give options to `exo node start`. They are changed to name `node_command`.
+    In the error's hints, `node_command` replaces `exo node start`.
     """
     last_line = stderr.strip().rpartition("\n")[2]
     with suppress(ValueError, KeyError, TypeError):
@@ -45,7 +45,7 @@ def parse_server_error(exit_code: int, stderr: str, node_command: str) -> ExoErr
 
 @waiting_for("the HTTP server to be checked")
 def check_server(options: NodeOptions, paths: Paths, node_command: str) -> None:
-    """Raise the error with which the server would exit, such as a missing package, key file or port."""
+    """Run the server until it listens, and raise any error that stops it, such as a missing package or key file."""
     try:
         result = subprocess.run(
             build_server_argv(options, paths),

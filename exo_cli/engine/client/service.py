@@ -88,7 +88,7 @@ class ServiceSpec:
 
 
 def withheld_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return the variables that the node would use, but that a service does not inherit because they are secret."""
+    """Return the set variables that a service must not inherit: the Hugging Face token, and URLs with a login."""
     urls_with_login = [key for key in _URL_ENV_VARS if "@" in environment.get(key, "")]
     return ["HF_TOKEN", *urls_with_login] if environment.get("HF_TOKEN") else urls_with_login
 
@@ -397,7 +397,7 @@ def create_service(
 
 
 def find_installed_service(platform: str, spec: ServiceSpec, environment: Mapping[str, str]) -> Service | None:
-    """Return the service of either kind whose file exists, if any."""
+    """Return the installed user service, or else on macOS the installed system daemon, or None."""
     system_choices = (False, True) if platform == "darwin" else (False,)
     for system in system_choices:
         service = create_service(platform, spec, environment, system=system)

@@ -23,7 +23,7 @@ _SUBJECTS = {
     }.items()
     for method in methods
 }
-_FEEDS = frozenset(method.name for method in (rpc.events, rpc.watch, rpc.node_logs, rpc.runner_logs))
+_WATCH_METHODS = frozenset(method.name for method in (rpc.events, rpc.watch, rpc.node_logs, rpc.runner_logs))
 """Methods whose silence only means that nothing has happened."""
 
 
@@ -33,8 +33,8 @@ def describe_wait(method: Method[..., Any, Any, Any]) -> str:
 
 
 def announce_waits(events: ResponseStream, method: Method[..., Any, Any, Any]) -> ResponseStream:
-    """Pass a stream through, marking the time until each event and until its result as a wait."""
-    if method.name in _FEEDS:
+    """Yield a stream's events and return its result, telling the CLI what it waits for while `next` blocks."""
+    if method.name in _WATCH_METHODS:  # A watch is expected to be silent.
         return (yield from events)
     with closing(events):
         while True:

@@ -44,10 +44,10 @@ class ListTracker:
         after = {str(item.get(self._key)): item for item in event.get("items") or ()}
         self.items = after
         deltas = [Delta(kind, revision, item) for kind, item in _diff_items(before, after)]
-        if self._is_synced and event.get("gap") and deltas:
+        if self._is_synced and event.get("gap") and deltas:  # Changes were missed, so restart the sequence.
             added = [Delta("ADDED", revision, item) for item in after.values()]
             return [Delta("RESYNC", revision, None), *added, Delta("SYNCED", revision, None)]
-        if not self._is_synced:
+        if not self._is_synced:  # This is the first snapshot.
             self._is_synced = True
             deltas.append(Delta("SYNCED", revision, None))
         return deltas
@@ -112,7 +112,7 @@ class ReconnectingClient:
         request = check_request(method, params)
         params = {key: value for key, value in request.params.items() if value is not None}
         deadline = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
-        lost_at: float | None = None
+        disconnected_at: float | None = None
         backoff = _INITIAL_BACKOFF_SECONDS
         while True:
             try:
@@ -122,19 +122,19 @@ class ReconnectingClient:
                             event = next(events)
                         except StopIteration as stop:
                             return cast("ResultT", request.method.add_aliases(stop.value))
-                        lost_at = None
+                        disconnected_at = None
                         backoff = _INITIAL_BACKOFF_SECONDS
                         params |= _resume_params(event)
                         yield cast("EventT", event)
             except UnavailableError as error:
                 if error.details.get("reason") not in _RETRYABLE_REASONS or self._reconnect_seconds <= 0:
                     raise
-                if lost_at is None:
-                    lost_at = self._clock.monotonic()
+                if disconnected_at is None:
+                    disconnected_at = self._clock.monotonic()
                     self._report(f"{error.message}; reconnecting")
-                backoff = self._reconnect(error, lost_at + self._reconnect_seconds, backoff)
-            if "timeout_seconds" in params:
-                params.setdefault("of_seconds", params["timeout_seconds"])
+                backoff = self._reconnect(error, disconnected_at + self._reconnect_seconds, backoff)
+            if "timeout_seconds" in params:  # Resume with the time that is left.
+                params.setdefault("of_seconds", params["timeout_seconds"])  # The node's error quotes the original.
                 # A timeout of zero would mean "check once".
                 params["timeout_seconds"] = max(0.001, deadline - self._clock.monotonic())
 
@@ -155,7 +155,7 @@ class ReconnectingClient:
 
 
 def _resume_params(event: JsonObject) -> JsonObject:
-    """Return the parameters that resume a stream after an event, if the event has a position in the log."""
+    """Return the parameters that resume a stream after `event`: its log index and any term. {} if it has none."""
     match event:
         case {"type": "begun", "after": after, "term": term} | {"type": "changed", "revision": after, "term": term}:
             return {"after": after, "term": term}

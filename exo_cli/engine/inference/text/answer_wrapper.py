@@ -12,7 +12,7 @@ from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, PROBE_SYS
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
 
 _TAGS = (("<response>", "</response>"), ("<answer>", "</answer>"))
-_ANSWER = ChatMessage(role="assistant", content="exo1marker")
+_PROBE_ANSWER = ChatMessage(role="assistant", content="exo1marker")
 
 
 def add_answer_wrapper(
@@ -29,29 +29,32 @@ def add_answer_wrapper(
 
 
 def _uses_tags(opener: str, closer: str, params: ChatParams, render: Callable[[ChatParams], str]) -> bool:
-    """Whether the template asks for the tags, writes them around an earlier answer, or removes them from one.
+    """Whether the chat template makes the model wrap its answer in the tags `opener` and `closer`.
 
-    They are ordinary text, so they stay content otherwise. Granite asks for them only if it is to reason.
+    The tags are ordinary text, so they stay content otherwise. Granite asks for them only if it is to reason.
     """
     first = params.messages[0]
     system = [PROBE_SYSTEM] if first.role in ("system", "developer") else []
 
-    def has_opener(answer: str) -> bool:
+    def prompt_has_opener(answer: str) -> bool:
         messages = (*system, PROBE_QUESTION, ChatMessage(role="assistant", content=answer), PROBE_QUESTION)
         return opener in render(params.model_copy(update={"messages": messages}))
 
     with suppress(EngineError):
-        return has_opener(_ANSWER.content) or not has_opener(f"{opener}{_ANSWER.content}{closer}")
+        if prompt_has_opener(_PROBE_ANSWER.content):  # The template asks for the tags, or adds them to earlier answers.
+            return True
+        return not prompt_has_opener(f"{opener}{_PROBE_ANSWER.content}{closer}")  # It strips them from earlier answers.
     return False
 
 
 @lru_cache(1)
 def _find_answer_header(template: ChatTemplate) -> str:
-    """Return what an earlier answer has between the generation prompt and its content, such as a recipient."""
+    """Return the fixed text, such as a recipient, between the generation prompt and an answer's content, or ""."""
     with suppress(EngineError):
         generation_prompt = template.render([PROBE_QUESTION]).partition(PROBE_QUESTION.content)[2]
-        history = template.render([PROBE_QUESTION, _ANSWER, PROBE_QUESTION]).partition(PROBE_QUESTION.content)[2]
-        start, has_answer, _ = history.partition(_ANSWER.content)
-        if has_answer and generation_prompt and start.startswith(generation_prompt):
-            return start.removeprefix(generation_prompt).lstrip()
+        conversation = template.render([PROBE_QUESTION, _PROBE_ANSWER, PROBE_QUESTION])
+        _, _, after_question = conversation.partition(PROBE_QUESTION.content)
+        before_answer, has_answer, _ = after_question.partition(_PROBE_ANSWER.content)
+        if has_answer and generation_prompt and before_answer.startswith(generation_prompt):
+            return before_answer.removeprefix(generation_prompt).lstrip()
     return ""

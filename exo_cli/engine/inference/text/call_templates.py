@@ -1,4 +1,8 @@
-"""Turn the templates of a `ToolSyntax` into regular expressions, and into literals for a grammar."""
+"""Turn the templates of a `ToolSyntax` into regular expressions, and into literals for a grammar.
+
+A template consists of atoms: a placeholder such as `$name`, `$(` or `$)` around an optional part, a line break for
+optional whitespace, or a literal character.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -22,9 +26,9 @@ _GROUPS = {"$(": "(?:", "$)": ")?"}
 
 
 def to_regex(template: str, names: Iterable[str] = ()) -> str:
-    """Return a pattern that captures `name`, `key` and `type`. A name is any plausible one, or one of `names`."""
-    unusual = [re.escape(name) for name in names if not re.fullmatch(NAME_PATTERN, name)]
-    patterns = _PATTERNS | {NAME: "|".join([*unusual, _PATTERNS[NAME]])}
+    """Translate a template to a regex that captures `name`, `key` and `type`. `names` match even if unusual."""
+    unusual_names = [re.escape(name) for name in names if not re.fullmatch(NAME_PATTERN, name)]
+    patterns = _PATTERNS | {NAME: "|".join([*unusual_names, _PATTERNS[NAME]])}
     if template.lstrip().startswith("<"):
         patterns['"'] = "[\"']?"  # Models vary the quotes of XML attributes.
     pieces = []
@@ -61,6 +65,7 @@ class PrefixMatcher:
         self._patterns = list(map(_compile, templates))
 
     def match(self, text: str, position: int = 0) -> re.Match[str] | Partial | None:
+        """Return the match at `position`, `Partial.MATCH` if more text could complete one, or else None."""
         for complete, _ in self._patterns:
             if match := complete.match(text, position):
                 return match
@@ -69,7 +74,7 @@ class PrefixMatcher:
 
 @cache
 def _compile(template: str) -> tuple[re.Pattern[str], re.Pattern[str]]:
-    """Return the patterns of a template and of its prefixes, in which the text may end instead of any atom."""
+    """Return two patterns: one for the whole template, and one that also matches any prefix of its atoms."""
     patterns = _PATTERNS | ({'"': "[\"']?"} if template.lstrip().startswith("<") else {})
     partial = "".join(
         _GROUPS.get(atom) or rf"(?:{patterns.get(atom) or re.escape(atom)}|\Z)" for atom in _ATOM.findall(template)

@@ -91,29 +91,30 @@ class ChatTemplate:
             "add_generation_prompt": not prefill,
         }
 
-        def render(turns: Sequence[ChatMessage], **defaults: object) -> str:
+        def render_turns(turns: Sequence[ChatMessage], **defaults: object) -> str:
+            # Try images as content parts first, then plain content, then call arguments as JSON text.
             try:
-                plain = to_template_messages(turns)
-                with_parts = with_image_parts(plain)
-                if with_parts != plain:
+                text_messages = to_template_messages(turns)
+                image_messages = with_image_parts(text_messages)
+                if image_messages != text_messages:
                     with suppress(Exception):  # The templates of some fine-tunes accept only strings.
-                        return render_function({**defaults, **variables, "messages": with_parts})
+                        return render_function({**defaults, **variables, "messages": image_messages})
                 try:
-                    return render_function({**defaults, **variables, "messages": plain})
+                    return render_function({**defaults, **variables, "messages": text_messages})
                 except TypeError:  # DeepSeek's templates concatenate a call's arguments.
-                    return render_function({**defaults, **variables, "messages": with_string_arguments(plain)})
+                    return render_function({**defaults, **variables, "messages": with_string_arguments(text_messages)})
             except Exception as error:  # Templates can raise any exception.
                 raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
 
-        turns = normalize_conversation(messages, render, prefill=prefill) if normalize else list(messages)
-        if prefill:
+        turns = normalize_conversation(messages, render_turns, prefill=prefill) if normalize else list(messages)
+        if prefill:  # Mark where the prefill ends, to cut off what the template writes after it.
             turns[-1] = turns[-1].model_copy(update={"content": f"{turns[-1].content}{_PREFILL_END} "})
         text = None
         if reasoning_effort is not None:
             with suppress(EngineError):  # Each template has its own levels, and clients send one regardless.
-                text = render(turns, reasoning_effort=reasoning_effort)
+                text = render_turns(turns, reasoning_effort=reasoning_effort)
         if text is None:
-            text = render(turns)
+            text = render_turns(turns)
         return _truncate_after_prefill(text) if prefill else text
 
     def _get_compiled(self, source: str) -> RenderFunction:
@@ -147,9 +148,10 @@ def _create_environment(*, edits_lists: bool = False) -> jinja2.Environment:
 
 
 def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> RenderFunction:
-    """Return `render`, or else the first wrapper of it with which the template renders a probe conversation.
+    """Wrap `render` so that it passes its variables in the form that the template needs.
 
-    Some templates require a list of tools, content as a list of parts, or a reasoning field.
+    Some templates require a list of tools, content as a list of parts, or a reasoning field. The first variant that
+    renders a probe conversation wins. If none does, `render` is returned unchanged.
     """
 
     def render_with_tool_list(variables: dict[str, Any]) -> str:
@@ -176,6 +178,7 @@ def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> Ren
 
 
 def _compile(source: str) -> RenderFunction:
+    """Compile a template in the sandbox. Raises EngineError if it is missing or invalid."""
     if not source:
         raise EngineError("the model has no chat template, so it supports only text completion", "bad_template")
     edits_lists = bool(_LIST_EDIT.search(source))
@@ -189,6 +192,7 @@ def _compile(source: str) -> RenderFunction:
 
 
 def _truncate_after_prefill(text: str) -> str:
+    """Cut a rendered prompt at the `_PREFILL_END` marker, which was appended to the prefill with a space."""
     prompt, marker, rest = text.rpartition(_PREFILL_END)
     if not marker:
         raise EngineError("the chat template cannot continue an assistant message", "bad_request")
@@ -257,11 +261,12 @@ def with_string_arguments(messages: list[dict[str, Any]]) -> list[dict[str, Any]
 
 
 def _to_template_message(message: ChatMessage, tool_names: Mapping[str, str]) -> dict[str, Any]:
+    """Convert a message to the transformers format, with its reasoning under every key that templates read."""
     fields: dict[str, Any] = {"role": message.role, "content": message.content}
     if message.reasoning:
         fields["reasoning_content"] = fields["reasoning"] = message.reasoning
         if not (message.content and message.calls):
-            # gpt-oss uses this key, and its template rejects a call that has both.
+            # gpt-oss reads this key, and its template rejects a call that has both content and thinking.
             fields["thinking"] = message.reasoning
     if message.calls:
         fields["tool_calls"] = [

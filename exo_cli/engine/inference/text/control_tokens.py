@@ -33,14 +33,14 @@ class ControlTokens:
     """The tokens of a vocabulary that give a prompt its structure."""
 
     def __init__(self, special: Iterable[str] = (), added: Iterable[str] = (), template: str = "") -> None:
-        """Take the tokens flagged as special, and the other `added` ones that are tags of the `template` or have bars.
+        """Select the control tokens: the `special` ones, and `added` tags like `<|x|>` or that occur in `template`.
 
         Qwen and DeepSeek do not flag all of their control tokens, and Gemma adds ordinary text such as `<table>`.
         """
         template += _COMMON_TAGS
         flagged = frozenset(token for token in special if len(token) > 1 and _PUNCTUATION.search(token))
-        tags = (token for token in added if _TAG.fullmatch(token))
-        unflagged = {token for token in tags if _BARRED_TAG.fullmatch(token) or token in template}
+        added_tags = (token for token in added if _TAG.fullmatch(token))
+        unflagged = {token for token in added_tags if _BARRED_TAG.fullmatch(token) or token in template}
         self.tokens = flagged | unflagged
 
     @cached_property
@@ -59,7 +59,10 @@ class ControlTokens:
         return BREAK.join(text[start:end] for start, end in pairwise((0, *breaks, len(text))))
 
     def escape_request(self, params: ChatParams, is_output_marker: Callable[[str], bool]) -> ChatParams:
-        """Escape all that a template renders. Assistant turns keep the markers that the model writes itself."""
+        """Return the request with the control tokens escaped in every field that a template renders.
+
+        Assistant content keeps the tokens for which `is_output_marker` holds, since the model writes those itself.
+        """
         return params.model_copy(
             update={
                 "messages": tuple(self._escape_message(message, is_output_marker) for message in params.messages),
@@ -104,12 +107,12 @@ class ControlTokens:
 
 
 def encode_escaped(text: str, encode: Callable[[str], list[int]]) -> list[int]:
-    """Tokenize text that may contain breaks."""
+    """Tokenize the pieces of `text` between `BREAK` markers separately, so that no token spans a marker."""
     first, *pieces = text.split(BREAK)
     tokens = encode(first)
     anchor = encode(_ANCHOR) if pieces else []
     for piece in pieces:
-        # SentencePiece puts a space before its input, so let a discarded digit take it.
+        # SentencePiece puts a space before its input, so prepend a digit and drop that digit's tokens.
         anchored = encode(_ANCHOR + piece)
         if anchored[: len(anchor)] == anchor:
             tokens += anchored[len(anchor) :]
@@ -119,11 +122,15 @@ def encode_escaped(text: str, encode: Callable[[str], list[int]]) -> list[int]:
 
 
 def _find_break(token: str) -> int:
+    """Return the offset at which to split a token: after its last letter or digit if punctuation follows, else 1."""
     return match.end() if (match := _UP_TO_LAST_ALPHANUMERIC.match(token)) else 1
 
 
 def _to_trie_pattern(words: Sequence[str]) -> str:
-    """Match the shortest of the sorted `words`. A flat alternation would try thousands of them at every `<`."""
+    """Build a trie-shaped regex that matches the shortest of the sorted `words`.
+
+    A flat alternation would try thousands of words at every `<`.
+    """
     prefix = commonprefix(words)  # noqa: RUF071  # text, not paths
     if words[0] == prefix:
         return re.escape(prefix)

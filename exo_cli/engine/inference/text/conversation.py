@@ -23,7 +23,7 @@ PROBE_SYSTEM = ChatMessage(role="system", content="exo3marker")
 def normalize_conversation(
     messages: Sequence[ChatMessage], render: Renderer, *, prefill: bool = False
 ) -> list[ChatMessage]:
-    """Return the least modified conversation of which `render` keeps every text, tool call and tool result.
+    """Rewrite a conversation as little as needed for `render` to keep every text, tool call and tool result.
 
     `render` raises EngineError to reject a conversation. With `prefill`, the last message stays an assistant message.
     """
@@ -32,7 +32,7 @@ def normalize_conversation(
         for message in messages
     )
     roles = [message.role for message in merged]
-    if roles == ["user"]:
+    if roles == ["user"]:  # A lone user message has nothing to rewrite.
         return merged
     if ("tool", "system") in pairwise(roles) and not _allows_system_after_result(render):
         merged = _append_system_to_results(merged)
@@ -51,27 +51,29 @@ def normalize_conversation(
 def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage]]:
     """Yield rewrites of a conversation's tool calls and system messages, from least to most invasive."""
     tool_rewrites: tuple[Callable[[list[ChatMessage]], list[ChatMessage]], ...] = (
-        list,
+        list,  # no change
         _separate_text_from_calls,
-        _serialize_calls,
-        lambda turns: _separate_text_from_calls(_serialize_calls(turns)),
+        _split_parallel_calls,
+        lambda turns: _separate_text_from_calls(_split_parallel_calls(turns)),
         _inline_tool_history,
     )
     for rewrite_tools in tool_rewrites:
-        # A later system message becomes user text in place: moving it to the top would invalidate the prefix cache.
-        for start in (len(messages), 1, 0):
-            candidate = rewrite_tools(_convert_system_to_user(messages, start))
+        # Convert no system message to user text, then all but a leading one, then all. They stay in place, because
+        # moving one to the top would invalidate the prefix cache.
+        for first_converted in (len(messages), 1, 0):
+            candidate = rewrite_tools(_convert_system_to_user(messages, first_converted))
             yield candidate
             yield _start_with_user(candidate)
 
 
 def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
-    """Check that every text and call reaches the prompt, and that no later system message moves to the top.
+    """Whether rendering keeps every text and call, and moves no later system message to the top.
 
-    Templates drop earlier reasoning by design.
+    This renders a copy with a unique marker in place of each text. Reasoning is not checked, because templates drop
+    earlier reasoning by design.
     """
     markers: list[str] = []
-    late_systems: list[int] = []  # The marker indexes of the system messages that follow other text.
+    late_system_indexes: list[int] = []  # The marker indexes of the system messages that follow other text.
 
     def add_marker() -> str:
         markers.append(f"exo{len(markers)}marker")
@@ -83,16 +85,17 @@ def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
             call.model_copy(update={"arguments": json.dumps({"key": add_marker()})}) for call in message.calls
         )
         if message.role == "system" and message.content and markers:
-            late_systems.append(len(markers))
+            late_system_indexes.append(len(markers))
         content = add_marker() if message.content else ""
         probe.append(message.model_copy(update={"content": content, "calls": calls}))
+
     try:
         positions = {marker: index for index, marker in enumerate(_MARKER.findall(render(probe)))}
     except EngineError:
         return False
     if not positions.keys() >= set(markers):
         return False
-    return all(positions[markers[index]] > positions[markers[index - 1]] for index in late_systems)
+    return all(positions[markers[index]] > positions[markers[index - 1]] for index in late_system_indexes)
 
 
 def _allows_system_after_result(render: Renderer) -> bool:
@@ -101,19 +104,21 @@ def _allows_system_after_result(render: Renderer) -> bool:
     The probe is fixed, so that the answer, and with it the prompt's prefix, does not change as a conversation grows.
     """
     call = ToolCall(id="probe", name="probe", arguments="{}")
+    result_marker = "exo2marker"
     step = [
         ChatMessage(role="assistant", content="", reasoning="exo1marker", calls=(call,)),
-        ChatMessage(role="tool", content="exo2marker", call_id=call.id),
+        ChatMessage(role="tool", content=result_marker, call_id=call.id),
     ]
     with suppress(EngineError):
-        expected = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, *step])))
-        actual = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, PROBE_SYSTEM, *step, PROBE_SYSTEM])))
-        return actual == expected.replace("exo2marker", "exo2marker exo3marker")
+        without_system = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, *step])))
+        with_system = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, PROBE_SYSTEM, *step, PROBE_SYSTEM])))
+        # The only difference must be the system message's marker after each result's marker.
+        return with_system == without_system.replace(result_marker, f"{result_marker} {PROBE_SYSTEM.content}")
     return False
 
 
 def _append_system_to_results(messages: list[ChatMessage]) -> list[ChatMessage]:
-    """Make each system message that follows a tool result part of it. As a user message, it would end the turn."""
+    """Append each system message that follows a tool result to that result. As user text, it would end the turn."""
     folded = messages[:1]
     for message in messages[1:]:
         if (folded[-1].role, message.role) == ("tool", "system"):
@@ -124,6 +129,7 @@ def _append_system_to_results(messages: list[ChatMessage]) -> list[ChatMessage]:
 
 
 def _merge_repeated_roles(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
+    """Merge consecutive messages of the same role into one, except for tool results."""
     merged: list[ChatMessage] = []
     for role, group in groupby(messages, lambda message: message.role):
         run = list(group)
@@ -163,13 +169,13 @@ def _separate_text_from_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
     return separated
 
 
-def _serialize_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
+def _split_parallel_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
     """Give each of several parallel calls its own turn, followed by its result."""
     turns: list[list[ChatMessage]] = []
     turn_by_call_id: dict[str | None, list[ChatMessage]] = {}
     for message in messages:
         for index, call in enumerate(message.calls):
-            base = ChatMessage(role=message.role, content="") if index else message
+            base = message if index == 0 else ChatMessage(role=message.role, content="")  # The text goes first.
             turns.append([base.model_copy(update={"calls": (call,)})])
             turn_by_call_id[call.id] = turns[-1]
         if message.role == "tool" and message.call_id in turn_by_call_id:
@@ -180,7 +186,7 @@ def _serialize_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
 
 
 def _inline_tool_history(messages: list[ChatMessage]) -> list[ChatMessage]:
-    """Report calls and results as user text. In assistant turns, the model would imitate a format we do not parse."""
+    """Rewrite calls and results as user text. In assistant text, the model would copy a format we do not parse."""
     inlined: list[ChatMessage] = []
     for message in messages:
         if message.role == "tool":

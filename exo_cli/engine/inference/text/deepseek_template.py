@@ -15,6 +15,7 @@ def create_deepseek_template() -> ChatTemplate:
 
 
 def _render(variables: dict[str, Any]) -> str:
+    """Render template variables with mlx-lm's encoder, in its thinking or chat mode."""
     messages = with_string_arguments(variables["messages"])
     if tools := variables["tools"]:  # Tools are part of the first system message.
         if messages[0]["role"] != "system":

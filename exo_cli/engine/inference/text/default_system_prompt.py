@@ -10,24 +10,30 @@ from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, PROBE_SYS
 
 
 def find_default_system_prompt(template: ChatTemplate, params: ChatParams, render: Callable[[ChatParams], str]) -> str:
-    """Return the text that a system message would replace. It can depend on the date and the request's options."""
+    """Return the system prompt that the template writes for a conversation without one, or "".
+
+    It is found by comparing prompts with and without a system message, and can depend on the date and the request's
+    options.
+    """
     if params.think and _ignores_switch_with_tools(template, params):
         # Granite 3.3 was not trained to reason with tools, and invents their results if both are enabled.
         params = params.model_copy(update={"think": False})
 
-    def render_head(*messages: ChatMessage) -> str:
+    def render_before_question(*messages: ChatMessage) -> str:
         prompt = render(params.model_copy(update={"messages": messages, "tools": ()}))
         return prompt.partition(PROBE_QUESTION.content)[0]
 
     try:
-        head = render_head(PROBE_QUESTION)
-        before, has_system, after = render_head(PROBE_SYSTEM, PROBE_QUESTION).partition(PROBE_SYSTEM.content)
+        default_head = render_before_question(PROBE_QUESTION)
+        custom_head = render_before_question(PROBE_SYSTEM, PROBE_QUESTION)
+        system_prefix, has_system, system_suffix = custom_head.partition(PROBE_SYSTEM.content)
     except EngineError:
         return ""
-    if not has_system or not head.startswith(before):
+    if not has_system or not default_head.startswith(system_prefix):
         return ""
-    text = head.removeprefix(before)
-    common_suffix = commonprefix((text[::-1], after[::-1]))[::-1]  # noqa: RUF071  # text, not paths
+    # Strip the template's markup around a system message.
+    text = default_head.removeprefix(system_prefix)
+    common_suffix = commonprefix((text[::-1], system_suffix[::-1]))[::-1]  # noqa: RUF071  # text, not paths
     text = text.removesuffix(common_suffix).strip()
     return text if " " in text else ""  # A single word is what remains of a marker.
 

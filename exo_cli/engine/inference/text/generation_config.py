@@ -33,6 +33,7 @@ def parse_gguf_sampling(metadata: Mapping[str, object]) -> Sampling:
 
 
 def _keep_valid(values: Mapping[str, object]) -> Sampling:
+    """Build a `Sampling` from the values that pass validation, ignoring the others."""
     sampling = Sampling()
     for name, value in values.items():
         with suppress(ValidationError):

@@ -23,7 +23,7 @@ def with_image_parts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _to_parts(content: str) -> str | list[dict[str, str]]:
-    """Split content into text and image parts, unless it has no images."""
+    """Split content at its image markers into text and image parts. Content without markers stays a string."""
     parts = list[dict[str, str]]()
     start = 0
     for marker in IMAGE_MARKER.finditer(content):

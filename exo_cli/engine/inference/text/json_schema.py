@@ -49,7 +49,7 @@ def build_response_schema(params: ChatParams) -> str | None:
     """Return the schema to enforce on a response. Raises EngineError if it is invalid, or strict and unsupported."""
     if params.json_schema is None:
         return None
-    return _select_schema(params.json_schema, (_narrow, _relax) if params.relax_schema else (_narrow,))
+    return _make_enforceable(params.json_schema, (_narrow, _relax) if params.relax_schema else (_narrow,))
 
 
 def build_argument_schema(tool: Tool) -> str:
@@ -61,7 +61,7 @@ def build_argument_schema(tool: Tool) -> str:
     schema = {**(tool.parameters or {"properties": {}}), "type": "object"}
     rewrites = (_narrow,) if tool.strict else (_narrow, _relax, _keep_structure)
     try:
-        return _select_schema(json.dumps(schema, ensure_ascii=False), rewrites, bounds_arrays=not tool.strict)
+        return _make_enforceable(json.dumps(schema, ensure_ascii=False), rewrites, bounds_arrays=not tool.strict)
     except EngineError as error:
         if tool.strict:
             raise EngineError(f"strict tool {tool.name!a}: {error}", "bad_request") from error
@@ -95,16 +95,15 @@ def split_properties(text: str) -> Properties | None:
     """
     root = json.loads(text)
     references = [str(schema["$ref"]) for schema in _walk(root) if "$ref" in schema]
-    if (
-        root.get("additionalProperties") is not False
-        or root.keys() & _OBJECT_KEYWORDS
-        or not all(reference.startswith(("#/$defs/", "#/definitions/")) for reference in references)
-    ):
+    allows_other_keys = root.get("additionalProperties") is not False
+    constrains_whole_object = bool(root.keys() & _OBJECT_KEYWORDS)
+    refers_only_to_definitions = all(reference.startswith(("#/$defs/", "#/definitions/")) for reference in references)
+    if allows_other_keys or constrains_whole_object or not refers_only_to_definitions:
         return None
     definitions = {key: root[key] for key in ("$defs", "definitions") if key in root}
     schemas = dict[str, Schema]()
     for key, schema in root.get("properties", {}).items():
-        if schema is False:
+        if schema is False:  # The schema `false` forbids the key, and `true` allows any value.
             continue
         schemas[key] = ({} if schema is True else schema) | definitions
     required = frozenset(root.get("required", ()))
@@ -112,8 +111,12 @@ def split_properties(text: str) -> Properties | None:
 
 
 @lru_cache(_CACHE_SIZE)
-def _select_schema(text: str, rewrites: tuple[Callable[[Schema], None], ...], *, bounds_arrays: bool = False) -> str:
-    """Apply `rewrites` to every subschema, one after another, until the result compiles. Then close its objects."""
+def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...], *, bounds_arrays: bool = False) -> str:
+    """Apply `rewrites` in turn to every subschema until `text` compiles, then forbid undeclared keys in objects.
+
+    With `bounds_arrays`, the array sizes must also fit llama.cpp's limit for rewriting to stop. Raises EngineError if
+    the result does not compile.
+    """
     try:
         root = json.loads(text)
         if not bounds_arrays:  # A tool's schema may still shrink to fit the limits.
@@ -121,7 +124,8 @@ def _select_schema(text: str, rewrites: tuple[Callable[[Schema], None], ...], *,
     except (ValueError, RecursionError):
         validate_schema(text)  # Reports the error.
         return text
-    for schema in _walk(root):
+
+    for schema in _walk(root):  # Inline a reference in propertyNames, which the rewrites do not follow.
         names = schema.get("propertyNames")
         if isinstance(names, dict) and names.keys() == {"$ref"}:
             schema["propertyNames"] = resolve_ref(root, str(names["$ref"])) or names
@@ -130,12 +134,13 @@ def _select_schema(text: str, rewrites: tuple[Callable[[Schema], None], ...], *,
             rewrite(schema)
         if _is_enforceable(root) and not (bounds_arrays and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS):
             break
-    # Check before closing, which could make the branches of a oneOf look disjoint.
-    unclosed = json.dumps(root, ensure_ascii=False)
-    validate_schema(unclosed)
+
+    # Validate before forbidding undeclared keys, which could make the branches of a oneOf look disjoint.
+    open_schema = json.dumps(root, ensure_ascii=False)
+    validate_schema(open_schema)
     with suppress(TypeError, AttributeError):  # llguidance does not check the definitions that nothing refers to.
         _close_objects(root)
-    return json.dumps(root, ensure_ascii=False) if _is_enforceable(root) else unclosed
+    return json.dumps(root, ensure_ascii=False) if _is_enforceable(root) else open_schema
 
 
 def _is_enforceable(schema: object) -> bool:
@@ -165,56 +170,58 @@ def _narrow(schema: Schema) -> None:
         del schema["uniqueItems"]
     if isinstance(branches := schema.get("anyOf"), list):  # zod 3 writes `undefined` this way.
         schema["anyOf"] = [branch for branch in branches if branch != {"not": {}}]
+    # Restate lookaheads and some string formats as plain patterns, all of which must match.
     patterns = _split_lookahead(schema["pattern"]) if isinstance(schema.get("pattern"), str) else []
     format_name = str(schema.get("contentEncoding") or schema.get("format"))
     if format_name in _PATTERNS_BY_FORMAT:
         patterns.append(_PATTERNS_BY_FORMAT[format_name])
     all_of = schema.get("allOf", [])
     if patterns and isinstance(all_of, list):
-        schema["pattern"], *others = patterns
-        if others:
-            schema["allOf"] = all_of + [{"pattern": pattern} for pattern in others]
+        schema["pattern"], *other_patterns = patterns
+        if other_patterns:
+            schema["allOf"] = all_of + [{"pattern": pattern} for pattern in other_patterns]
     if isinstance(schema.get("propertyNames"), dict) and not schema.keys() & {"properties", "patternProperties"}:
         _narrow_property_names(schema)
 
 
 def _split_lookahead(pattern: str) -> list[str]:
-    """Return patterns without common lookaheads that together imply `pattern`."""
+    """Replace a known lookahead, which llguidance lacks, with plain patterns that together imply `pattern`."""
     if pattern == _ZOD_DURATION:
         return [re.sub(r"\(\?[!=][^)]*\)", "", pattern), "[YMWDHS]$"]
-    for lookahead, implying in _PATTERNS_BY_LOOKAHEAD.items():
+    for lookahead, replacement in _PATTERNS_BY_LOOKAHEAD.items():
         if pattern.startswith(lookahead):
-            return [f"^{pattern.removeprefix(lookahead)}", implying]
+            return [f"^{pattern.removeprefix(lookahead)}", replacement]
     if match := _LEADING_LOOKAHEAD.match(pattern):
         return [f"^{pattern[match.end() :]}", f"^{match[1]}"]
     return [pattern]
 
 
 def _narrow_property_names(schema: Schema) -> None:
-    """Restate the key type of a record or dict with `properties` or `patternProperties`."""
-    names = {key: value for key, value in schema["propertyNames"].items() if key not in {"title", "description"}}
-    if names.pop("type", "string") != "string":
+    """Restate `propertyNames` with `properties` or `patternProperties`, if its constraints allow that."""
+    annotations = {"title", "description"}
+    key_constraints = {key: value for key, value in schema["propertyNames"].items() if key not in annotations}
+    if key_constraints.pop("type", "string") != "string":
         return
-    if "pattern" in names:
-        names.pop("format", None)  # zod adds the pattern that defines the format.
-    values = schema.get("additionalProperties", True)
-    match names:
+    if "pattern" in key_constraints:
+        key_constraints.pop("format", None)  # zod adds the pattern that defines the format.
+    value_schema = schema.get("additionalProperties", True)
+    match key_constraints:
         case {"enum": list(keys), **rest} if not rest:
-            schema["properties"] = {key: values for key in keys if isinstance(key, str)}
+            schema["properties"] = {key: value_schema for key in keys if isinstance(key, str)}
         case {"pattern": str(pattern), **rest} if not rest:
-            schema["patternProperties"] = {pattern: values}
+            schema["patternProperties"] = {pattern: value_schema}
         case {"format": "uuid" | "uuid4", **rest} if not rest:
-            schema["patternProperties"] = {_UUID4: values}
-        case _ if names and names.keys() <= {"minLength", "maxLength"}:
-            min_length = names.get("minLength", 0)
-            max_length = names.get("maxLength", "")
-            schema["patternProperties"] = {f"^.{{{min_length},{max_length}}}$": values}
-        case _ if names:
+            schema["patternProperties"] = {_UUID4: value_schema}
+        case _ if key_constraints and key_constraints.keys() <= {"minLength", "maxLength"}:
+            min_length = key_constraints.get("minLength", 0)
+            max_length = key_constraints.get("maxLength", "")
+            schema["patternProperties"] = {f"^.{{{min_length},{max_length}}}$": value_schema}
+        case _ if key_constraints:  # These cannot be restated.
             return
-        case _:
+        case _:  # Any string is a valid key.
             pass
     del schema["propertyNames"]
-    if names:
+    if key_constraints:
         schema["additionalProperties"] = False
 
 
@@ -233,15 +240,16 @@ def _relax(schema: Schema) -> None:
 
 
 def _keep_structure(schema: Schema) -> None:
-    """Keep only valid keywords that describe the structure of a value."""
-    has_positions = bool(schema.keys() & {"prefixItems", "patternProperties"})
+    """As the last resort, delete all but the well-formed keywords that describe the structure of a value."""
+    # These two are deleted, so `items` or `additionalProperties` would wrongly cover their values too.
+    has_partial_schemas = bool(schema.keys() & {"prefixItems", "patternProperties"})
     for keyword, value in list(schema.items()):
         match keyword, value:
             case "properties" | "$defs" | "definitions", dict():
                 schema[keyword] = {name: _as_schema(item) for name, item in value.items()}
             case "anyOf" | "allOf", list():
                 schema[keyword] = list(map(_as_schema, value))
-            case "items" | "additionalProperties", _ if not has_positions:
+            case "items" | "additionalProperties", _ if not has_partial_schemas:
                 schema[keyword] = _as_schema(value)
             case "type", "array" | "boolean" | "integer" | "null" | "number" | "object" | "string" | list():
                 pass
@@ -258,19 +266,22 @@ def _as_schema(value: object) -> object:
 
 
 def _close_objects(root: object) -> None:
-    """Forbid undeclared keys in each object that declares some, unless it asks for more.
+    """Forbid undeclared keys in each object that declares some, unless it explicitly allows or needs other keys.
 
     Schemas that must all hold for one value, such as the members of an allOf, are closed together.
     """
-    groups = [_collect_group(schema, root) for schema in _walk(root) if "properties" in schema or _joins(schema)]
-    joined_ids = {id(member) for group in groups for member in group[1:]}  # These are closed with their group.
+    groups = [
+        _collect_group(schema, root) for schema in _walk(root) if "properties" in schema or _combines_schemas(schema)
+    ]
+    member_ids = {id(member) for group in groups for member in group[1:]}  # Only a group's first schema is closed.
     for group in groups:
         schema = group[0]
         declared = [key for member in group for key in member.get("properties", ())]
-        is_open = any(member.keys() & {"additionalProperties", "patternProperties"} for member in group)
-        needs_more = any(member.get("minProperties", 0) > len(declared) for member in group)
-        is_empty = not declared and not (schema is root and "properties" in schema)
-        if id(schema) in joined_ids or is_open or needs_more or is_empty:
+        sets_other_keys = any(member.keys() & {"additionalProperties", "patternProperties"} for member in group)
+        needs_other_keys = any(member.get("minProperties", 0) > len(declared) for member in group)
+        # Empty `properties` at the root, as for a tool without parameters, mean that no key is allowed.
+        is_free_form = not declared and not (schema is root and "properties" in schema)
+        if id(schema) in member_ids or sets_other_keys or needs_other_keys or is_free_form:
             continue
         properties = schema.setdefault("properties", {})
         required = [key for member in group for key in member.get("required", ())]
@@ -279,7 +290,7 @@ def _close_objects(root: object) -> None:
         schema["additionalProperties"] = False
 
 
-def _joins(schema: Schema) -> bool:
+def _combines_schemas(schema: Schema) -> bool:
     """Whether a schema combines several schemas for the same value."""
     return len(schema.get("allOf", ())) + len(schema.keys() & {"$ref", "anyOf", "oneOf"}) > 1
 

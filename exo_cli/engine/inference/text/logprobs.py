@@ -12,6 +12,7 @@ class LogprobBuffer:
     """Holds one request's logprobs until the output parser releases their text."""
 
     def __init__(self) -> None:
+        # (offset at which the token's text ends, logprob)
         self._pending: deque[tuple[int, SampledTokenLogprob]] = deque()
         self._text_length = 0
 
@@ -22,7 +23,7 @@ class LogprobBuffer:
         self._text_length += len(text)
 
     def pop_ready(self, buffered_characters: int) -> tuple[SampledTokenLogprob, ...]:
-        """Pop the logprobs of all text except the last `buffered_characters`."""
+        """Pop the logprobs of the tokens whose text the parser has emitted: all but the last `buffered_characters`."""
         ready = []
         released_length = self._text_length - buffered_characters
         while self._pending:

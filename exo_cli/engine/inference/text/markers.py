@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-_FENCE = re.compile(r"\s*(`{3,}(?=[^`]*$)|~{3,})(.*)")
+_FENCE = re.compile(r"\s*(?P<delimiter>`{3,}(?=[^`]*$)|~{3,})(?P<language>.*)")
 _INLINE_QUOTE = re.compile(
     r"""(?P<ticks>`++).*?(?<!`)(?P=ticks)(?!`)|(?P<open_ticks>`+)"""
     r"""|(?<![\w`)\]])[rbfRBF]{0,2}(?:(?P<quote>["'])(?:[^\\]|\\.)*?(?P=quote)|(?P<open_quote>["']))"""
@@ -15,14 +15,19 @@ class MarkerFinder:
     """Searches for the leftmost of several markers."""
 
     def __init__(self, markers: Iterable[str]) -> None:
-        ordered = sorted(set(markers) - {""}, key=len, reverse=True)
-        self._markers = re.compile("|".join(map(re.escape, ordered)) or "(?!)")
-        self._first_characters = re.compile("|".join(sorted({re.escape(marker[0]) for marker in ordered})) or "(?!)")
-        self._prefixes = {marker[:length] for marker in ordered for length in range(1, len(marker))}
-        self._max_length = len(ordered[0]) if ordered else 0
+        """Index the markers and their proper prefixes. The longest match wins, and `(?!)` matches nothing."""
+        longest_first = sorted(set(markers) - {""}, key=len, reverse=True)
+        self._markers = re.compile("|".join(map(re.escape, longest_first)) or "(?!)")
+        first_characters = sorted({re.escape(marker[0]) for marker in longest_first})
+        self._first_characters = re.compile("|".join(first_characters) or "(?!)")
+        self._prefixes = {marker[:length] for marker in longest_first for length in range(1, len(marker))}
+        self._max_length = len(longest_first[0]) if longest_first else 0
 
     def find(self, text: str) -> tuple[int, str]:
-        """Return a marker's position and the marker, or else the length of the text that cannot start one."""
+        """Return the index of the leftmost marker in `text`, and that marker.
+
+        Without a match, the marker is "", and the index is where an incomplete marker starts, or else `len(text)`.
+        """
         for candidate in self._first_characters.finditer(text):
             index = candidate.start()
             if match := self._markers.match(text, index):
@@ -56,14 +61,14 @@ class QuoteTracker:
         for line in lines:
             fence = _FENCE.fullmatch(line)
             if self._fence is None:
-                self._fence = Quote(fence[1], is_empty=True) if fence else None
+                self._fence = Quote(fence["delimiter"], is_empty=True) if fence else None
                 continue
-            if fence and fence[1].startswith(self._fence.delimiter):
-                language = fence[2].strip()
+            if fence and fence["delimiter"].startswith(self._fence.delimiter):
+                language = fence["language"].strip()
                 if not language and not self._n_nested_fences:
                     self._fence = None
                     continue
-                # Models nest fences of one length, which Markdown does not allow. An inner one names its language.
+                # Unlike Markdown, models nest equally long fences. One with a language opens, and one without closes.
                 self._n_nested_fences += 1 if language else -1
             if line.strip():
                 self._fence = self._fence._replace(is_empty=False)

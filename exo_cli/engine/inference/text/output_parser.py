@@ -57,14 +57,14 @@ class StopFilter:
             if start >= 0:
                 matches.append((start + len(stop), start))
         if matches:
-            end, start = min(matches)
+            end, start = min(matches)  # The earliest end wins, then the longest match.
             self.stopped = True
             self._buffer = ""
             self.matched_stop = pending[start:end]
             return pending[:start]
-        buffered = self._partial_match_length(pending)
-        self._buffer = pending[len(pending) - buffered :]
-        return pending[: len(pending) - buffered]
+        n_held_back = self._partial_match_length(pending)
+        self._buffer = pending[len(pending) - n_held_back :]
+        return pending[: len(pending) - n_held_back]
 
     def flush(self) -> str:
         """Return and clear the buffer when the stream ends without a match."""
@@ -180,6 +180,8 @@ ParserState = Literal["text", "reasoning", "call"]
 
 _Step = Generator[ParsedOutput, None, bool]
 """Yields output, and returns False if the parser needs more text."""
+_MarkerStep = Generator[ParsedOutput, None, bool | Partial]
+"""Yields output. Returns True if it consumed the text, False if that is plain text, or `Partial.MATCH` to wait."""
 _BLANK_LINES = re.compile(r"(?:[ \t]*\r?\n)*")
 _MAX_CHARACTERS_TO_QUOTE = 4
 """How much may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
@@ -188,8 +190,9 @@ _MAX_CHARACTERS_TO_QUOTE = 4
 class OutputParser:
     """Incremental parser for one response. Input is ignored once `is_finished` is set.
 
-    Blank lines after a marker are dropped. Stop strings apply only to content. A truncated or malformed tool call is
-    emitted as content, unless part of it has been streamed.
+    A response consists of sections (content, reasoning or tool calls), which markers such as `<think>` delimit. Blank
+    lines after a marker are dropped. Stop strings apply only to content. A truncated or malformed tool call is emitted
+    as content, unless part of it has been streamed.
 
     Text that looks like a call but lacks its markers, or is inside reasoning or a quotation, is held back. It is a
     call only if the response ends with it, without closing the reasoning or the quotation.
@@ -209,40 +212,47 @@ class OutputParser:
         streams_calls: bool = False,
     ) -> None:
         """Start in `initial_state`, the section that the prompt left open, which may already hold `prefill`."""
-        self._streamer = CallStreamer(tool_parser) if tool_parser and streams_calls else None
         self.reasoning_tokens = 0
         self._reasoning_budget: int | None = None
         self._end_of_reasoning: Choice | None = None
         self._is_over_budget = False
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None
+
         self._markers = reasoning_markers
+        self._streamer = CallStreamer(tool_parser) if tool_parser and streams_calls else None
         self._tool_parser = tool_parser
         self._parallel_tool_calls = parallel_tool_calls
         self._stop_filter = StopFilter(stops)
+
         self.is_finished = False
-        self._pending = self._call_text = ""
-        self._is_closing = self._is_complete = self._ends_after_calls = False
+        self._pending = ""  # Text that has arrived but is not parsed yet.
+        self._call_text = ""  # The open tool call, unless `_guide` holds it.
+        self._at_eof = False  # No more text will arrive.
+        self._is_complete = False  # Generation has ended without being truncated.
+        self._ends_after_calls = False  # Any further content ends the response instead of being emitted.
         self._may_reason = initial_state == "text" and not has_reasoned
         self._has_content = bool(prefill)
+
         self._json_schema = json_schema
         self._content_constraint: Constraint | None = json_schema
-        if tool_parser and json_schema is not None:
+        if tool_parser and json_schema is not None:  # The response may be a tool call instead of the JSON value.
             self._content_constraint = Choice(tool_parser.start_markers, json_schema)
-        starts = tool_parser.start_markers if tool_parser else ()
+        call_starts = tool_parser.start_markers if tool_parser else ()
         closers = reasoning_markers.closers if reasoning_markers else ()
         self._finders = {
-            "text": MarkerFinder([*starts, *closers]),
-            "reasoning": MarkerFinder([*starts, reasoning_markers.end if reasoning_markers else ""]),
-            "call": MarkerFinder([*starts, tool_parser.end if tool_parser else ""]),
+            "text": MarkerFinder([*call_starts, *closers]),
+            "reasoning": MarkerFinder([*call_starts, reasoning_markers.end if reasoning_markers else ""]),
+            "call": MarkerFinder([*call_starts, tool_parser.end if tool_parser else ""]),
         }
-        self._guide: GuidedCalls | None = None
-        self._enter(initial_state)
+        self._guide: GuidedCalls | None = None  # Follows the open call if a grammar constrains it.
+
+        self._enter_section(initial_state)
         self._quotes.feed(prefill)
-        self._is_at_start = not prefill and bool(reasoning_markers or tool_parser)
+        self._is_at_section_start = not prefill and bool(reasoning_markers or tool_parser)
         self._is_after_marker = initial_state == "reasoning"
         if tool_parser and initial_state == "call":
             self._open_call(tool_parser.call_prefix)
-            list(self._parse(""))
+            list(self._parse(""))  # Let the guide set the constraint for the first token.
 
     def limit_reasoning(self, tokens: int, end_marker: str) -> None:
         """Force the model to emit `end_marker` once it has reasoned for `tokens` tokens."""
@@ -268,15 +278,15 @@ class OutputParser:
 
     @property
     def step_text(self) -> str:
-        """The output that the constraint covers so far, if that is a step of a call."""
+        """The text generated so far under the current grammar of a tool call, or "" if no call is constrained."""
         return self._guide.step_text if self._guide else ""
 
     def allows(self, text: str) -> bool:
-        """Whether the current step of a call, if any, allows `text` next."""
+        """Whether the current grammar of a tool call, if any, allows `text` next."""
         return self._guide is None or self._guide.allows(text)
 
     def drop_constraint(self) -> bool:
-        """Continue without a constraint that the engine cannot enforce. Return False if the request depends on it."""
+        """Continue the open call without its grammar. Return False if it has none, or the request requires one."""
         if self._guide is None or self._guide.constraint is None or self._calls.requires_grammar:
             return False
         self._guide.abandon()
@@ -284,6 +294,7 @@ class OutputParser:
 
     @property
     def call_issues(self) -> dict[CallIssue, int]:
+        """The counts of the problems with this response's calls. The unary plus drops counts of zero."""
         return dict(+self._tool_parser.issues) if self._tool_parser else {}
 
     @property
@@ -307,17 +318,17 @@ class OutputParser:
         return self._tool_parser
 
     def feed(self, text: str, tokens: int = 0) -> Iterator[ParsedOutput]:
-        """Consume the text of the next `tokens` tokens."""
+        """Parse the text of the next `tokens` tokens and yield its outputs, including part of a streamed call."""
         if self._is_reasoning:
             self.reasoning_tokens += tokens
             if text and self._reasoning_budget is not None:  # A token without text is part of a character.
                 self._is_over_budget = self.reasoning_tokens >= self._reasoning_budget
         yield from self._parse(text)
-        is_streaming = self._state == "call" and not self.is_finished
-        if self._streamer and is_streaming:
-            call = self._guide.preview if self._guide else self._call_text
-            if call:
-                yield from self._limit_calls(self._streamer.update(call))
+        is_in_call = self._state == "call" and not self.is_finished
+        if self._streamer and is_in_call:
+            partial_call = self._guide.preview if self._guide else self._call_text
+            if partial_call:
+                yield from self._stop_after_single_call(self._streamer.update(partial_call))
 
     def feed_token(self, text: str) -> list[ParsedOutput]:
         """Consume one token's text and count the token on the last delta."""
@@ -325,7 +336,7 @@ class OutputParser:
 
     def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text. `is_complete` is false if generation was truncated."""
-        self._is_closing = True
+        self._at_eof = True
         self._is_complete = is_complete
         yield from self._parse("")
         if not self.is_finished and self._state == "call":
@@ -333,17 +344,18 @@ class OutputParser:
         yield from self._flush_stop_filter()
 
     def _parse(self, text: str) -> Iterator[ParsedOutput]:
+        """Append `text` to the pending text, and parse until the response is finished or more text is needed."""
         self._pending += text
         while not self.is_finished and (self._pending or self._guide):
             can_continue = yield from self._advance()
             if not can_continue:
                 return
 
-    def _enter(self, state: ParserState) -> None:
+    def _enter_section(self, state: ParserState) -> None:
         """Start a section after a marker."""
         self._state = state
         self._quotes = QuoteTracker()
-        self._is_at_start = self._is_after_marker = True
+        self._is_at_section_start = self._is_after_marker = True
 
     def _take(self, length: int) -> str:
         text = self._pending[:length]
@@ -351,34 +363,35 @@ class OutputParser:
         return text
 
     def _advance(self) -> _Step:
-        """Emit the pending text up to the next marker, and handle that. Return False if more text is needed."""
+        """Emit the pending text up to the next marker, then handle that marker. Return False if more text is needed."""
         if self._guide:
             return (yield from self._advance_guide(self._guide))
-        if self._is_at_start and self._state != "call":
+        if self._is_at_section_start and self._state != "call":
             return (yield from self._advance_start())
-        # Markers inside JSON strings are data.
-        is_data = self._json_schema is not None and self._state == "text"
-        if is_data:
+
+        is_json_content = self._json_schema is not None and self._state == "text"
+        if is_json_content:  # A marker inside a JSON string is data.
             index, marker = len(self._pending), ""
         else:
             index, marker = self._finders[self._state].find(self._pending)
-        if self._is_closing and not marker:  # The start of a marker can no longer become one.
+        if self._at_eof and not marker:  # An incomplete marker at the end of the stream is text.
             index = len(self._pending)
         yield from self._emit(self._take(index))
         if not marker or self.is_finished:
             return False
-        verdict = yield from self._on_marker(marker)
-        if verdict is False:
-            yield from self._emit(self._take(len(marker)))
-        return verdict is not Partial.MATCH
 
-    def _on_marker(self, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        """Handle the marker that starts the pending text.
+        consumed = yield from self._on_marker(marker)
+        if consumed is False:
+            yield from self._emit(self._take(len(marker)))
+        return consumed is not Partial.MATCH
+
+    def _on_marker(self, marker: str) -> _MarkerStep:
+        """Handle the marker that starts the pending text, by ending the current section or opening a call.
 
         Return True if it was consumed, False if it is ordinary text here, or `Partial.MATCH` if more text must decide.
         """
         if self._state == "call":
-            if self._calls.ends_in_value(self._call_text):
+            if self._calls.ends_in_value(self._call_text):  # The marker is inside an argument's value.
                 return False
             if marker == self._calls.end:
                 self._call_text += self._take(len(marker))
@@ -388,175 +401,198 @@ class OutputParser:
             return (yield from self._on_call_marker(0, marker))
         if self._state == "text":
             return (yield from self._on_closer())
+        # The marker ends the reasoning, unless the model is only quoting it.
         is_quoted = self._is_quoted(marker)
         if is_quoted is Partial.MATCH:
             return Partial.MATCH
         if is_quoted:
             return False
         self._take(len(marker))
-        self._enter("text")
+        self._enter_section("text")
         return True
 
     def _is_quoted(self, marker: str) -> bool | Partial:
-        """Whether a quotation on this line closes right after `marker`. Any other end of reasoning is the real one."""
+        """Whether the end-of-reasoning `marker` is quoted: an open quotation on this line closes right after it.
+
+        Return `Partial.MATCH` if more text must decide. A marker that the reasoning budget forced is never quoted.
+        """
         quote = None if self._is_over_budget else self._quotes.inline_quote
         if quote is None:
             return False
-        mark = quote.delimiter[0]
+        quote_character = quote.delimiter[0]
         rest = self._pending[len(marker) :]
         gap = rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
-        # Before a letter, the mark belongs to the answer, as in "I'll".
-        no_letter = r"(?!\w)" if self._is_closing else r"\W"
-        if re.match(gap + mark + no_letter, rest):
+        # A quote character before a letter does not close the quotation, as in "I'll".
+        no_letter = r"(?!\w)" if self._at_eof else r"\W"
+        if re.match(gap + quote_character + no_letter, rest):
             return True
-        if re.fullmatch(f"{gap}{mark}?", rest) and not self._is_closing:
+        if re.fullmatch(f"{gap}{quote_character}?", rest) and not self._at_eof:
             return Partial.MATCH
         return False
 
     def _advance_start(self) -> _Step:
-        """Handle what can only begin a section: blank lines, reasoning, wrappers and calls without markers."""
+        """Parse the start of a section, where blank lines, opening markers and calls without markers can occur.
+
+        Return False if more text is needed.
+        """
         text = self._pending.lstrip()
-        if not text and not self._is_closing:
+        if not text and not self._at_eof:
             return False
         if self._state == "text" and text:
-            verdict = self._skip_opener(text)
-            if verdict is False and self._tool_parser:
-                verdict = yield from self._on_leading_call(text)
-            if verdict is not False:
-                return verdict is True
+            consumed = self._skip_opener(text)
+            if consumed is False and self._tool_parser:
+                consumed = yield from self._on_leading_call(text)
+            if consumed is Partial.MATCH:
+                return False
+            if consumed:
+                return True
+        # The section's body starts here. Drop the blank lines before it, or all of a body that is only whitespace.
         if self._is_after_marker and (blank := _BLANK_LINES.match(self._pending)):
             self._take(blank.end() if text else len(self._pending))
-        self._is_at_start = self._may_reason = False
+        self._is_at_section_start = self._may_reason = False
         return True
 
     def _skip_opener(self, text: str) -> bool | Partial:
-        """Consume a wrapper or the start of reasoning, if `text` begins with one. Return as `_on_marker` does."""
+        """Consume the marker that `text` begins with, if it opens reasoning or wraps the content.
+
+        Return whether a marker was consumed, or `Partial.MATCH` if more text could complete one.
+        """
         if (markers := self._markers) is None:
             return False
         candidates = (*markers.wrappers, markers.start) if self._may_reason else markers.wrappers
         for marker in candidates:
             if text.startswith(marker.lstrip()):
                 self._pending = text.removeprefix(marker.lstrip())
-                self._may_reason = marker == markers.message_start
-                self._enter("reasoning" if marker == markers.start else "text")
+                self._may_reason = marker == markers.message_start  # Reasoning can only begin a message.
+                self._enter_section("reasoning" if marker == markers.start else "text")
                 return True
-        is_partial = not self._is_closing and any(marker.lstrip().startswith(text) for marker in candidates)
+        is_partial = not self._at_eof and any(marker.lstrip().startswith(text) for marker in candidates)
         return Partial.MATCH if is_partial else False
 
-    def _on_leading_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        """Handle a call, with or without its marker, that begins the section `text`. Return as `_on_marker` does."""
+    def _on_leading_call(self, text: str) -> _MarkerStep:
+        """Handle a tool call, with or without its start marker, at the beginning of the content `text`."""
         index, marker = self._finders["text"].find(self._pending)
-        if not self._pending[:index].strip():
+        starts_with_marker = not self._pending[:index].strip()  # The marker may be incomplete.
+        if starts_with_marker:
             if marker in self._calls.start_markers:
                 return (yield from self._on_call_marker(index, marker))
-            if not self._is_closing:
+            if not self._at_eof:
                 return Partial.MATCH
+
+        # JSON content is never a call. If the format has a start marker, a call may omit it only before any content.
         if self._json_schema is not None or (self._has_content and self._calls.start):
             return False
-        is_call = self._calls.match_unmarked_call(text)
-        bare = self._calls.bare_opener.match(text)
-        if is_call is True:
+        is_native_call = self._calls.match_unmarked_call(text)
+        bare_opener = self._calls.bare_opener.match(text)
+        if is_native_call is True:  # The format has no start marker, so this is an ordinary call.
             self._pending = text
             self._open_call("")
             return True
-        if Partial.MATCH in (is_call, bare) and not self._is_closing:
+        if Partial.MATCH in (is_native_call, bare_opener) and not self._at_eof:
             return Partial.MATCH
-        if not isinstance(bare, re.Match):
+        if not isinstance(bare_opener, re.Match):
             return False
-        name = bare.groupdict().get("name")
-        if self._calls.start and name and name not in self._calls.tools:
+        name = bare_opener.groupdict().get("name")
+        names_unknown_tool = name and name not in self._calls.tools
+        if self._calls.start and names_unknown_tool:
             return False
         return (yield from self._on_misplaced_call(text))
 
-    def _on_call_marker(self, index: int, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        """Open a call if one follows the `marker` at `index` of the pending text. Return as `_on_marker` does."""
+    def _on_call_marker(self, index: int, marker: str) -> _MarkerStep:
+        """Open a tool call if one follows the start `marker` at `index` of the pending text."""
         rest = self._pending[index + len(marker) :]
         quote = self._quotes.quote
-        is_in_place = quote is None and self._state == "text"
-        if quote and (quote.is_empty or self._state == "reasoning"):
+        is_in_unquoted_content = quote is None and self._state == "text"
+        if quote and (quote.is_empty or self._state == "reasoning"):  # The model is only quoting the marker.
             return False
-        is_on_own_line = is_in_place and not self._quotes.line.strip() and rest.startswith("\n")
+        is_on_own_line = is_in_unquoted_content and not self._quotes.line.strip() and rest.startswith("\n")
+        # Prose may mention the marker, so the start of a call must follow it, unless it is alone on its line.
         if self._json_schema is None and not is_on_own_line:
             if (opener := self._calls.opener.match(rest)) is None:
                 return False
             if opener is Partial.MATCH:
-                return False if self._is_closing else Partial.MATCH
-        if not is_in_place:
+                return False if self._at_eof else Partial.MATCH
+        if not is_in_unquoted_content:
             return (yield from self._on_misplaced_call(self._pending[index:]))
         yield from self._flush_stop_filter()
         self._pending = rest
         self._open_call(marker)
         return True
 
-    def _on_misplaced_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
+    def _on_misplaced_call(self, text: str) -> _MarkerStep:
         """Handle what looks like a call but lacks its marker, or is inside reasoning or a quotation.
 
-        `text` ends the pending text. It is held back while it could be all calls, and emitted as calls only if the
-        response ends with it. Return as `_on_marker` does.
+        `text` is the end of the pending text. It is held back as long as it could consist only of calls, and is emitted
+        as calls only if the response ends with it.
         """
-        if self._markers and self._state == "reasoning" and self._markers.end in text:
+        if self._markers and self._state == "reasoning" and self._markers.end in text:  # The call was only a draft.
             return False
         wrappers = self._markers.wrappers if self._markers else ()
-        sections = self._calls.split_sections(text, wrappers, is_complete=self._is_closing)
+        sections = self._calls.split_sections(text, wrappers, is_complete=self._at_eof)
         if sections is None:
             return False
-        if not self._is_closing:
+        if not self._at_eof:
             return Partial.MATCH
         calls = self._calls.parse_misplaced(sections) if self._is_complete else []
         if not calls:
             return False
         self._pending = ""
         yield from self._flush_stop_filter()
-        yield from self._limit_calls(calls)
+        yield from self._stop_after_single_call(calls)
         return True
 
-    def _on_closer(self) -> Generator[ParsedOutput, None, bool | Partial]:
-        """Drop the markers that close the content, if a message, a call or the end of the response follows."""
+    def _on_closer(self) -> _MarkerStep:
+        """Drop markers that close the content, like `</answer>`, if a message, a call or the stream's end follows."""
         assert self._markers is not None, "a closer was found"
         closers = self._markers.closers
         rest = self._pending
         while closer := next(filter(rest.startswith, closers), None):
             rest = rest.removeprefix(closer).lstrip()
         call_starts = self._tool_parser.start_markers if self._tool_parser else ()
-        followers = (self._markers.message_start, *call_starts)
-        if not self._is_closing and any(marker.startswith(rest) and marker != rest for marker in closers + followers):
+        next_starts = (self._markers.message_start, *call_starts)
+        may_become_marker = any(marker.startswith(rest) and marker != rest for marker in closers + next_starts)
+        if may_become_marker and not self._at_eof:
             return Partial.MATCH
-        if rest and not rest.startswith(tuple(filter(None, followers))):
+        if rest and not rest.startswith(tuple(filter(None, next_starts))):  # More content follows the closer.
             return False
         yield from self._flush_stop_filter()
         self._pending = rest
-        self._enter("text")
+        self._enter_section("text")
         return True
 
     def _open_call(self, marker: str, tool: Tool | None = None, *, is_constrained: bool = True) -> None:
+        """Start a tool call after `marker`, under a grammar if possible. `tool` is given if `marker` names it."""
         self._state = "call"
         self._content_constraint = None
         self._may_reason = False
         if is_constrained and self._calls.is_constrained:
-            text_markers = (self._markers.start, self._markers.end) if self._markers else ()
-            self._guide = GuidedCalls(self._calls, marker, tool, text_markers)
+            quotable_markers = (self._markers.start, self._markers.end) if self._markers else ()
+            self._guide = GuidedCalls(self._calls, marker, tool, quotable_markers)
         else:
             self._call_text = marker
             self._calls.issues["unconstrained"] += 1
 
     def _advance_guide(self, guide: GuidedCalls) -> _Step:
-        """Feed the pending text to the guide and emit its calls. Once it is done, parse the text that it has left."""
+        """Feed the pending text to the `guide` of a constrained call, and emit the calls that it completes.
+
+        Once the guide is done, take back the text that it did not consume. Return False if more text is needed.
+        """
         for call in guide.feed(self._take(len(self._pending))):
             yield from self._emit_calls([call])
             if self.is_finished:
                 return False
-        if guide.state in ("open", "between") and not self._is_closing:
+        if guide.state in ("open", "between") and not self._at_eof:  # The section of calls goes on.
             return False
         self._guide = None
-        self._pending = "" if guide.state == "between" else guide.text
-        if guide.state in ("open", "abandoned"):
+        self._pending = "" if guide.state == "between" else guide.text  # Text between calls is dropped.
+        if guide.state in ("open", "abandoned"):  # Parse the unfinished call again, without a grammar.
             self._call_text = guide.marker
         else:
-            # A model that has not learned the format goes on to invent the result.
+            # Allow no content after these calls: a model that has not learned the format would invent their results.
             self._ends_after_calls = (
                 guide.state == "left" or self._calls.requires_grammar or self._calls.format.is_generic
             )
-            self._enter("text")
+            self._enter_section("text")
         return True
 
     def _emit(self, text: str) -> Iterator[ParsedOutput]:
@@ -584,13 +620,13 @@ class OutputParser:
         """Emit the open call. A malformed or truncated one becomes content, unless part of it has been streamed."""
         text = self._call_text
         self._call_text = ""
-        self._enter("text")
+        self._enter_section("text")
         calls = self._calls.parse(text) if is_complete else []
         if calls:
             yield from self._emit_calls(calls)
             return
         self._calls.issues["malformed" if is_complete else "truncated"] += 1
-        self._is_at_start = self._ends_after_calls = False
+        self._is_at_section_start = self._ends_after_calls = False
         if not (self._streamer and self._streamer.has_started):
             yield from self._emit(text)
             self._quotes = QuoteTracker()
@@ -598,13 +634,14 @@ class OutputParser:
             self._streamer.finish([])
 
     def _emit_calls(self, tool_calls: Sequence[ToolCall]) -> Iterator[ParsedOutput]:
-        return self._limit_calls(self._streamer.finish(tool_calls) if self._streamer else tool_calls)
+        return self._stop_after_single_call(self._streamer.finish(tool_calls) if self._streamer else tool_calls)
 
-    def _limit_calls(self, outputs: Iterable[ParsedOutput]) -> Iterator[ParsedOutput]:
-        """Finish after the first complete call, unless parallel calls are allowed."""
+    def _stop_after_single_call(self, outputs: Iterable[ParsedOutput]) -> Iterator[ParsedOutput]:
+        """Pass outputs through, and finish the response after one complete call unless parallel calls are allowed."""
         for output in outputs:
             yield output
-            if isinstance(output, ToolCall) and output.arguments and not self._parallel_tool_calls:
+            is_whole_call = isinstance(output, ToolCall) and output.arguments  # A streamed header has no arguments.
+            if is_whole_call and not self._parallel_tool_calls:
                 self.is_finished = True
                 return
 
@@ -659,41 +696,43 @@ class HarmonyParser(OutputParser):
         if not self._is_in_header:
             return (yield from super()._advance())
         text = self._pending.lstrip()
-        header, has_message, rest = self._pending.partition(_MESSAGE)
-        is_header = any(text.startswith(start) or start.startswith(text) for start in _FIRST_HEADERS)
-        if is_header and has_message:
+        header, is_header_complete, rest = self._pending.partition(_MESSAGE)
+        may_be_header = any(text.startswith(start) or start.startswith(text) for start in _FIRST_HEADERS)
+        if may_be_header and is_header_complete:
             self._pending = rest
             self._start_message(header + _MESSAGE)
-        elif is_header and not self._is_closing:
+        elif may_be_header and not self._at_eof:
             return False
-        elif text.startswith("<|") and is_header and TO_FUNCTIONS not in text:
+        elif text.startswith("<|") and may_be_header and TO_FUNCTIONS not in text:  # Drop a truncated header.
             self._pending = ""
         else:  # The model is not using the Harmony format, or was cut off.
             self._is_in_header = False
-            self._enter("text")
+            self._enter_section("text")
         return True
 
-    def _on_leading_call(self, text: str) -> Generator[ParsedOutput, None, bool | Partial]:
+    def _on_leading_call(self, text: str) -> _MarkerStep:
+        """Handle a tool call that the model wrote at the start of its content, without addressing it to a tool."""
         if self._json_schema is not None:
             return False
-        bare = self._calls.bare_opener.match(text)
-        if bare is None:
+        bare_opener = self._calls.bare_opener.match(text)
+        if bare_opener is None:
             return False
-        if bare is Partial.MATCH:
-            return False if self._is_closing else Partial.MATCH
+        if bare_opener is Partial.MATCH:
+            return False if self._at_eof else Partial.MATCH
         return (yield from self._on_misplaced_call(text))
 
-    def _on_marker(self, marker: str) -> Generator[ParsedOutput, None, bool | Partial]:
-        """End the message if another one or the end of the response follows."""
+    def _on_marker(self, marker: str) -> _MarkerStep:
+        """End the message at `marker` if another message's header or the end of the response follows."""
         rest = self._pending[len(marker) :]
         is_forced_end = self._is_over_budget and self._is_reasoning
         if not rest.startswith(_NEXT_HEADERS) and not is_forced_end:
-            if not any(header.startswith(rest) for header in _NEXT_HEADERS):
+            may_become_header = any(header.startswith(rest) for header in _NEXT_HEADERS)
+            if not may_become_header:
                 return False
-            if not self._is_closing:
+            if not self._at_eof:
                 return Partial.MATCH
         if self._state == "call":
-            if rest and self._calls.ends_in_value(self._call_text):
+            if rest and self._calls.ends_in_value(self._call_text):  # The marker is inside an argument's value.
                 return False
             yield from self._finish_call(is_complete=True)
         yield from self._flush_stop_filter()
@@ -702,14 +741,15 @@ class HarmonyParser(OutputParser):
         return True
 
     def _start_message(self, header: str) -> None:
+        """Enter the section that a message's `header` names: a tool call, reasoning or content."""
         self._is_in_header = False
         if self._tool_parser and TO_FUNCTIONS in header:
             tool = self._tool_parser.tools.get(get_harmony_recipient(header))
             self._open_call(header, tool, is_constrained=tool is not None)
         elif "<|channel|>analysis" in header:
-            self._enter("reasoning")
+            self._enter_section("reasoning")
         else:
-            self._enter("text")
+            self._enter_section("text")
             self._content_constraint = self._json_schema
 
 
@@ -749,13 +789,15 @@ def create_output_parser(
         # Check only the end of the prompt, because messages may quote the marker.
         if prompt_end.rstrip().endswith(reasoning_markers.start):
             initial_state = "reasoning"
-        if initial_state == "reasoning" and (params.must_call or resolve_enable_thinking(params) is False):
+        skips_reasoning = params.must_call or resolve_enable_thinking(params) is False
+        if initial_state == "reasoning" and skips_reasoning:  # Close the reasoning that the template opened.
             initial_state = "text"
             prompt_suffix = f"\n{reasoning_markers.end}\n\n{reasoning_markers.content_start}"
     if tool_parser is not None and params.must_call:
         initial_state = "call"
         prompt_suffix = prompt_suffix + tool_parser.call_prefix
-    markers = None if params.json_schema is not None else reasoning_markers
+
+    markers = None if params.json_schema is not None else reasoning_markers  # JSON output has no reasoning.
     has_reasoned = False
     if markers is not None:
         reasoning_ends = (markers.end, markers.content_start or markers.end)
@@ -775,6 +817,7 @@ def _get_parser_options(params: ChatParams) -> dict[str, Any]:
 def _create_tool_parser(
     task_id: str, params: ChatParams, get_tool_format: Callable[[], ToolCallFormat], supports_grammar: bool
 ) -> ToolCallParser | None:
+    """Return the parser for a request's tool calls, or None if no tool is enabled. Raises EngineError."""
     if params.must_call and not params.enabled_tools:
         raise EngineError(f"tool_choice {params.tool_choice!a} does not match any tool", "bad_request")
     if not params.enabled_tools:
@@ -782,7 +825,7 @@ def _create_tool_parser(
     if requires_tool_grammar(params) and not supports_grammar:
         raise EngineError("this model's tokenizer does not support strict tools or JSON schemas", "bad_request")
     tool_format = select_tool_format(params, get_tool_format())
-    n_calls = sum(len(message.calls) for message in params.messages)
+    n_earlier_calls = sum(len(message.calls) for message in params.messages)
     return ToolCallParser(
         task_id,
         tool_format,
@@ -790,7 +833,7 @@ def _create_tool_parser(
         is_constrained=supports_grammar,
         requires_grammar=params.must_call or requires_tool_grammar(params),
         only_offered_tools=bool(params.only_offered_tools),
-        n_earlier_calls=n_calls,
+        n_earlier_calls=n_earlier_calls,
     )
 
 
@@ -798,22 +841,26 @@ def _create_harmony_parser(
     params: ChatParams, prompt_end: str, tool_parser: ToolCallParser | None
 ) -> tuple[str, OutputParser]:
     """Return the prompt suffix and the parser for gpt-oss. Output that has no channel headers gets the plain parser."""
-    is_in_content = prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start)
-    content_start = "" if is_in_content else HARMONY_MARKERS.content_start
+    is_in_final_channel = prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start)
+    open_final_channel = "" if is_in_final_channel else HARMONY_MARKERS.content_start
     has_native_tools = tool_parser is not None and tool_parser.format is TOOL_FORMATS["harmony"]
     options = _get_parser_options(params)
+
     if tool_parser is not None and params.must_call:
-        prompt_suffix = ("" if has_native_tools else content_start) + tool_parser.call_prefix
+        prompt_suffix = ("" if has_native_tools else open_final_channel) + tool_parser.call_prefix
         return prompt_suffix, OutputParser(params.stop, None, tool_parser, initial_state="call", **options)
+
     has_schema = params.json_schema is not None
-    has_only_content = is_in_content and has_schema
+    has_only_content = is_in_final_channel and has_schema
+    # Without Harmony's own calls, JSON or a generic call must go in the final channel.
     needs_final_channel = not has_native_tools and (has_schema or tool_parser is not None)
     if has_only_content or needs_final_channel:
-        return content_start, OutputParser(params.stop, None, tool_parser, **options)
-    if not is_in_content and resolve_enable_thinking(params) is not False:
+        return open_final_channel, OutputParser(params.stop, None, tool_parser, **options)
+
+    if not is_in_final_channel and resolve_enable_thinking(params) is not False:  # The model chooses its channel.
         return "", HarmonyParser(params.stop, tool_parser, **options)
-    if has_native_tools and not is_in_content:
+    if has_native_tools and not is_in_final_channel:
         # Skip reasoning, but let the model choose between the channels for calls and content.
         prompt_suffix = f"{HARMONY_MARKERS.start}{HARMONY_MARKERS.end}<|start|>assistant<|channel|>"
         return prompt_suffix, HarmonyParser(params.stop, tool_parser, header="<|channel|>", **options)
-    return content_start, HarmonyParser(params.stop, tool_parser, header=None, **options)
+    return open_final_channel, HarmonyParser(params.stop, tool_parser, header=None, **options)

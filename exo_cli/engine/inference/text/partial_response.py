@@ -18,7 +18,10 @@ def resolve_seed(params: ChatParams) -> int:
 
 
 def attach_tokens(outputs: Sequence[ParsedOutput], *tokens: GeneratedToken) -> list[ParsedOutput]:
-    """Report `tokens` with the first of their outputs, so that a checkpoint covers everything a client has received."""
+    """Attach the generated `tokens` to the first output, or to a new empty delta if that is not text.
+
+    The tokens go first, so that the checkpoint for resuming a response covers all that the client has received.
+    """
     first = outputs[0] if outputs else None
     if isinstance(first, TextDelta):
         delta = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, tokens)
@@ -27,7 +30,10 @@ def attach_tokens(outputs: Sequence[ParsedOutput], *tokens: GeneratedToken) -> l
 
 
 def merge_replayed(outputs: Iterable[ParsedOutput]) -> list[ParsedOutput]:
-    """Merge the output of a checkpoint's tokens into few deltas, which neither count nor report those tokens again."""
+    """Merge the outputs of replayed tokens into one delta per run of the same kind. Tool calls pass through.
+
+    The deltas carry no tokens and count none, since an earlier attempt has reported those.
+    """
     merged: list[ParsedOutput] = []
     visible = filter(is_visible, outputs)
     for kind, group in groupby(visible, lambda output: output.kind if isinstance(output, TextDelta) else None):

@@ -72,18 +72,25 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         return _prepare_raw_prompt(params, formats.infill_format)
     if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
+
+    # Normalize the request. A final empty assistant message has nothing to continue.
     params = params.model_copy(update={"think": _resolve_think(params), "json_schema": build_response_schema(params)})
     empty_answer = ChatMessage(role="assistant", content="")
     if len(params.messages) > 1 and params.messages[-1] == empty_answer:
         params = params.model_copy(update={"messages": params.messages[:-1]})
     prefill = _get_prefill(params)
+
+    # Render the prompt.
     get_tool_format = partial(detect_tool_format, formats.template)
     is_output_marker = partial(_is_output_marker, formats.reasoning_markers, get_tool_format)
     render = partial(_render, formats)
-    escaped = preserve_reasoning(formats.control_tokens.escape_request(params, is_output_marker), formats.template)
+    escaped = formats.control_tokens.escape_request(params, is_output_marker)
+    escaped = preserve_reasoning(escaped, formats.template)
     text = render(inline_reasoning(escaped, formats.reasoning_markers, render), prefill=bool(prefill))
+
+    # Create the parser, in the state in which the prompt leaves the response.
     markers = formats.reasoning_markers
-    prompt_end, content = _find_open_section(text, prefill, markers)
+    prompt_end, prefilled_content = _find_open_section(text, prefill, markers)
     request_id = params.checkpoint.request_id if params.checkpoint else task_id
     forced_start, parser = create_output_parser(
         request_id,
@@ -92,7 +99,7 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         add_answer_wrapper(markers, formats.template, escaped, render),
         get_tool_format,
         supports_grammar=formats.supports_grammar,
-        prefill=content,
+        prefill=prefilled_content,
     )
     if markers and params.reasoning_budget is not None and formats.supports_grammar:
         parser.limit_reasoning(params.reasoning_budget, markers.end)
@@ -102,7 +109,11 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
 
 
 def _find_open_section(text: str, prefill: str, markers: ReasoningMarkers | None) -> tuple[str, str]:
-    """Return the end of the prompt, from which the parser learns its first section, and the content so far."""
+    """Return the end of the prompt `text`, and the part of the assistant's `prefill` that is content.
+
+    The parser infers from that end whether it starts in reasoning, so a prefill is represented by the marker that opens
+    its last section.
+    """
     if not prefill or markers is None:
         return text[-MAX_MARKER_CHARACTERS:], prefill
     is_in_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
@@ -113,6 +124,7 @@ def _find_open_section(text: str, prefill: str, markers: ReasoningMarkers | None
 
 
 def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False) -> str:
+    """Render a request with the chat template, after turning any tools that it cannot render into plain messages."""
     template_params = inline_tools(
         params,
         partial(detect_tool_format, formats.template),
@@ -137,7 +149,10 @@ def _is_output_marker(
 
 
 def _resolve_think(params: ChatParams) -> bool | None:
-    """Combine the ways to switch reasoning, so that the template and the parser agree."""
+    """Return whether the request turns reasoning on or off, or None for the model's default.
+
+    `think` overrides the template kwargs, which override the effort. The template and the parser share the result.
+    """
     template_kwargs = params.template_kwargs or {}
     switches = [params.think, *(template_kwargs.get(name) for name in THINKING_VARIABLES)]
     for value in switches:
@@ -147,14 +162,12 @@ def _resolve_think(params: ChatParams) -> bool | None:
 
 
 def _get_prefill(params: ChatParams) -> str:
-    """Return the text that the response continues. A grammar cannot start mid-text, so it needs a new turn."""
-    if (
-        params.json_schema is not None
-        or params.must_call
-        or (params.template_kwargs or {}).get("add_generation_prompt")
-    ):
+    """Return the content of a final assistant message if the response is to continue it, or else ""."""
+    needs_grammar = params.json_schema is not None or params.must_call  # A grammar cannot start mid-text.
+    asks_for_new_turn = (params.template_kwargs or {}).get("add_generation_prompt")
+    if needs_grammar or asks_for_new_turn:
         return ""
-    for message in reversed(params.messages):
+    for message in reversed(params.messages):  # An assistant turn with tool calls cannot be continued.
         if message.role != "assistant":
             break
         if message.calls:
@@ -163,6 +176,7 @@ def _get_prefill(params: ChatParams) -> str:
 
 
 def _prepare_raw_prompt(params: ChatParams, infill_format: InfillFormat | None) -> tuple[Prompt, OutputParser]:
+    """Build a completion prompt without the chat template. With a suffix, it is a fill-in-the-middle prompt."""
     content = params.prompt_token_ids or "".join(message.content for message in params.messages)
     stops = params.stop
     if params.suffix:

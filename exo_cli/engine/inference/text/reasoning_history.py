@@ -36,10 +36,10 @@ def preserve_reasoning(params: ChatParams, template: ChatTemplate) -> ChatParams
 def inline_reasoning(
     params: ChatParams, markers: ReasoningMarkers | None, render: Callable[[ChatParams], str]
 ) -> ChatParams:
-    """Move the reasoning of the calls since the last user message into their content, if only that renders it.
+    """Move the reasoning of earlier tool calls into their content, for templates that ignore the reasoning field.
 
-    Earlier calls are included if a template variable keeps reasoning.
-    A template that removes reasoning from the content too, or adds an empty section of its own, is left alone.
+    This covers the calls since the last user message, or all calls if a template variable keeps reasoning. A template
+    that removes reasoning from the content too, or adds an empty section of its own, is left alone.
     """
     if markers is None or markers.wrappers:  # Such a format wraps the content, so reasoning cannot go inside it.
         return params
@@ -49,13 +49,14 @@ def inline_reasoning(
     keeps_all_turns = any(item in _PRESERVING_VALUES.items() for item in template_kwargs.items())
     if keeps_all_turns:
         start = 0
-    layouts = dict[bool, tuple[str, str] | None]()
+    # A layout is the text before and after the reasoning. Probe once for calls with text, and once for those without.
+    layout_by_has_text = dict[bool, tuple[str, str] | None]()
     for index, message in enumerate(messages[start:], start):
         if message.calls and message.reasoning:
             has_text = bool(message.content)
-            if has_text not in layouts:
-                layouts[has_text] = _select_layout(markers, partial(_render_probe, params, render), message)
-            if layout := layouts[has_text]:
+            if has_text not in layout_by_has_text:
+                layout_by_has_text[has_text] = _select_layout(markers, partial(_render_probe, params, render), message)
+            if layout := layout_by_has_text[has_text]:
                 messages[index] = _move_reasoning(message, *layout)
     return params.model_copy(update={"messages": tuple(messages)})
 
@@ -69,19 +70,20 @@ def _select_layout(
     is for gpt-oss, whose template writes a call's content as reasoning.
     """
     call = message.calls[0].model_copy(update={"arguments": "{}"})
-    probe = ChatMessage(role="assistant", content=message.content and "text", reasoning=_REASONING, calls=(call,))
+    content = "text" if message.content else ""
+    probe = ChatMessage(role="assistant", content=content, reasoning=_REASONING, calls=(call,))
     if _REASONING in render_turn(probe):
         return None
     for layout in ((f"{markers.start}\n", f"\n{markers.end}\n"), ("", "\n\n")):
         before, found, after = render_turn(_move_reasoning(probe, *layout)).partition(_REASONING)
-        is_open = before.count(markers.start) == 1 and markers.end not in before.partition(markers.start)[2]
-        if found and is_open and markers.end in after:
+        is_inside_markers = before.count(markers.start) == 1 and markers.end not in before.partition(markers.start)[2]
+        if found and is_inside_markers and markers.end in after:
             return layout
     return None
 
 
 def _render_probe(params: ChatParams, render: Callable[[ChatParams], str], message: ChatMessage) -> str:
-    """Return the text between a question and the result of the call in `message`, which another call follows."""
+    """Render the tool call `message` in a probe conversation. Return the text of its turn, or "" if that fails."""
     result = ChatMessage(role="tool", content=_RESULT, call_id=message.calls[0].id)
     next_call = ChatMessage(role="assistant", content="", calls=message.calls)
     messages = (ChatMessage(role="user", content=_QUESTION), message, result, next_call, result)

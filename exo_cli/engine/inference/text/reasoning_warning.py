@@ -12,7 +12,7 @@ from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
 def explain_missing_reasoning(
     params: ChatParams, markers: ReasoningMarkers | None, render: Callable[[ChatParams], str], *, has_prefill: bool
 ) -> str | None:
-    """Return a warning, or None if the model was free to reason and chose not to."""
+    """Return a warning that says why a response has no reasoning, or None if the model just chose not to reason."""
     if markers is None:
         cause = "this model does not reason"
     elif params.json_schema is not None:
@@ -29,32 +29,35 @@ def explain_missing_reasoning(
 
 
 def _find_template_cause(params: ChatParams, markers: ReasoningMarkers, render: Callable[[ChatParams], str]) -> str:
-    """Compare the request with a bare question, and name the first difference that stops the reasoning."""
-    bare = params.model_copy(update={"messages": (PROBE_QUESTION,), "tools": (), "template_kwargs": None})
-    with_system = params.messages[:1] if params.messages[0].role in ("system", "developer") else ()
+    """Return why the chat template turns reasoning off for this request, or "" if it does not.
+
+    To find the cause, add the request's system message, and then its tools, to a bare question.
+    """
+    bare_request = params.model_copy(update={"messages": (PROBE_QUESTION,), "tools": (), "template_kwargs": None})
+    system = params.messages[:1] if params.messages[0].role in ("system", "developer") else ()
     variants = {
-        "when there is a system message": bare.model_copy(update={"messages": (*with_system, PROBE_QUESTION)}),
-        "when tools are offered": bare.model_copy(update={"tools": params.tools}),
+        "when there is a system message": bare_request.model_copy(update={"messages": (*system, PROBE_QUESTION)}),
+        "when tools are offered": bare_request.model_copy(update={"tools": params.tools}),
     }
 
-    def has_switch(request: ChatParams) -> bool:
+    def obeys_think_option(request: ChatParams) -> bool:
         return render(request) != render(request.model_copy(update={"think": False}))
 
-    def is_off(request: ChatParams) -> bool:
+    def is_reasoning_off(request: ChatParams) -> bool:
         text = render(request).rstrip()
         if text.endswith((markers.start, markers.end)) and not markers.message_start:
-            return text.endswith(markers.end)
-        if has_switch(bare):
-            return not has_switch(request)
-        # Without a switch, a template may ask for reasoning in its default system prompt.
-        return markers.start in render(bare) and markers.start not in text
+            return text.endswith(markers.end)  # The prompt itself opens or closes the reasoning.
+        if obeys_think_option(bare_request):
+            return not obeys_think_option(request)
+        # Without such an option, a template may ask for reasoning in its default system prompt.
+        return markers.start in render(bare_request) and markers.start not in text
 
     with suppress(EngineError):
-        if not is_off(params):
+        if not is_reasoning_off(params):
             return ""
-        if not is_off(bare):
+        if not is_reasoning_off(bare_request):
             for condition, request in variants.items():
-                if is_off(request):
+                if is_reasoning_off(request):
                     return f"the chat template turns it off {condition}"
         return "the chat template turns it off for this request"
     return ""

@@ -60,6 +60,7 @@ def tighten_formats(schema: str) -> str:
 
 
 def _tighten_schema(schema: Any) -> Any:
+    """Return a copy of a schema without its nonstandard formats, and with the patterns of `_FORMAT_PATTERNS`."""
     if isinstance(schema, list):
         return [_tighten_schema(item) for item in schema]
     if not isinstance(schema, Mapping):
@@ -185,6 +186,7 @@ class GrammarQueue:
                 yield task_id, pending
 
     def _compile(self, task_id: str) -> None:
+        """Compile the grammar of a waiting request, record any failure, and signal that it is done."""
         with self._compile_lock:
             # A cancelled request may already have been popped, and its cancellation flag discarded.
             pending = self._waiting.get(task_id)
@@ -259,8 +261,8 @@ class Grammar:
     def __init__(
         self, matcher: "LLMatcher", output_tokens: Sequence[int], spellings: Mapping[int, list[int]] | None = None
     ) -> None:
-        """The special tokens in `spellings` are allowed wherever the ordinary tokens of their text are."""
-        self._spellings = spellings or {}
+        """`spellings` maps special tokens to the ordinary tokens of their text, and allows them wherever those are."""
+        self._text_tokens = spellings or {}
         self._matcher = matcher
         self._output_tokens = output_tokens
         self._num_consumed = len(output_tokens)
@@ -289,22 +291,22 @@ class Grammar:
         if not (mask_bytes := _compute_token_mask(self._matcher)):
             raise self._matcher_error()
         mask = bytearray(mask_bytes)
-        for token, spelling in self._spellings.items():
-            is_spelling_allowed = self._matcher.validate_tokens(spelling) == len(spelling)
-            mask[token] |= is_spelling_allowed
+        for special_token, text_tokens in self._text_tokens.items():  # Allow a special token wherever its text is.
+            is_text_allowed = self._matcher.validate_tokens(text_tokens) == len(text_tokens)
+            mask[special_token] |= is_text_allowed
         allowed = mx.array(cast("Any", memoryview(mask)))[: logits.shape[-1]]  # the stub omits buffers
         padding = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)
         return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEG_INF)
 
     def _consume_new_tokens(self) -> None:
-        """Advance the matcher over the new output. A token in `_spellings` that it forbids counts as its text."""
+        """Advance the matcher over the new output. A special token that was allowed only as text is fed as text."""
         tokens = list(self._output_tokens[self._num_consumed :])
-        if self._spellings.keys().isdisjoint(tokens):
+        if self._text_tokens.keys().isdisjoint(tokens):
             self._matcher.consume_tokens(tokens)
         else:
             for token in tokens:
-                is_spelled = token in self._spellings and not self._matcher.validate_tokens([token])
-                self._matcher.consume_tokens(self._spellings[token] if is_spelled else [token])
+                stands_for_text = token in self._text_tokens and not self._matcher.validate_tokens([token])
+                self._matcher.consume_tokens(self._text_tokens[token] if stands_for_text else [token])
         self._num_consumed = len(self._output_tokens)
         if self._matcher.is_error():
             raise self._matcher_error()
@@ -319,8 +321,8 @@ class GrammarCompiler:
     def __init__(self, get_vocabulary: Callable[[], ByteLevelVocabulary | str], eos_token_ids: Iterable[int]) -> None:
         self._get_vocabulary = get_vocabulary
         self._eos_token_ids = sorted(eos_token_ids)
-        self._compile_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_uncached)
-        self._compile_choice_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_choice)
+        self._compile_schema_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_schema)
+        self._compile_lark_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_lark)
 
     @cached_property
     def _tokenizer(self) -> "LLTokenizer":
@@ -335,6 +337,7 @@ class GrammarCompiler:
 
     def create_grammar(self, constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
         """Create a grammar for the tokens appended from now on. Raises EngineError if the schema is rejected."""
+        # A model may quote a marker in a string, so map each marker's special token to the tokens of its text.
         spellings = {}
         markers = constraint.markers if isinstance(constraint, Step) else ()
         for marker in markers:
@@ -358,10 +361,12 @@ class GrammarCompiler:
     def compile(self, constraint: Constraint) -> "LLMatcher":
         """Compile and cache a constraint, from any thread. Raises EngineError if the schema is rejected."""
         if isinstance(constraint, Choice):
-            return self._compile_choice_cached(constraint)
+            return self._compile_lark_cached(constraint)
         if isinstance(constraint, Step):
-            return self._compile_choice_cached(Step(constraint.parts))
-        return self._compile_cached(constraint)[0]
+            # The prefix and markers do not affect the grammar.
+            return self._compile_lark_cached(Step(constraint.parts))
+        matcher, _ = self._compile_schema_cached(constraint)
+        return matcher
 
     def get_token_bytes(self, token: int) -> bytes:
         """Return a token's bytes, which may be part of a character. A model's padding tokens have none."""
@@ -369,17 +374,18 @@ class GrammarCompiler:
 
     def effective_schema(self, schema: str) -> str:
         """Return the schema as compiled, with any added format patterns. Raises EngineError if it is rejected."""
-        return self._compile_cached(schema)[1]
+        return self._compile_schema_cached(schema)[1]
 
-    def _compile_uncached(self, schema: str) -> "tuple[LLMatcher, str]":
-        """Compile the schema with tightened formats, falling back to the original if that fails."""
+    def _compile_schema(self, schema: str) -> "tuple[LLMatcher, str]":
+        """Return a matcher and the schema that it enforces: with tightened formats, or the original if that fails."""
         try:
             tightened = tighten_formats(schema)
             return self._build_matcher(_to_json_grammar(tightened)), tightened
         except (EngineError, ValueError, RecursionError):
             return self._build_matcher(_to_json_grammar(schema)), schema
 
-    def _compile_choice(self, choice: Choice | Step) -> "LLMatcher":
+    def _compile_lark(self, choice: Choice | Step) -> "LLMatcher":
+        """Compile a choice or step to a Lark grammar that knows the IDs of the special tokens in its literals."""
         tokens = set(self._tokenizer.tokenize_str(_join_literals(choice), parse_special=True))
         special_token_ids = {
             self._tokenizer.decode_str([token]): token for token in tokens if self._tokenizer.is_special_token(token)
@@ -387,6 +393,7 @@ class GrammarCompiler:
         return self._build_matcher(_to_lark(choice, special_token_ids, _COMPILE_OPTIONS))
 
     def _build_matcher(self, grammar: str) -> "LLMatcher":
+        """Create a matcher for a grammar. Raises EngineError if the grammar is invalid or allows no first token."""
         from llguidance import LLMatcher, LLParserLimits
 
         # Verbose errors would include the whole schema and the output so far.
@@ -430,6 +437,7 @@ class TokenChecker:
 
     @convert_panics()
     def _accept(self, tokens: list[int]) -> bool:
+        """Consume `tokens` if they have text and the grammar allows all of them, and return whether they were."""
         is_empty = not self._tokenizer.decode_bytes(tokens)
         is_valid = not is_empty and self._matcher.validate_tokens(tokens) == len(tokens)
         has_failed = is_valid and not self._matcher.consume_tokens(tokens)
@@ -442,6 +450,7 @@ class TokenCheckerFactory:
     """Compiles the result of `to_llamacpp_grammar` for a vocabulary of which only the token bytes are known."""
 
     def __init__(self, pieces: Sequence[bytes], special_ids: Collection[int]) -> None:
+        """Build a tokenizer from each token's bytes, `pieces`, plus a synthetic EOS token at the end."""
         from llguidance import LLTokenizer, TokenizerWrapper
 
         tokens = [*pieces, _SPECIAL_TOKEN_PREFIX + b"<end of output>"]
@@ -455,10 +464,10 @@ class TokenCheckerFactory:
 
     @convert_panics()
     def create(self, grammar: str) -> TokenChecker:
-        """Raise EngineError if the grammar is rejected."""
+        """Return a checker for a Lark grammar. Raises EngineError if the grammar is rejected."""
         from llguidance import LLMatcher, LLParserLimits
 
-        # Forcing would allow only the canonical tokens of fixed text, which takes the model's tokenizer.
+        # By default llguidance forces the canonical tokens of fixed text, which only the model's tokenizer knows.
         grammar = grammar.replace(_LARK_HEADER, '%llguidance {"no_forcing": true}', 1)
         matcher = LLMatcher(self._tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False))
         if matcher.is_error():
@@ -523,7 +532,7 @@ def to_llamacpp_grammar(constraint: Constraint, special_token_ids: Mapping[str, 
     if choice.schema is not None and sum_array_bounds(_load_schema(choice.schema)) > MAX_LLAMACPP_ARRAY_ITEMS:
         reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
         raise EngineError(f"{reason}, the limit of the llamacpp engine", "unsupported")
-    # That version allows unbounded whitespace unless the separators are fixed.
+    # llama.cpp's version allows unbounded whitespace unless the separators are fixed.
     whitespace = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
     options = {name: value for name, value in _COMPILE_OPTIONS.items() if name != "whitespace_pattern"} | whitespace
     return _to_lark(choice, special_token_ids, options)
@@ -545,6 +554,7 @@ def _load_schema(schema: str) -> Any:
 
 
 def _join_literals(part: Part | Step) -> str:
+    """Return all literal text in a constraint, joined by spaces, to search it for special tokens."""
     match part:
         case str():
             return part.replace(GAP, " ")
@@ -562,30 +572,30 @@ def _to_lark(constraint: Choice | Step, special_token_ids: Mapping[str, int], op
     token_ids = {token: token_id for token, token_id in special_token_ids.items() if token and token in text}
     longest_first = sorted(token_ids, key=len, reverse=True)
     any_token = "|".join(map(re.escape, longest_first)) or "(?!)"
-    special = re.compile(f"({any_token})")
-    terminals = dict[str, str]()
+    special_pattern = re.compile(f"({any_token})")
+    terminal_names = dict[str, str]()  # by the terminal's definition
     if isinstance(constraint, Step):  # Masking the rest of `\u00e9` would force another character.
         options = {**options, "json_allow_general_unicode_escapes": True}
 
     def write_text(text: str) -> str:
-        """Make one lexeme of a text and its gaps, since the lexer does not backtrack."""
+        """Write a literal whose `GAP`s allow whitespace, as one named terminal since the lexer does not backtrack."""
         pieces = [json.dumps(piece, ensure_ascii=False) if piece else "" for piece in re.split(f"{GAP}+", text)]
-        if len(pieces) == 1 or not any(pieces):
+        if len(pieces) == 1 or not any(pieces):  # It has no gap, or nothing but a gap.
             return " WS? ".join(pieces)
-        return terminals.setdefault(" WS? ".join(pieces), f"T{len(terminals)}")
+        return terminal_names.setdefault(" WS? ".join(pieces), f"T{len(terminal_names)}")
 
-    def write(part: Part) -> str:
+    def write_part(part: Part) -> str:
         match part:
             case str():
                 lexemes = []
-                for piece in filter(None, special.split(part)):
+                for piece in filter(None, special_pattern.split(part)):
                     lexeme = write_text(piece)
                     if piece in token_ids:  # A Lark string never matches a special token, so accept its ID as well.
                         lexeme = f"({lexeme} | <[{token_ids[piece]}]>)"
                     lexemes.append(lexeme)
                 return " ".join(lexemes) or '""'
             case Choice():
-                alternatives = list(map(write, part.literals))
+                alternatives = list(map(write_part, part.literals))
                 if part.schema is not None:
                     schema = {**_load_schema(part.schema), "x-guidance": options}
                     alternatives.append(f"%json {json.dumps(schema)}")
@@ -594,12 +604,13 @@ def _to_lark(constraint: Choice | Step, special_token_ids: Mapping[str, int], op
                 return " | ".join(map(write_sequence, part.branches))
 
     def write_sequence(parts: Sequence[Part]) -> str:
-        return " ".join(write(part) if isinstance(part, str) else f"({write(part)})" for part in parts)
+        return " ".join(write_part(part) if isinstance(part, str) else f"({write_part(part)})" for part in parts)
 
     if isinstance(constraint, Choice):
-        return f"{_LARK_HEADER}\nstart: {write(constraint)}"
+        return f"{_LARK_HEADER}\nstart: {write_part(constraint)}"
+    # Any text may follow a step's sequence.
     rules = [f"start: {write_sequence(constraint.parts)} /(?s:.+)/?", r"WS: /[ \t\n]{1,20}/"]
-    return "\n".join([_LARK_HEADER, *rules, *(f"{name}: {body}" for body, name in terminals.items())])
+    return "\n".join([_LARK_HEADER, *rules, *(f"{name}: {body}" for body, name in terminal_names.items())])
 
 
 def sum_array_bounds(schema: object) -> float:

@@ -77,6 +77,7 @@ class ModelTokenizer:
         return self.encode(self.template.render(messages, tools, think))
 
     def create_detokenizer(self, *, continues_text: bool = False) -> "StreamingDetokenizer":
+        """Return a detokenizer for one response. If it `continues_text`, its first token keeps a leading space."""
         detokenizer = StreamingDetokenizer(self.decode)
         if continues_text:
             # SentencePiece strips the leading space of the first token, so start with a discarded one.
@@ -102,7 +103,7 @@ class ModelTokenizer:
             self._require_compiler().compile(schema)
         validate_strict_tools(params.enabled_tools)
         if params.enabled_tools:
-            with suppress(EngineError, ImportError):  # A call then goes without its constraint, and is counted.
+            with suppress(EngineError, ImportError):  # Calls then go unconstrained, and count as such.
                 self._require_compiler().compile("{}")  # The first grammar is slow because it indexes the vocabulary.
 
     def _require_compiler(self) -> GrammarCompiler:
@@ -116,8 +117,8 @@ class StreamingDetokenizer:
 
     def __init__(self, decode: Callable[[list[int]], str]) -> None:
         self._decode = decode
-        self._window: list[int] = []
-        self._read_offset = 0
+        self._window: list[int] = []  # The tokens of the last returned text, then those not yet returned.
+        self._read_offset = 0  # Where the latter start.
 
     def add_token(self, token: int) -> str:
         """Return the text that a token adds, or "" while its character is incomplete."""
@@ -125,11 +126,11 @@ class StreamingDetokenizer:
         # A token's text can depend on the previous token, so decode both.
         prefix_text = self._decode(self._window[: self._read_offset])
         full_text = self._decode(self._window)
-        unfinished = (
+        ends_mid_character = (
             full_text.endswith(_REPLACEMENT_CHARACTER)
             and len(self._window) - self._read_offset < _MAX_TOKENS_PER_CHARACTER
         )
-        if unfinished or len(full_text) <= len(prefix_text):
+        if ends_mid_character or len(full_text) <= len(prefix_text):
             return ""
         self._window = self._window[self._read_offset :]
         self._read_offset = len(self._window)
@@ -155,8 +156,8 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
     eos_token_ids = _to_id_set(config.get("eos_token_id"))
     is_deepseek = uses_deepseek_template(folder, config, tokenizer_config)
     has_python_template = "chat_template_type" in tokenizer_config and not is_deepseek
-    is_native = not has_remote_code and not has_python_template and is_known_architecture(config)
-    if is_native and (folder / "tokenizer.json").is_file():
+    needs_no_python_code = not has_remote_code and not has_python_template and is_known_architecture(config)
+    if needs_no_python_code and (folder / "tokenizer.json").is_file():
         tokenizer = _load_tokenizer_json(folder, tokenizer_config, eos_token_ids)
     else:
         tokenizer = _load_with_mlx_lm(
@@ -164,8 +165,8 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
         )
     if is_deepseek:
         tokenizer = replace(tokenizer, template=create_deepseek_template())
-    size = get_text_config(config).get("vocab_size")
-    return replace(tokenizer, vocab_size=size if isinstance(size, int) else None)
+    vocab_size = get_text_config(config).get("vocab_size")
+    return replace(tokenizer, vocab_size=vocab_size if isinstance(vocab_size, int) else None)
 
 
 def uses_deepseek_template(folder: Path, config: dict[str, Any], tokenizer_config: dict[str, Any]) -> bool:
@@ -185,7 +186,7 @@ def _create_encoder(encode_text: Callable[..., list[int]], bos_token: str | None
 
 
 def _find_control_tokens(added: Collection[Any], special: Iterable[str], template: ChatTemplate) -> ControlTokens:
-    """Classify the `AddedToken`s, in addition to tokens known to be `special`."""
+    """Select the control tokens from a tokenizer's `AddedToken`s and the tokens known to be `special`."""
     flagged = (token.content for token in added if token.special)
     return ControlTokens(
         [*flagged, *special], (token.content for token in added), template.source + template.tool_source
@@ -203,7 +204,8 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     # Settings left over from training would silently truncate prompts.
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    for added_token in tokenizer_config.get("added_tokens_decoder", {}).values():
+
+    for added_token in tokenizer_config.get("added_tokens_decoder", {}).values():  # Some may be missing from the file.
         if tokenizer.token_to_id(added_token["content"]) is None:
             tokenizer.add_tokens([AddedToken(added_token["content"], special=added_token.get("special", False))])
     token_config = load_optional_model_json(folder, "special_tokens_map.json") | tokenizer_config
@@ -244,7 +246,7 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
 def _load_with_mlx_lm(
     folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool, has_python_template: bool
 ) -> ModelTokenizer:
-    """Load a tokenizer with mlx-lm and transformers. They also render its template if that may involve Python code."""
+    """Load a tokenizer with mlx-lm and transformers, which also render a template that may involve Python code."""
     if trust_remote_code:
         _prepare_for_remote_code()
     # Always pass this option, or transformers prompts on the terminal.
@@ -256,7 +258,8 @@ def _load_with_mlx_lm(
         return str(tokenizer.apply_chat_template(variables.pop("messages"), tokenize=False, **variables))
 
     source, tool_source = _select_templates(tokenizer.chat_template)
-    if tokenizer.has_chat_template and (trust_remote_code or has_python_template or not source):
+    may_need_code = trust_remote_code or has_python_template or not source
+    if tokenizer.has_chat_template and may_need_code:
         template = ChatTemplate(source, {}, tool_source, render_with_code)
     else:
         defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
@@ -284,7 +287,7 @@ def _load_with_mlx_lm(
 
 
 def _find_tiktoken_encoding(tokenizer: object) -> Any:
-    """Return the encoding that tokenizer code keeps under a name of its choice, if any."""
+    """Return the tiktoken encoding among a custom tokenizer's attributes, whatever its name, or None."""
     from tiktoken import Encoding
 
     return next((value for value in vars(tokenizer).values() if isinstance(value, Encoding)), None)

@@ -47,11 +47,13 @@ def answer_tokenizer_query(
     """
     assert params.tokenizer_query is not None
     form = params.tokenizer_query.form
-    content = prepare_prompt("", params, formats)[0].content
+    prompt, _ = prepare_prompt("", params, formats)
+    content = prompt.content  # text or token IDs
     if params.images:
         raise EngineError("cannot tokenize or render a prompt with images", "bad_request")
     if len(content) > MAX_QUERY_CHARACTERS:
         raise EngineError(f"the prompt has more than {MAX_QUERY_CHARACTERS} characters or tokens", "bad_request")
+
     answer: dict[str, object] = {"context_tokens": context_tokens}
     if isinstance(content, str) and form == "text":
         answer["text"] = content.replace(BREAK, "")
@@ -63,7 +65,7 @@ def answer_tokenizer_query(
             tokens = tokenizer.encode(content, add_special_tokens=params.tokenizer_query.add_special_tokens)
         else:
             tokens = list(content)
-            check_tokens("the prompt", tokens, tokenizer.vocab_size or 1 << 31)
+            check_tokens("the prompt", tokens, tokenizer.vocab_size or 1 << 31)  # Without a size, IDs must fit int32.
         if form == "text":
             answer["text"] = tokenizer.decode(tokens)
         else:
@@ -71,6 +73,7 @@ def answer_tokenizer_query(
         if form == "pieces":
             pieces = {token: tokenizer.decode_token(token) for token in set(tokens)}
             answer["pieces"] = [pieces[token] for token in tokens]
+
     text = json.dumps(answer)
     deltas = [TextDelta(text[start : start + _DELTA_CHARACTERS], 0) for start in range(0, len(text), _DELTA_CHARACTERS)]
     return [*deltas, GenerationResult("stop", Usage())]

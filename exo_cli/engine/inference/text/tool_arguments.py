@@ -14,50 +14,57 @@ _BETWEEN_CALLS = re.compile(r"[\s,]*(?:\[(?=\s*\w)|\](?=\s*\Z))?\s*")
 
 
 class CallReader:
-    """The patterns of one syntax. Each matches at a position, and skips whitespace before it."""
+    """Parses the calls of one tool syntax, with regexes derived from its templates.
+
+    `header` matches up to a call's arguments, `argument` up to a value, and `closing` the end of a call. Each skips
+    leading whitespace. If the syntax `is_tagged`, a value is raw text up to a closing tag. Otherwise it is a literal.
+    """
 
     def __init__(self, syntax: ToolSyntax, header: str, names: tuple[str, ...]) -> None:
         """`header` is the template of a call's header, and `names` are the tools' names as they are written in it."""
-        self._syntax = arguments = syntax.arguments
+        arguments = syntax.arguments
+        self._syntax = arguments
         self.is_tagged = bool(arguments.value_end)
         opening = re.escape(arguments.opening)
         separator = re.escape(arguments.separator)
         closing = to_regex(arguments.closing or syntax.end)
-        self._next_tag = rf"\s*(?:{to_regex(arguments.argument.partition(KEY)[0])}|{closing}|\Z)"
+        before_key, _, _ = arguments.argument.partition(KEY)
+        self._next_tag = rf"\s*(?:{to_regex(before_key)}|{closing}|\Z)"
         # A name without a terminator ends where the arguments start.
-        is_open = strip_optional(header).endswith(NAME)
-        lookahead = rf"(?=\s*{opening or self._next_tag})" if is_open else ""
+        ends_with_name = strip_optional(header).endswith(NAME)
+        lookahead = rf"(?=\s*{opening or self._next_tag})" if ends_with_name else ""
         self.header = re.compile(r"\s*" + to_regex(header, names) + lookahead)
         self.argument = re.compile(rf"\s*(?:{opening}|{separator})\s*{to_regex(arguments.argument)}")
         self.closing = re.compile(rf"\s*(?:{opening}|{separator})?\s*{closing}")
-        next_tags = (arguments.argument.partition(KEY)[0], arguments.closing or syntax.end)
+        next_tags = (before_key, arguments.closing or syntax.end)
         self._partial_tag = PrefixMatcher(f"\n{tag}" for tag in next_tags)
         self._ends_with_section = not arguments.closing
 
     def find_value(self, text: str, start: int, key: str, *, is_streaming: bool = False) -> tuple[str, int] | None:
         """Return the text of the value at `start` and the position after it, or None if it has not ended.
 
-        A closing tag is text unless another tag follows. While streaming, the line break before that tag must do, or
-        a grammar could not choose the tag.
+        A closing tag ends the value only if another tag follows, since a value may contain the closing tag as text.
+        While streaming, a line break after it is enough, so that a grammar can constrain the next tag.
         """
         syntax = self._syntax
         if not self.is_tagged:
             end = find_literal_end(text, start, syntax.quotes)
             return None if end is None else (text[start:end], end)
         closer = syntax.value_end.rstrip("\n").replace(KEY, key)
-        if syntax.escape:
+        if syntax.escape:  # Delimiters such as CDATA may enclose the value.
             escape_start, escape_end = syntax.escape
             body = text[start:].lstrip()
             if body.startswith(escape_start):
                 value, is_closed, rest = body.removeprefix(escape_start).partition(escape_end + closer)
                 return (value, len(text) - len(rest)) if is_closed else None
+
         if not is_streaming:
-            follower = self._next_tag
+            lookahead = self._next_tag
         elif syntax.value_end.endswith("\n"):
-            follower = r"\n|" + self._next_tag.replace(r"|\Z", "")
-        else:
-            follower = ""
-        for match in re.compile(f"{re.escape(closer)}(?={follower})").finditer(text, start):
+            lookahead = r"\n|" + self._next_tag.replace(r"|\Z", "")  # The end of the text so far confirms nothing.
+        else:  # The format has no line break to wait for.
+            lookahead = ""
+        for match in re.compile(f"{re.escape(closer)}(?={lookahead})").finditer(text, start):
             value = text[start : match.start()]
             # If the tag is named after the key, the closing tag of a nested element with that name does not count.
             if KEY not in syntax.value_end or value.count(syntax.argument.replace(KEY, key)) <= value.count(closer):
@@ -65,22 +72,22 @@ class CallReader:
         return None
 
     def may_have_closed_value(self, text: str) -> bool:
-        """Whether `text` ends with a closing tag and part of the tag that would confirm it."""
+        """Whether `text` ends with a value's closing tag and part of a next tag, so that the value may have ended."""
         if not self.is_tagged:
             return False
         _, closer, rest = text.rpartition(self._syntax.value_end.rstrip("\n"))
         return bool(closer) and self._partial_tag.match(rest) is Partial.MATCH
 
     def ends_in_value(self, text: str) -> bool:
-        """Whether a marker after `text`, which starts at a call's header, would be part of a value."""
+        """Whether `text`, which starts at a call's header, ends inside an argument's value."""
         if not self.is_tagged:
             return ends_in_string(text, self._syntax.quotes)
         position = 0
         while match := self.argument.search(text, position):
             found = self.find_value(text, match.end(), match["key"])
             if found is None:
-                is_other_tag = match["key"].startswith(("/", "invoke "))
-                return not is_other_tag
+                # If tags are named after their keys, a closing tag or a call's own tag also looks like an argument.
+                return not match["key"].startswith(("/", "invoke "))
             _, position = found
         return False
 
@@ -98,34 +105,37 @@ class CallReader:
             arguments, position = self._parse_arguments(text, header.end(), schemas.get(header["name"], {}))
             if closing := self.closing.match(text, position):
                 position = closing.end()
+            # A syntax without a closing ends its call with the text.
             elif not self._ends_with_section or text[position:].strip():
                 raise ValueError("expected the end of the call")
             calls.append({"name": header["name"], "arguments": arguments})
         return calls
 
     def _parse_arguments(self, text: str, position: int, schema: Mapping[str, Any]) -> tuple[Any, int]:
-        """Return the arguments at `position`, as one JSON block or one by one, and the position after them."""
+        """Parse the arguments at `position`, as one JSON block or one by one. Return them and the position after."""
         syntax = self._syntax
         arguments = {}
-        if syntax.json_block and (block := re.compile(to_regex(syntax.json_block[0])).match(text, position)):
-            value, end = DECODER.raw_decode(text, block.end())
-            rest = text[end:].lstrip().removeprefix(syntax.json_block[1])
-            return value, len(text) - len(rest)
+        if syntax.json_block:
+            block_start, block_end = syntax.json_block
+            if block := re.compile(to_regex(block_start)).match(text, position):
+                value, end = DECODER.raw_decode(text, block.end())
+                rest = text[end:].lstrip().removeprefix(block_end)
+                return value, len(text) - len(rest)
         while not self.closing.match(text, position):
             match = self.argument.match(text, position)
             if match is None:
                 break
             key = match["key"].strip()
-            label = match.groupdict().get("type")
+            type_label = match.groupdict().get("type")
             if (found := self.find_value(text, match.end(), key)) is None:
                 raise ValueError(f"the value of {key} does not end")
             value, position = found
             if not self.is_tagged:
                 arguments[key] = decode_literal(value, syntax.quotes)
-            elif label and label == syntax.type_labels[0]:  # The first label marks a string.
+            elif type_label and type_label == syntax.type_labels[0]:  # The first label marks a string.
                 arguments[key] = value
             else:
-                arguments[key] = decode_untyped_value(value, key, schema, prefers_json=bool(label))
+                arguments[key] = decode_untyped_value(value, key, schema, prefers_json=bool(type_label))
         return arguments, position
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from exo_cli.engine.inference.text.tool_values import decode_typed_value, list_allowed_types
 
-_INVOKE = re.compile(r"""invoke name=["']?([^"']+)["']?""")
+_INVOKE = re.compile(r"""invoke name=["']?(?P<name>[^"']+)["']?""")
 
 
 @dataclass(slots=True)
@@ -27,29 +27,29 @@ def parse_element_calls(marker: str, text: str, schemas: Mapping[str, Any]) -> l
         match = _INVOKE.fullmatch(invoke.name)
         if match is None or invoke.text.strip():
             raise ValueError(f"not a call: {invoke.name}")
-        schema = schemas.get(match[1], {})
-        calls.append({"name": match[1], "arguments": _decode_object(invoke, schema, schema)})
+        schema = schemas.get(match["name"], {})
+        calls.append({"name": match["name"], "arguments": _decode_object(invoke, schema, schema)})
     return calls
 
 
 def _parse_elements(marker: str, text: str) -> list[_Element]:
-    """Return the top-level elements. The end of a call also closes the elements that are still open within it."""
+    """Parse XML whose tags each follow `marker`, and return its top-level elements. Raises ValueError if malformed."""
     root = _Element("")
     open_elements = [root]
     leading, *parts = text.split(f"{marker}<")
     if leading.strip():
         raise ValueError("expected an element")
     for part in parts:
-        tag, following = part.split(">", 1)
+        tag, text_after_tag = part.split(">", 1)
         if not tag.startswith("/"):
-            element = _Element(tag, following)
+            element = _Element(tag, text_after_tag)
             open_elements[-1].children.append(element)
             open_elements.append(element)
-        elif following.strip() or len(open_elements) == 1:
+        elif text_after_tag.strip() or len(open_elements) == 1:
             raise ValueError(f"unexpected text at <{tag}>")
-        elif tag[1:] == open_elements[-1].name:
+        elif tag.removeprefix("/") == open_elements[-1].name:
             open_elements.pop()
-        elif tag == "/invoke":
+        elif tag == "/invoke":  # The end of a call also closes the elements that are still open within it.
             open_elements = [root]
         else:
             raise ValueError(f"<{tag}> does not close <{open_elements[-1].name}>")
@@ -60,16 +60,16 @@ def _parse_elements(marker: str, text: str) -> list[_Element]:
 
 def _decode(element: _Element, schema: Any, root_schema: Any) -> Any:
     """Convert an element to a JSON value: a leaf by its schema, `item` children to an array, others to an object."""
-    schemas = dict(list_allowed_types(schema, root_schema))
+    schema_by_type = dict(list_allowed_types(schema, root_schema))
     if not element.children:
-        return _decode_leaf(element.text, set(schemas))
+        return _decode_leaf(element.text, set(schema_by_type))
     if element.text.strip():
         raise ValueError(f"<{element.name}> has both text and elements")
-    may_be_array = "array" in schemas or "object" not in schemas
+    may_be_array = "array" in schema_by_type or "object" not in schema_by_type
     if may_be_array and all(child.name == "item" for child in element.children):
-        item_schema = schemas.get("array", {}).get("items")
+        item_schema = schema_by_type.get("array", {}).get("items")
         return [_decode(child, item_schema, root_schema) for child in element.children]
-    return _decode_object(element, schemas.get("object", {}), root_schema)
+    return _decode_object(element, schema_by_type.get("object", {}), root_schema)
 
 
 def _decode_object(element: _Element, schema: Any, root_schema: Any) -> dict[str, Any]:
@@ -81,6 +81,7 @@ def _decode_object(element: _Element, schema: Any, root_schema: Any) -> dict[str
 
 
 def _decode_leaf(text: str, json_types: set[str]) -> Any:
+    """Decode the text of an element without children. A blank one is an empty container if it cannot be a string."""
     if not text.strip() and "string" not in json_types:
         if "array" in json_types:
             return []

@@ -102,12 +102,14 @@ _SHARED_SYNTAXES = {
 
 
 def _collect_formats() -> dict[str, ToolCallFormat]:
+    """Pair the shared tool syntaxes and those of every model family with their parsers, in detection order."""
     syntaxes = dict(_SHARED_SYNTAXES)
     for family in FAMILIES:
         syntaxes.update(family.tool_formats)
     formats = {}
     # A format without a start marker could match the calls of others, so it comes last.
-    for name, syntax in sorted(syntaxes.items(), key=lambda item: not item[1].start):
+    for name in sorted(syntaxes, key=lambda name: syntaxes[name].start == ""):
+        syntax = syntaxes[name]
         parse = partial(_PARSERS[syntax.parser], *syntax.parser_arguments) if syntax.parser in _PARSERS else None
         values = {field.name: getattr(syntax, field.name) for field in fields(syntax)}
         formats[name] = ToolCallFormat(**values, parse=parse)
@@ -139,8 +141,8 @@ _PROBE_QUESTION = ChatMessage(role="user", content="Probe question")
 def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     """Render a tool call with a chat template and return the format that parses it back.
 
-    Return the generic format if none does, or if the template omits the result. A template that omits the tool's
-    definition keeps its format only if `tool_prompt` can describe that format.
+    Return the generic format if none does, or if the template omits the result. If the template omits the tool's
+    definition, exo's own prompt must describe the format, which it can only for those with a `call_start`.
     """
     try:
         prompt = template.render([_PROBE_QUESTION], [_PROBE_TOOL], normalize=False)
@@ -162,16 +164,17 @@ def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
 
 
 def _is_probe_call(text: str, tool_format: ToolCallFormat) -> bool:
-    """Whether `text` parses without a repair of its syntax. A template may quote a number."""
+    """Whether `text` parses as the probe call in `tool_format`, without any repair of its syntax."""
     calls = ToolCallParser("probe", tool_format, [_PROBE_TOOL]).parse(text)
+    # Converting a quoted number to the schema's type counts as a repair, so count repairs without the schema.
     untyped_parser = ToolCallParser("probe", tool_format, [Tool(name=_PROBE_TOOL.name)])
     untyped_parser.parse(text)
-    is_equal = [(call.name, json.loads(call.arguments)) for call in calls] == [(_PROBE_TOOL.name, _PROBE_ARGUMENTS)]
-    return is_equal and not untyped_parser.issues["repaired"]
+    decoded_calls = [(call.name, json.loads(call.arguments)) for call in calls]
+    return decoded_calls == [(_PROBE_TOOL.name, _PROBE_ARGUMENTS)] and not untyped_parser.issues["repaired"]
 
 
 def _render_probe_turn(template: "ChatTemplate", call_id: str) -> str:
-    """Return the text between the question and the tool's result, or "" if the template omits the result."""
+    """Render a probe tool call and return the assistant's turn, or "" if the template fails or omits the result."""
     calls = (_PROBE_CALL.model_copy(update={"id": call_id}),)
     call = ChatMessage(role="assistant", content="", reasoning="Probe reasoning", calls=calls)
     result = ChatMessage(role="tool", content="Probe result", call_id=call_id)
@@ -192,5 +195,5 @@ def _find_calls(turn: str, tool_format: ToolCallFormat) -> Iterator[str]:
     text = turn.rpartition(start)[2] if start else turn.lstrip().removeprefix(PYTHON_TAG)
     if tool_format.end:
         yield text.partition(tool_format.end)[0]
-    else:
+    else:  # Without an end marker, any closing bracket may end the call.
         yield from (text[: match.end()] for match in re.finditer(r"[}\]]", text))

@@ -47,10 +47,10 @@ def validate_strict_tools(tools: Sequence[Tool]) -> None:
 
 
 class _Member(NamedTuple):
-    """One way to write an argument: `head` is the text before its value.
+    """One way to write an argument: `head` is the text before its value, and `value` is the grammar of that value.
 
-    The constraint on a `free` value ends with `value`, which is at most its opening quote. A `quoted` value is a
-    string in JSON, since a pattern or length limit cannot be enforced on text without delimiters.
+    A `free` value is unconstrained after `value`, which is at most its opening quote. A `quoted` value is generated
+    as a JSON string, since a pattern or length limit cannot be enforced on text without delimiters.
     """
 
     key: str
@@ -60,19 +60,21 @@ class _Member(NamedTuple):
 
 
 class GuidedCalls:
-    """Follows a section of calls, and supplies the constraint for the next token.
+    """Follows the text of consecutive tool calls, and supplies the grammar for the next token.
 
-    Text can break the grammar only if no engine enforced it, as in the token that opened the call. The guide then
-    gives the call up, or discards that text if the request requires a grammar.
+    A call is constrained in steps, each with its own grammar: the header, which names the tool, then each argument.
+    Text can break a grammar only if no engine enforced it, as in the token that opened the call. The call then goes
+    on unconstrained ("abandoned"), or that text is discarded if the request requires a grammar.
 
     Attributes:
         text: The open call, without `marker`.
-        state: Once it is not "open" or "between", the owner continues with `text`: as a call without a constraint
-            if "abandoned", after the end marker if "ended", or after a call that has none if "left".
+        state: "open" within a call, and "between" calls. In the other states, the output parser takes over `text`:
+            an unconstrained call if "abandoned", what follows the end marker if "ended", or what follows a call that
+            lacks its end marker if "left".
     """
 
     def __init__(self, parser: ToolCallParser, marker: str, tool: Tool | None, text_markers: Sequence[str]) -> None:
-        """Start after `marker`, at a header or at the arguments of `tool`. Strings may quote `text_markers`."""
+        """Start after `marker`: at a header, or at the arguments of `tool`. Strings may contain `text_markers`."""
         self._markers = tuple(filter(None, (parser.start, parser.end, *text_markers)))
         self._parser = parser
         self._format = parser.format
@@ -83,12 +85,12 @@ class GuidedCalls:
         self.constraint: Step | None = None
         self._checker: TextChecker | None = None
         self._tool = tool
-        self._position = 0
+        self._position = 0  # Where the current step starts in `text`.
         self._properties: Properties | None = None
-        self._members: list[_Member] = []
+        self._members: list[_Member] = []  # The alternatives for the next argument.
         self._seen_keys = frozenset[str]()
-        self._free_value: tuple[str, int] | None = None
-        fillers = ("}", "]", ",", ";", f'"id"\n:\n"{INDEX}"', self._format.call_end)
+        self._open_free_value: tuple[str, int] | None = None  # The key and start of an unconstrained value.
+        fillers = ("}", "]", ",", ";", f'"id"\n:\n"{INDEX}"', self._format.call_end)  # What may lie between two calls.
         self._filler = PrefixMatcher(f"\n{text}" for text in fillers if text)
         self._end = PrefixMatcher([f"\n{parser.end}"] if parser.end else [])
 
@@ -99,7 +101,7 @@ class GuidedCalls:
 
     @property
     def preview(self) -> str | None:
-        """The part of the open call that will not change."""
+        """The open call's text for streaming, or None if no call is open or a quoted value may still be rewritten."""
         if self.state != "open" or any(member.kind == "quoted" for member in self._members if self._checker):
             return None
         return self.marker + self.text
@@ -124,36 +126,36 @@ class GuidedCalls:
         if self.constraint and self._checker and not self._checker.accept(text):
             self._reject(self.constraint.parts)
         while self.state == "open" or (self.state == "between" and self._skip_separator()):
-            if self._free_value:
-                key, start = self._free_value
+            if self._open_free_value:  # Wait for the end of an unconstrained value.
+                key, start = self._open_free_value
                 found = self._parser.reader.find_value(self.text, start, key, is_streaming=True)
                 if not found:
                     return
                 _, self._position = found
-                self._free_value = None
+                self._open_free_value = None
             elif self._checker is None:
                 self._start_step()
-            elif not self._checker.is_accepting:
+            elif not self._checker.is_accepting:  # The step needs more text.
                 return
             else:
                 self.constraint = self._checker = None
                 yield from self._finish_step()
 
     def _start_step(self) -> None:
-        """Set the constraint for the header or the next argument, or abandon the call if there can be none."""
+        """Set the grammar for the header or the next argument. Abandon the call if no grammar can be built."""
         try:
-            parts = self._describe_header() if self._tool is None else self._describe_arguments(self._tool)
+            parts = self._build_header_grammar() if self._tool is None else self._build_argument_grammar(self._tool)
             if parts is None:
                 self.abandon()
                 return
             self._checker = TextChecker(Step(parts))
             self.constraint = Step(parts, self.step_text, self._markers)
         except (EngineError, ImportError):
-            if self._tool and self._tool.strict:
+            if self._tool and self._tool.strict:  # A strict tool must not go unconstrained.
                 raise
             self.abandon()
             return
-        if not self._checker.accept(self.step_text):
+        if not self._checker.accept(self.step_text):  # The last token may have run into this step.
             self._reject(parts)
 
     def _reject(self, parts: tuple[Part, ...]) -> None:
@@ -166,18 +168,18 @@ class GuidedCalls:
             self.abandon()
 
     def _finish_step(self) -> Iterator[ToolCall]:
-        """Move past the part of the text that the step was for. The rest is the prefix of the next step."""
+        """Consume the text that satisfied the step's grammar, and yield the call if that ends it."""
         text = self.text
         reader = self._parser.reader
-        if self._tool is None:
+        if self._tool is None:  # The step was the header.
             header = reader.header.search(text)
-            tools = {self._parser.escape(name): tool for name, tool in self._parser.tools.items()}
-            if header and header["name"] in tools:
-                self._tool = tools[header["name"]]
+            tool_by_written_name = {self._parser.escape(name): tool for name, tool in self._parser.tools.items()}
+            if header and header["name"] in tool_by_written_name:
+                self._tool = tool_by_written_name[header["name"]]
                 self._position = header.end()
             else:
                 self.abandon()
-        elif self._properties is None:
+        elif self._properties is None:  # The step was all arguments, as one JSON object.
             yield from self._finish_call(find_literal_end(text, self._position) or len(text))
         elif closing := reader.closing.match(text, self._position):
             yield from self._finish_call(closing.end())
@@ -185,38 +187,39 @@ class GuidedCalls:
             self._finish_member()
 
     def _finish_member(self) -> None:
-        """Move past the argument that the step matched, or up to its value if that is free.
+        """Move past the argument that the step matched, or only up to its value if that is unconstrained.
 
         A quoted value is rewritten without its JSON quotes. If no argument matches, the call is abandoned.
         """
         for member in self._members:
-            pattern = r"\s*".join(map(re.escape, member.head.split(GAP)))
-            head = re.compile(pattern).match(self.text, self._position)
+            head_pattern = r"\s*".join(map(re.escape, member.head.split(GAP)))
+            head = re.compile(head_pattern).match(self.text, self._position)
             if not head:
                 continue
             self._seen_keys |= {member.key}
             if member.kind == "free":
-                self._free_value = member.key, head.end()
+                self._open_free_value = member.key, head.end()
                 return
             if found := self._parser.reader.find_value(self.text, head.end(), member.key):
                 value, self._position = found
-                if member.kind == "quoted" and isinstance(decoded := json.loads(value), str):
-                    padding = self._syntax.padding
-                    call = f"{self.text[: head.end()]}{padding}{decoded}{padding}{self._close_value(member.key)}"
-                    self.text = call + self.text[self._position :]
-                    self._position = len(call)
+                decoded = json.loads(value) if member.kind == "quoted" else None
+                if isinstance(decoded, str):
+                    padded = f"{self._syntax.padding}{decoded}{self._syntax.padding}"
+                    unquoted_call = self.text[: head.end()] + padded + self._format_value_end(member.key)
+                    self.text = unquoted_call + self.text[self._position :]
+                    self._position = len(unquoted_call)
                 return
         self.abandon()
 
     def _finish_call(self, end: int) -> Iterator[ToolCall]:
-        """Yield the call that the text holds up to `end`, and reset for the next. Abandon it if it does not parse."""
+        """Parse and yield the call in `text[:end]`, and reset for the next. Abandon a call that does not parse."""
         call = self.text[:end]
-        wrapper_end = "}" if self._format.header.startswith("{") else ""
-        calls = self._parser.parse_guided(self.marker + call + wrapper_end)
+        outer_brace = "}" if self._format.header.startswith("{") else ""  # Close the JSON object that the header opens.
+        calls = self._parser.parse_guided(self.marker + call + outer_brace)
         if not calls:
             self.abandon()
             return
-        self.state = "between" if self._syntax.closing else "ended"
+        self.state = "between" if self._syntax.closing else "ended"  # Without a closing, the end marker ended the call.
         self.text = self.text[end:]
         self._position = 0
         self._tool = None
@@ -225,7 +228,7 @@ class GuidedCalls:
         yield from calls
 
     def _skip_separator(self) -> bool:
-        """Skip to the next call of the section. Return whether one is open."""
+        """Skip the punctuation after a call, and set `state` by what follows. Return whether another call opens."""
         filler = self._filler.match(self.text)
         while isinstance(filler, re.Match):
             self.text = self.text[filler.end() :]
@@ -239,70 +242,73 @@ class GuidedCalls:
             self.state = "open"
             self.marker = self._parser.start
         elif Partial.MATCH not in (filler, end, opener) or len(self.text) > _MAX_SEPARATOR_CHARACTERS:
-            self.state = "left"
+            self.state = "left"  # Neither the end marker nor another call follows.
         return self.state == "open"
 
-    def _describe_header(self) -> tuple[Part, ...]:
-        """Describe the header of a call to any offered tool, and the start of what follows it."""
+    def _build_header_grammar(self) -> tuple[Part, ...]:
+        """Return the grammar for the header of a call to any offered tool, up to the start of its arguments."""
         parser = self._parser
-        numbers = {INDEX: str(parser.n_earlier_calls + parser.n_calls), POSITION: str(parser.n_calls + 1)}
-        headers: dict[bool, list[str]] = {False: [], True: []}
+        call_numbers = {INDEX: str(parser.n_earlier_calls + parser.n_calls), POSITION: str(parser.n_calls + 1)}
+        headers_by_may_close: dict[bool, list[str]] = {False: [], True: []}
         for tool in parser.tools.values():
-            header = to_literal(self._format.header_template, {NAME: parser.escape(tool.name), **numbers})
-            may_close = not tool.parameters.get("required")
-            headers[may_close].append(header)
+            header = to_literal(self._format.header_template, {NAME: parser.escape(tool.name), **call_numbers})
+            may_close = not tool.parameters.get("required")  # The call may end without any argument.
+            headers_by_may_close[may_close].append(header)
         branches = tuple(
-            (Choice(tuple(literals)), self._describe_next(is_first=True, has_more=True, may_close=may_close))
-            for may_close, literals in headers.items()
+            (Choice(tuple(literals)), self._build_continuation(is_first=True, has_more=True, may_close=may_close))
+            for may_close, literals in headers_by_may_close.items()
             if literals
         )
         if self._format.allows_list:
             return Choice((GAP, f"{GAP}[{GAP}")), OneOf(branches)
-        is_joined = self._format.header_template.startswith(NAME) and self._syntax == JSON_ARGUMENTS
-        return (OneOf(branches),) if is_joined else (GAP, OneOf(branches))
+        name_follows_marker = self._format.header_template.startswith(NAME) and self._syntax == JSON_ARGUMENTS
+        return (OneOf(branches),) if name_follows_marker else (GAP, OneOf(branches))
 
-    def _describe_next(self, *, is_first: bool, has_more: bool, may_close: bool) -> Choice:
-        """Describe the start of the next argument, or the end of the call."""
-        argument = to_literal(self._syntax.argument.partition(KEY)[0], {})
-        literals = [(self._lead_in(is_first=is_first) + argument).rstrip(GAP)] if has_more else []
+    def _build_continuation(self, *, is_first: bool, has_more: bool, may_close: bool) -> Choice:
+        """Return the texts that may come next: an argument's start if `has_more`, the call's end if `may_close`."""
+        before_key = to_literal(self._syntax.argument.partition(KEY)[0], {})
+        literals = [(self._format_separator(is_first=is_first) + before_key).rstrip(GAP)] if has_more else []
         if may_close:
-            literals.append(self._close_call(is_first=is_first))
+            literals.append(self._format_call_end(is_first=is_first))
         return Choice(tuple(literals))
 
-    def _lead_in(self, *, is_first: bool) -> str:
+    def _format_separator(self, *, is_first: bool) -> str:
         return GAP + (self._syntax.opening if is_first else self._syntax.separator) + GAP
 
-    def _close_call(self, *, is_first: bool) -> str:
-        return (self._lead_in(is_first=True) if is_first else GAP) + (self._syntax.closing or self._format.end)
+    def _format_call_end(self, *, is_first: bool) -> str:
+        return (self._format_separator(is_first=True) if is_first else GAP) + (self._syntax.closing or self._format.end)
 
-    def _close_value(self, key: str) -> str:
+    def _format_value_end(self, key: str) -> str:
         return self._syntax.value_end.rstrip("\n").replace(KEY, key)
 
-    def _describe_arguments(self, tool: Tool) -> tuple[Part, ...] | None:
-        """Describe the next argument or the end of the call. Return None if the format cannot express the schema."""
+    def _build_argument_grammar(self, tool: Tool) -> tuple[Part, ...] | None:
+        """Return the grammar for the next argument or the call's end, or None if the format cannot express it."""
         schema = build_argument_schema(tool)
         self._properties = properties = split_properties(schema)
-        if properties is None:
+        if properties is None:  # The schema cannot be split by key, so constrain all arguments as one JSON object.
             if self._syntax != JSON_ARGUMENTS:
                 return None
             has_lost_schema = schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
             self._parser.issues["unconstrained"] += int(has_lost_schema)
             return GAP, Choice(schema=schema)
-        keys = [key for key in properties.schemas if key not in self._seen_keys]
-        missing = properties.required - self._seen_keys
+
+        remaining_keys = [key for key in properties.schemas if key not in self._seen_keys]
+        missing_required = properties.required - self._seen_keys
         self._members = [
             member
-            for key in keys
+            for key in remaining_keys
             for member in self._list_members(key, properties.schemas[key], is_strict=bool(tool.strict))
         ]
-        branches: list[tuple[Part, ...]] = [] if missing else [(self._close_call(is_first=not self._seen_keys),)]
+        branches: list[tuple[Part, ...]] = []
+        if not missing_required:
+            branches.append((self._format_call_end(is_first=not self._seen_keys),))
         for member in self._members:
             branch = (member.head, *member.value)
             if member.kind != "free":
-                may_close = missing <= {member.key}
+                may_close = missing_required <= {member.key}
                 has_more = any(other.key != member.key for other in self._members)
-                following = self._describe_next(is_first=False, has_more=has_more, may_close=may_close)
-                branch = (*branch, following)
+                continuation = self._build_continuation(is_first=False, has_more=has_more, may_close=may_close)
+                branch = (*branch, continuation)
             branches.append(branch)
         return (OneOf(tuple(branches)),)
 
@@ -312,33 +318,35 @@ class GuidedCalls:
 
         def format_head(label: str = "") -> str:
             argument = to_literal(syntax.argument, {KEY: self._parser.escape(key), TYPE: label})
-            return self._lead_in(is_first=not self._seen_keys) + argument
+            return self._format_separator(is_first=not self._seen_keys) + argument
 
         if syntax == JSON_ARGUMENTS:
             yield _Member(key, format_head(), (GAP, Choice(schema=_dump(schema))))
-        elif syntax.value_end:
+        elif syntax.value_end:  # Between tags, a string is raw text and any other value is JSON.
             string_label, *other_labels = syntax.type_labels or ("",)
-            string = self._describe_tagged_string(_Member(key, format_head(string_label)), schema, is_strict=is_strict)
+            string = self._constrain_tagged_string(_Member(key, format_head(string_label)), schema, is_strict=is_strict)
             if string:
                 yield string
+            # A free or quoted string already covers the other types, unless the tag must name the type.
             if other_labels or string is None or string.kind == "constrained":
                 for label in other_labels or ("",):
-                    other = self._describe_tagged_json(_Member(key, format_head(label)), schema, is_strict=is_strict)
+                    other = self._constrain_tagged_json(_Member(key, format_head(label)), schema, is_strict=is_strict)
                     if other:
                         yield other
         else:
-            yield self._describe_literal(_Member(key, format_head()), schema, is_strict=is_strict)
+            yield self._constrain_literal(_Member(key, format_head()), schema, is_strict=is_strict)
 
-    def _describe_tagged_string(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
-        """Describe a string between tags: one of some literals, quoted or free. None means that it is not allowed."""
+    def _constrain_tagged_string(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
+        """Return `member` with the grammar of a string between tags, or None if the schema allows no string."""
         types = list_allowed_types(schema, schema)
-        closer = self._close_value(member.key)
-        strings = [subschema for json_type, subschema in types if json_type == "string"]
-        if types and not strings:
+        closer = self._format_value_end(member.key)
+        string_schemas = [subschema for json_type, subschema in types if json_type == "string"]
+        if types and not string_schemas:
             return None
-        if strings and all(subschema.keys() & {"const", "enum"} for subschema in strings):
+        is_enum = string_schemas and all(subschema.keys() & {"const", "enum"} for subschema in string_schemas)
+        if is_enum:
             values = list[str]()
-            for subschema in strings:
+            for subschema in string_schemas:
                 options = [subschema["const"]] if "const" in subschema else subschema["enum"]
                 values += [option for option in options if isinstance(option, str)]
             if not values:
@@ -346,41 +354,42 @@ class GuidedCalls:
             paddings = dict.fromkeys((self._syntax.padding, ""))
             literals = tuple(f"{padding}{value}{padding}{closer}" for value in values for padding in paddings)
             return member._replace(value=(Choice(literals),))
-        if is_strict and any(subschema.keys() & _STRING_KEYWORDS for subschema in (schema, *strings)):
+        if is_strict and any(subschema.keys() & _STRING_KEYWORDS for subschema in (schema, *string_schemas)):
             return member._replace(value=(GAP, Choice(schema=_dump(schema)), GAP + closer), kind="quoted")
         return member._replace(kind="free")
 
-    def _describe_tagged_json(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
-        """Describe a value between tags that is not a string. Return None if `_describe_tagged_string` covers all."""
+    def _constrain_tagged_json(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
+        """Return `member` with the grammar of a non-string value between tags, or None if it needs none."""
         types = {json_type for json_type, _ in list_allowed_types(schema, schema)}
-        if not types:  # Any value is allowed. It needs a member of its own only if the tag names its type.
+        if not types:  # A free string covers any value, unless the tag must name the type.
             return member._replace(kind="free") if self._syntax.type_labels else None
         allows_string = "string" in types
         other_types = types - {"string"}
         if not other_types:
             return None
-        # Where the tag is the key, a container's items are elements too.
+        # Lists and objects are not JSON if the format writes them as nested elements or as Python prints them.
         has_json_containers = KEY not in self._syntax.value_end and not self._syntax.has_python_values
         may_not_be_json = bool(other_types & _CONTAINERS) and not has_json_containers
         if may_not_be_json and not allows_string and not is_strict:
             return member._replace(kind="free")
-        closer = GAP + self._close_value(member.key)
+        closer = GAP + self._format_value_end(member.key)
         if other_types == {"null"}:
             return member._replace(value=(Choice((f"{GAP}null{closer}", f"{GAP}None{closer}")),))
         json_schema = schema
-        if allows_string:  # A string is written without quotes, by the other member.
+        if allows_string:  # Exclude strings, which `_constrain_tagged_string` covers without quotes.
             json_schema = schema | {"allOf": [*schema.get("allOf", ()), {"type": sorted(other_types)}]}
         value = Choice(_list_python_constants(schema), _dump(json_schema))
         return member._replace(value=(GAP, value, closer))
 
-    def _describe_literal(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member:
-        """Describe a value in Python's or Gemma's syntax. Their parser also reads JSON."""
+    def _constrain_literal(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member:
+        """Return `member` with the grammar of a literal in Python's or Gemma's syntax, whose parser also reads JSON."""
         types = list_allowed_types(schema, schema)
-        names = {json_type for json_type, _ in types}
-        is_plain = not any(subschema.keys() & _STRING_KEYWORDS for _, subschema in types) and "allOf" not in schema
-        if names == {"string"} and (is_plain or not is_strict):
+        type_names = {json_type for json_type, _ in types}
+        has_constraints = any(subschema.keys() & _STRING_KEYWORDS for _, subschema in types) or "allOf" in schema
+        if type_names == {"string"} and not (is_strict and has_constraints):  # Force only the opening quote.
             return member._replace(value=(GAP, Choice(self._syntax.quotes)), kind="free")
-        if is_strict or (names and names.isdisjoint({"string", *_CONTAINERS})):
+        is_number_or_constant = type_names and type_names.isdisjoint({"string", *_CONTAINERS})
+        if is_strict or is_number_or_constant:
             return member._replace(value=(GAP, Choice(_list_python_constants(schema), _dump(schema))))
         return member._replace(kind="free")
 

@@ -19,39 +19,43 @@ _WINDOWS_PATH = re.compile(r"(?<!\w)[A-Za-z]:\\[^\\]")
 
 
 @cache
-def _compile_tokens(quotes: tuple[str, ...]) -> re.Pattern[str]:
-    """Match a string (the group `open` if it is unterminated), a bracket, a comma or a word."""
-    strings = []
+def _compile_lexer(quotes: tuple[str, ...]) -> re.Pattern[str]:
+    """Compile a regex for the next token of a literal whose strings are delimited by `quotes` or JSON's quote.
+
+    A token is a bracket, a comma, or one of the groups `string`, `open` (an unterminated string) and `word`.
+    """
+    string_patterns = []
     all_quotes = dict.fromkeys((*quotes, *JSON_QUOTES))
     for quote in map(re.escape, all_quotes):
-        if quote not in PYTHON_QUOTES:
-            strings.append(f"{quote}.*?{quote}")
+        if quote not in PYTHON_QUOTES:  # Gemma's quote token has no escapes.
+            string_patterns.append(f"{quote}.*?{quote}")
             continue
-        if "'" in quotes:
-            strings.append(rf"{quote * 3}(?:[^\\]|\\.)*?{quote * 3}")
+        if "'" in quotes:  # Python also has triple-quoted strings.
+            string_patterns.append(rf"{quote * 3}(?:[^\\]|\\.)*?{quote * 3}")
         # An open triple quote is not an empty string.
-        strings.append(rf"(?!{quote * 3}){quote}(?:[^{quote}\\]++|\\.)*+{quote}")
+        string_patterns.append(rf"(?!{quote * 3}){quote}(?:[^{quote}\\]++|\\.)*+{quote}")
     any_quote = "|".join(map(re.escape, all_quotes))
     word = rf"(?:(?!{any_quote})[^\s,:\[\](){{}}])+"
     return re.compile(
-        rf"(?P<string>{'|'.join(strings)})|(?P<open>(?:{any_quote}).*)|(?P<word>{word})|[,\[\](){{}}]", re.DOTALL
+        rf"(?P<string>{'|'.join(string_patterns)})|(?P<open>(?:{any_quote}).*)|(?P<word>{word})|[,\[\](){{}}]",
+        re.DOTALL,
     )
 
 
 def ends_in_string(text: str, quotes: tuple[str, ...] = JSON_QUOTES) -> bool:
     """Whether `text` ends inside a string."""
-    return any(token["open"] for token in _compile_tokens(quotes).finditer(text))
+    return any(token["open"] for token in _compile_lexer(quotes).finditer(text))
 
 
 def find_literal_end(text: str, start: int = 0, quotes: tuple[str, ...] = JSON_QUOTES) -> int | None:
     """Return where the literal at `start` ends, or None if more text could extend it."""
     depth = 0
-    for token in _compile_tokens(quotes).finditer(text, start):
+    for token in _compile_lexer(quotes).finditer(text, start):
         if token["word"] or token["open"]:
             continue
         if token[0] in ("[", "{", "("):
             depth += 1
-        elif not depth and not token["string"]:
+        elif not depth and not token["string"]:  # A comma or closing bracket ends a bare word or number.
             return token.start()
         else:
             if token[0] in ("]", "}", ")"):
@@ -63,9 +67,9 @@ def find_literal_end(text: str, start: int = 0, quotes: tuple[str, ...] = JSON_Q
 
 
 def close_literal(text: str, quote: str = '"', quotes: tuple[str, ...] = JSON_QUOTES) -> str:
-    """Close the string that `text` ends in with `quote`, and the arrays and objects around it."""
+    """Complete a literal that ends inside a string: append `quote`, and then close every open bracket."""
     closers = list[str]()
-    for token in _compile_tokens(quotes).finditer(text):
+    for token in _compile_lexer(quotes).finditer(text):
         if token[0] in ("[", "{", "("):
             closers.append({"[": "]", "{": "}", "(": ")"}[token[0]])
         elif token[0] in ("]", "}", ")") and closers:
@@ -84,7 +88,7 @@ def to_json(text: str, quotes: tuple[str, ...]) -> str:
             return json.dumps(token[0])
         return (_CONSTANTS | {"(": "[", ")": "]"}).get(token[0], token[0])
 
-    return _compile_tokens(quotes).sub(rewrite, text)
+    return _compile_lexer(quotes).sub(rewrite, text)
 
 
 def decode_literal(text: str, quotes: tuple[str, ...]) -> Any:
@@ -103,7 +107,7 @@ def _decode_string(text: str, quotes: tuple[str, ...]) -> str:
         return text[len(quotes[0]) : -len(quotes[0])]
     with suppress(ValueError):
         return str(json.loads(text, strict=False))
-    # Python keeps an unknown escape, but warns of it. Templates leave line breaks unescaped.
+    # Double the backslash of unknown escapes, which Python warns of, and escape the line breaks that templates leave.
     text = _ESCAPE.sub(lambda escape: escape[0] if escape[1] in _PYTHON_ESCAPES else f"\\{escape[0]}", text)
     try:
         return str(ast.literal_eval(text.replace("\n", "\\n").replace("\r", "\\r")))
@@ -112,13 +116,13 @@ def _decode_string(text: str, quotes: tuple[str, ...]) -> str:
 
 
 def list_json_repairs(text: str, *, is_terminated: bool) -> Iterator[str]:
-    """Yield the readings of malformed JSON that leave no doubt about its meaning.
+    """Yield repaired versions of malformed JSON, as long as they leave no doubt about its meaning.
 
     A brace is added or removed only if the call `is_terminated` by its end marker, so it cannot have been cut off.
     """
-    is_python = text.lstrip("[{ \n").startswith("'")
+    is_python_dict = text.lstrip("[{ \n").startswith("'")
     try:
-        text = to_json(text, PYTHON_QUOTES) if is_python else _compile_tokens(JSON_QUOTES).sub(_repair_token, text)
+        text = to_json(text, PYTHON_QUOTES) if is_python_dict else _compile_lexer(JSON_QUOTES).sub(_repair_token, text)
     except ValueError:
         return
     text = _remove_trailing_commas(text).rstrip()
@@ -129,7 +133,7 @@ def list_json_repairs(text: str, *, is_terminated: bool) -> Iterator[str]:
 
 
 def _repair_token(token: re.Match[str]) -> str:
-    r"""Translate Python's constants, and keep the backslash of an escape that JSON lacks, such as `\d`."""
+    r"""Translate a Python constant to JSON, or double the backslash of each escape that JSON lacks, such as `\d`."""
     if not token["string"]:
         return _CONSTANTS.get(token[0], token[0])
     escapes = set(_ESCAPE.findall(token[0]))

@@ -130,9 +130,9 @@ class ToolCallParser:
         only_offered_tools: bool = False,
         n_earlier_calls: int = 0,
     ) -> None:
-        """Unless the request `requires_grammar`, a call may lose its constraint, and may name an unknown tool.
+        """`is_constrained` means that the engine can enforce grammars. With `requires_grammar`, it must.
 
-        `only_offered_tools` forbids the latter alone.
+        A call may name an unknown tool, unless `requires_grammar` or `only_offered_tools` is set.
         """
         self._allows_unknown_tools = not (requires_grammar or only_offered_tools)
         self.format = tool_format
@@ -140,9 +140,10 @@ class ToolCallParser:
         self.requires_grammar = requires_grammar
         self.start = tool_format.start
         self.end = tool_format.end
-        self.call_prefix = self.start or ("" if is_constrained else "{")
+        self.call_prefix = self.start or ("" if is_constrained else "{")  # What a prompt ends with to force a call.
         self.tools = {tool.name: tool for tool in tools}
         self.schemas: Schemas = {tool.name: tool.parameters for tool in tools}
+        # Some formats may address a call to its tool before the start marker.
         recipients = {"", *(tool_format.recipient.replace(NAME, name) for name in self.tools)}
         self.start_markers = tuple(sorted(recipient + (self.start or PYTHON_TAG) for recipient in recipients))
         self.task_id = task_id
@@ -159,38 +160,43 @@ class ToolCallParser:
         return json.dumps(name, ensure_ascii=False)[1:-1] if self.format.arguments == JSON_ARGUMENTS else name
 
     @cached_property
-    def _headers(self) -> list[str]:
-        """The templates of a call's start, up to a point that prose does not reach by chance."""
+    def _header_templates(self) -> list[str]:
+        """The templates that recognize the start of a call, each long enough that prose does not match by chance."""
         header = self.format.header_template
         syntax = self.format.arguments
-        lead = "\n$([\n$)" if self.format.allows_list else "\n"  # Whitespace, and an optional bracket.
-        header = lead + header
+        leading_space = "\n$([\n$)" if self.format.allows_list else "\n"  # Whitespace, and an optional bracket.
+        header = leading_space + header
         if not strip_optional(header).endswith(NAME):
             return [header]
+        # The header ends with the tool's name, which any word would match, so add what must follow it.
         if syntax.opening:
             return [header + syntax.opening]
-        followers = (syntax.argument.partition(KEY)[0], syntax.closing or self.end, "{")
-        return [f"{header}\n{text}" for text in followers]
+        next_texts = (syntax.argument.partition(KEY)[0], syntax.closing or self.end, "{")
+        return [f"{header}\n{text}" for text in next_texts]
 
     @cached_property
     def _header(self) -> PrefixMatcher:
-        return PrefixMatcher([*self._headers, *(each.replace('"parameters"', '"arguments"') for each in self._headers)])
+        return PrefixMatcher(
+            [*self._header_templates, *(each.replace('"parameters"', '"arguments"') for each in self._header_templates)]
+        )
 
     @cached_property
     def opener(self) -> PrefixMatcher:
-        """Matches the text after a start marker if that opens a call. It ends before the name where it can."""
-        lead = self.format.header_template.partition(NAME)[0]
-        if lead.startswith("{"):
+        """Matches the text after a start marker if that text begins a call. It stops before the name if it can."""
+        before_name = self.format.header_template.partition(NAME)[0]
+        if before_name.startswith("{"):
             return PrefixMatcher([_JSON_OPENER])
-        own = [f"\n{lead}"] if len(lead) > 1 else self._headers
-        if INDEX in lead:  # The grammar chooses the ID.
-            own = [*own, "\n" + lead.partition(INDEX)[0].replace("$(", "")]
-        return PrefixMatcher([*own, *_BARE_JSON_OPENERS, f"\n{NAME}[CALL_ID]"])
+        # One character is too little to recognize a call by, so then match the whole header.
+        templates = [f"\n{before_name}"] if len(before_name) > 1 else self._header_templates
+        if INDEX in before_name:  # Also match before the call's index, so that the grammar supplies it.
+            templates = [*templates, "\n" + before_name.partition(INDEX)[0].replace("$(", "")]
+        # Whatever the format, a model may write plain JSON, and Mistral's may put an ID after the name.
+        return PrefixMatcher([*templates, *_BARE_JSON_OPENERS, f"\n{NAME}[CALL_ID]"])
 
     @cached_property
     def bare_opener(self) -> PrefixMatcher:
         """Matches the start of a response that may be a call without its markers."""
-        return PrefixMatcher([*self._headers, *_BARE_JSON_OPENERS])
+        return PrefixMatcher([*self._header_templates, *_BARE_JSON_OPENERS])
 
     def match_unmarked_call(self, text: str) -> bool | Partial:
         """Whether a response starts with a call to an offered tool, in a format that has no start marker."""
@@ -198,25 +204,29 @@ class ToolCallParser:
         return match if isinstance(match, Partial) else bool(match and match["name"] in self.tools)
 
     def ends_in_value(self, text: str) -> bool:
-        """Whether a marker after `text`, a call from its start marker on, would be part of an argument."""
+        """Whether `text`, a call from its start marker on, ends inside an argument's value."""
         body = self.strip_start(text)
-        if body.lstrip("[{ \n").startswith("'"):
+        if body.lstrip("[{ \n").startswith("'"):  # a Python dict
             return ends_in_string(body, PYTHON_QUOTES)
-        if body.lstrip("[ \n").startswith("{"):
+        if body.lstrip("[ \n").startswith("{"):  # a JSON object
             return ends_in_string(body)
-        return bool(self.reader.header.search(body) or "{" in body) and self.reader.ends_in_value(body)
+        has_reached_arguments = bool(self.reader.header.search(body) or "{" in body)
+        return has_reached_arguments and self.reader.ends_in_value(body)
 
     def split_sections(self, text: str, fillers: Sequence[str], *, is_complete: bool) -> list[str] | None:
-        """Split text that starts like a call into sections, ignoring whitespace and `fillers` after each.
+        """Split `text` into sections that each look like calls, skipping separators and `fillers` between them.
 
-        Return None if it has anything else, which more text cannot change unless the text `is_complete`.
+        Return None if it contains anything else. Until the text `is_complete`, a short remainder is ignored, since it
+        may still become the start of a call.
         """
         sections = list[str]()
         filler = re.compile("|".join([r"[\s,;]", *(re.escape(each) for each in (self.end, *fillers) if each)]))
         while text:
-            if sections and not text.startswith(self.start_markers) and (match := filler.match(text)):
-                text = text[match.end() :]
-            elif text.startswith(self.start_markers) or isinstance(self.bare_opener.match(text), re.Match):
+            has_marker = text.startswith(self.start_markers)
+            filler_match = filler.match(text) if sections and not has_marker else None
+            if filler_match:
+                text = text[filler_match.end() :]
+            elif has_marker or isinstance(self.bare_opener.match(text), re.Match):
                 length = self._measure_section(text)
                 sections.append(text[:length])
                 text = text[length:]
@@ -240,22 +250,26 @@ class ToolCallParser:
         return self._accept(calls, is_repaired=is_repaired or not text.endswith(self.end))
 
     def parse_guided(self, body: str) -> list[ToolCall]:
-        """Parse a call that followed its grammar throughout."""
-        calls = self._read(body)[0]
-        is_exact = self.format.arguments == JSON_ARGUMENTS
+        """Parse a call that was generated under its grammar. Return [] if it is invalid."""
+        calls, _ = self._read(body)
+        is_json = self.format.arguments == JSON_ARGUMENTS  # Only then does the grammar guarantee the schema.
         with suppress(ValueError, RecursionError):
-            return [self.create_call(*call) for call in calls if is_exact or self._is_allowed(call)]
+            return [self.create_call(*call) for call in calls if is_json or self._is_allowed(call)]
         return []
 
     def parse_misplaced(self, sections: Sequence[str]) -> list[ToolCall]:
-        """Parse text that is not where calls belong. Return [] unless all of it is calls to offered tools."""
-        groups = [self._read(section, needs_arguments=True)[0] for section in sections]
-        calls = [call for group in groups for call in group]
-        is_known = all(call.name in self.tools for call in calls)
-        is_native = not self.start and all(isinstance(self._header.match(text), re.Match) for text in sections)
-        if not all(groups) or not (is_known or is_native):
+        """Parse calls that lack their markers, or were found in reasoning or a quotation.
+
+        Return [] unless every section holds calls, and they name offered tools or are in the model's own markerless
+        format.
+        """
+        calls_by_section = [self._read(section, needs_arguments=True)[0] for section in sections]
+        calls = [call for group in calls_by_section for call in group]
+        are_offered = all(call.name in self.tools for call in calls)
+        is_own_format = not self.start and all(isinstance(self._header.match(text), re.Match) for text in sections)
+        if not all(calls_by_section) or not (are_offered or is_own_format):
             return []
-        return self._accept(calls, is_repaired=not is_native)
+        return self._accept(calls, is_repaired=not is_own_format)
 
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
@@ -273,14 +287,14 @@ class ToolCallParser:
         )
 
     def _accept(self, parsed: Sequence[ParsedCall], *, is_repaired: bool) -> list[ToolCall]:
-        """Create calls that no grammar vouches for, and count their issues."""
+        """Convert unconstrained calls to `ToolCall`s and count their issues. Return [] if any of them is invalid."""
         try:
             if not all(map(self._is_allowed, parsed)):
                 return []
             calls = [self.create_call(*call) for call in parsed]
         except (ValueError, TypeError, RecursionError):
             return []
-        self.issues["repaired"] += len(calls) * is_repaired
+        self.issues["repaired"] += len(calls) if is_repaired else 0
         self.issues["unknown_tool"] += sum(call.name not in self.tools for call in calls)
         return calls
 
@@ -293,40 +307,42 @@ class ToolCallParser:
         return text.removeprefix(max(filter(text.startswith, self.start_markers), key=len, default=""))
 
     def _read(self, text: str, *, needs_arguments: bool = False) -> tuple[list[ParsedCall], bool]:
-        """Return the calls in `text`, and whether they needed a repair."""
+        """Return the calls from the first way of parsing `text` that works, or [], and whether they needed a repair."""
         body = self.strip_start(text).removesuffix(self.end)
         is_terminated = bool(self.end) and text.endswith(self.end)
-        for index, (parse, candidate) in enumerate(self._list_readings(body, is_terminated=is_terminated)):
+        for attempt, (parse, candidate) in enumerate(self._list_parse_attempts(body, is_terminated=is_terminated)):
             with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
                 calls = parse(candidate, self.schemas)
                 if needs_arguments and any(call["arguments"] is None for call in calls):
                     continue
                 parsed = list(map(self._to_parsed_call, calls))
                 coerced = list(map(self._coerce_arguments, parsed))
-                is_repaired = index > 0 or coerced != parsed
+                is_repaired = attempt > 0 or coerced != parsed  # Attempt 0 parses the text as it is.
                 return coerced, is_repaired
         return [], False
 
-    def _list_readings(
+    def _list_parse_attempts(
         self, body: str, *, is_terminated: bool
     ) -> Iterator[tuple[Callable[[str, Schemas], list[dict[str, Any]]], str]]:
-        """Yield a parser and a text for the call as it is written, and then for each repair."""
+        """Yield (parser, text) pairs to try: the call as written, then each repair that has only one meaning."""
         parse = self.format.parse or self.reader.parse
         syntax = self.format.arguments
         yield parse, body
         if syntax == JSON_ARGUMENTS or body.lstrip("[ \n").startswith("{"):
             for repaired in list_json_repairs(body, is_terminated=is_terminated):
                 yield from ((parse, repaired), (parse_json_calls, repaired))
-        elif named := re.fullmatch(rf"\s*({NAME_PATTERN})\s*(\{{.*)", body, re.DOTALL):
-            yield parse_json_calls, f'{{"name": "{named[1]}", "arguments": {named[2]}}}'
+        elif name_then_json := re.fullmatch(rf"\s*({NAME_PATTERN})\s*(\{{.*)", body, re.DOTALL):
+            name, arguments = name_then_json.groups()
+            yield parse_json_calls, f'{{"name": "{name}", "arguments": {arguments}}}'
         elif is_terminated and syntax.value_end and syntax.closing and KEY not in syntax.value_end:
-            # Supply the closing tag of the call, or that of its last value.
+            # The model may have omitted the closing tag of the call, or of its last value.
             unclosed, is_closed, rest = body.rpartition(syntax.closing)
             yield parse, body + syntax.closing
             if is_closed and not rest.strip():
                 yield parse, unclosed + syntax.value_end + syntax.closing
 
     def _to_parsed_call(self, parsed: dict[str, Any]) -> ParsedCall:
+        """Validate a call's name, decode arguments that are JSON text, and drop an unusable ID. Raises ValueError."""
         name = parsed["name"]
         if name not in self.tools and not re.fullmatch(NAME_PATTERN, name):
             raise ValueError("not the name of a tool")

@@ -44,7 +44,10 @@ def inline_tools(
     get_tool_format: Callable[[], ToolCallFormat],
     get_default_system_prompt: Callable[[], str],
 ) -> ChatParams:
-    """Return the request to render. The generic format turns tools, calls and results into plain messages."""
+    """Rewrite a request so that its tools, calls and results reach the prompt even if the template ignores them.
+
+    The generic format turns calls and results into plain messages. A system message describes the tools if needed.
+    """
     has_tools = params.enabled_tools or any(message.calls or message.role == "tool" for message in params.messages)
     if not has_tools:
         return params
@@ -56,8 +59,9 @@ def inline_tools(
     if not tool_format.needs_tool_prompt:
         return params.model_copy(update={"messages": tuple(messages)})
     if tools:
-        turns = (index for index, message in enumerate(messages) if message.role not in {"system", "developer"})
-        position = next(turns, len(messages))
+        system_roles = {"system", "developer"}
+        non_system_indexes = (index for index, message in enumerate(messages) if message.role not in system_roles)
+        position = next(non_system_indexes, len(messages))
         description = _describe_tools(tools, tool_format)
         if position == 0:  # Our system message would replace the template's own.
             description = f"{get_default_system_prompt()}\n\n{description}".lstrip()
@@ -79,6 +83,7 @@ def _renumber_calls(messages: Sequence[ChatMessage], tool_format: ToolCallFormat
 
 
 def _describe_tools(tools: Sequence[Tool], tool_format: ToolCallFormat) -> str:
+    """Return the system prompt that lists the tools and shows the format of a call."""
     definitions = to_openai_tools(tools)
     if tool_format.is_generic:
         return _INSTRUCTIONS.format(tools="\n".join(json.dumps(tool, ensure_ascii=False) for tool in definitions))
@@ -92,6 +97,7 @@ def _describe_tools(tools: Sequence[Tool], tool_format: ToolCallFormat) -> str:
 
 
 def _inline_message(message: ChatMessage) -> ChatMessage:
+    """Rewrite a tool result, or a message's calls, as plain text in the generic format."""
     if message.role == "tool":
         return ChatMessage(role="user", content=f"<tool_response>\n{message.content}\n</tool_response>")
     calls = [

@@ -33,9 +33,11 @@ class CallStreamer:
 
     def __init__(self, parser: ToolCallParser) -> None:
         self._parser = parser
-        self._header: ToolCall | None = None
-        self._sent = ""
-        self._n_headers = self._n_completed = self._next_length = 0
+        self._header: ToolCall | None = None  # The emitted ID and name of the open call.
+        self._sent = ""  # The emitted prefix of its arguments.
+        self._n_headers = 0
+        self._n_completed = 0  # The calls of this section that were emitted whole.
+        self._reparse_at_length = 0
 
     @property
     def has_started(self) -> bool:
@@ -43,50 +45,56 @@ class CallStreamer:
         return self._header is not None
 
     def update(self, text: str) -> Iterator[TextDelta | ToolCall]:
-        """Emit what is new in `text`, an open section of calls."""
-        if len(text) < self._next_length or _CURSOR in text or self._parser.reader.may_have_closed_value(text):
+        """Parse `text`, the calls generated so far, and yield newly completed calls and new arguments of the last."""
+        is_too_soon = len(text) < self._reparse_at_length
+        if is_too_soon or _CURSOR in text or self._parser.reader.may_have_closed_value(text):
             return
-        self._next_length = len(text) + len(text) // _REPARSE_DIVISOR
+        self._reparse_at_length = len(text) + len(text) // _REPARSE_DIVISOR
         try:
-            *earlier, last = self._preview(text.rstrip() + _CURSOR)
-            prefix = _serialize_stable_prefix(last.arguments, self._parser.schemas.get(last.name, {}))
-            completed = [self._parser.create_call(*call) for call in earlier[self._n_completed :]] if prefix else []
-        except (ValueError, RecursionError):
+            *earlier_calls, open_call = self._parse_incomplete(text.rstrip() + _CURSOR)
+            stable_json = _serialize_stable_prefix(open_call.arguments, self._parser.schemas.get(open_call.name, {}))
+            unsent_calls = earlier_calls[self._n_completed :] if stable_json else []
+            completed = [self._parser.create_call(*call) for call in unsent_calls]
+        except (ValueError, RecursionError):  # The text does not parse yet.
             return
         self._n_completed += len(completed)
-        yield from map(self._complete, completed)
-        has_grown = len(prefix) > len(self._sent) and prefix.startswith(self._sent)
-        if has_grown and len(earlier) == self._n_completed:
+        yield from map(self._assign_streamed_id, completed)
+
+        has_grown = len(stable_json) > len(self._sent) and stable_json.startswith(self._sent)
+        if has_grown and len(earlier_calls) == self._n_completed:
             if self._header is None:
                 self._n_headers += 1
-                call_id = last.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers}")
-                self._header = ToolCall(id=call_id, name=last.name, arguments="")
+                call_id = open_call.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers}")
+                self._header = ToolCall(id=call_id, name=open_call.name, arguments="")
                 yield self._header
-            delta = prefix[len(self._sent) :]
-            self._sent = prefix
+            delta = stable_json[len(self._sent) :]
+            self._sent = stable_json
             yield TextDelta(delta, 0, "arguments")
 
     def finish(self, calls: Sequence[ToolCall]) -> list[ToolCall]:
-        """End a section that has `calls`, and return those that remain to be emitted."""
-        remaining = list(map(self._complete, calls[self._n_completed :]))
+        """Reset for the next section, and return those of this section's `calls` that were not yet emitted whole."""
+        remaining = list(map(self._assign_streamed_id, calls[self._n_completed :]))
         self._header = None
         self._sent = ""
         self._n_completed = 0
-        self._next_length = 0
+        self._reparse_at_length = 0
         return remaining
 
-    def _complete(self, call: ToolCall) -> ToolCall:
-        """Give a call its header's ID, unless it contradicts the deltas, as it can by repeating a key."""
+    def _assign_streamed_id(self, call: ToolCall) -> ToolCall:
+        """Give a complete call the ID under which it was streamed, and forget the streamed part.
+
+        A call that contradicts its deltas, as it can by repeating a key, gets a new ID instead.
+        """
         header = self._header
         sent = self._sent
         self._header = None
         self._sent = ""
         if header is None:
             return call
-        is_continued = header.name == call.name and call.arguments.startswith(sent)
-        return call.model_copy(update={"id": header.id if is_continued else derive_call_id(header.id)})
+        matches_deltas = header.name == call.name and call.arguments.startswith(sent)
+        return call.model_copy(update={"id": header.id if matches_deltas else derive_call_id(header.id)})
 
-    def _preview(self, text: str) -> list[ParsedCall]:
+    def _parse_incomplete(self, text: str) -> list[ParsedCall]:
         """Parse text that ends with the cursor. Return [] unless the cursor is in a string of the last call."""
         for closed in self._close(text):
             calls = self._parser.read_calls(closed)
@@ -95,7 +103,7 @@ class CallStreamer:
         return []
 
     def _close(self, text: str) -> Iterator[str]:
-        """Yield the ways to end a call from inside a string."""
+        """Yield `text`, which ends inside a string, with each sequence of delimiters that could complete its call."""
         syntax = self._parser.format.arguments
         if syntax.value_end:
             # An element that is named after its key is closed by the end of the call.
@@ -115,20 +123,25 @@ def _get_last_string(value: Any) -> str:
 
 
 def _serialize_stable_prefix(arguments: Any, schema: Mapping[str, Any]) -> str:
-    """Serialize arguments up to where more text could change them. Raises ValueError if they cannot be JSON."""
+    """Return the prefix of the arguments' JSON that more output cannot change. Their last string has the cursor.
+
+    Raises ValueError if the arguments cannot be JSON.
+    """
     if not isinstance(arguments, dict) or not arguments:
         return ""
-    key, value = next(reversed(arguments.items()))
+    last_key, last_value = next(reversed(arguments.items()))
     properties = schema.get("properties")
-    value_schema = properties.get(key) if isinstance(properties, dict) else None
+    value_schema = properties.get(last_key) if isinstance(properties, dict) else None
     json_type = value_schema.get("type") if isinstance(value_schema, dict) else None
-    if isinstance(value, str) and json_type in ("array", "object"):
-        with suppress(ValueError):  # JSON inside a tag
-            nested = coerce_to_schema(DECODER.decode(close_literal(value)), value_schema, schema)
-            arguments = {**arguments, key: nested}
+    if isinstance(last_value, str) and json_type in ("array", "object"):
+        with suppress(ValueError):  # The string is incomplete JSON between tags, so close and decode it.
+            nested = coerce_to_schema(DECODER.decode(close_literal(last_value)), value_schema, schema)
+            arguments = {**arguments, last_key: nested}
+
     text, has_cursor, _ = encode_json(arguments).partition(_CURSOR)
-    end = len(text) - _HOLD_CHARACTERS if has_cursor else 0
+    stable_length = len(text) - _HOLD_CHARACTERS if has_cursor else 0
     open_string = _get_last_string(arguments).partition(_CURSOR)[0]
-    if json_type != "string" and open_string.lstrip().startswith(tuple("[{(\"'")):
-        end -= len(json.dumps(open_string, ensure_ascii=False))  # Once complete, it may be decoded as a literal.
-    return text[: max(0, end)].encode().decode()  # Encoding rejects lone surrogates.
+    may_become_literal = json_type != "string" and open_string.lstrip().startswith(tuple("[{(\"'"))
+    if may_become_literal:  # Once complete, it may be decoded to another value, so hold all of it back.
+        stable_length -= len(json.dumps(open_string, ensure_ascii=False))
+    return text[: max(0, stable_length)].encode().decode()  # Encoding rejects lone surrogates.

@@ -26,14 +26,14 @@ def coerce_to_schema(value: Any, schema: Any, root_schema: Any) -> Any:
 
     Values that cannot be coerced are returned unchanged, not rejected. `$ref` is resolved against `root_schema`.
     """
-    choices = list_allowed_types(schema, root_schema)
-    for json_type, choice in choices:
+    allowed_types = list_allowed_types(schema, root_schema)
+    for json_type, subschema in allowed_types:
         if _has_json_type(value, json_type):
-            return _coerce_children(value, choice, root_schema)
-    for json_type, choice in choices:
+            return _coerce_children(value, subschema, root_schema)
+    for json_type, subschema in allowed_types:
         converted = _convert_type(value, json_type)
         if _has_json_type(converted, json_type):
-            return _coerce_children(converted, choice, root_schema)
+            return _coerce_children(converted, subschema, root_schema)
     return value
 
 
@@ -61,17 +61,17 @@ def _iter_allowed_types(schema: Any, root_schema: Any, visited: set[int]) -> Ite
     for json_type in json_types:
         if isinstance(json_type, str) and json_type in _JSON_TYPES:
             yield json_type, schema
-    for name in ("anyOf", "oneOf", "allOf"):
-        subschemas = schema.get(name)
+    for combinator in ("anyOf", "oneOf", "allOf"):
+        subschemas = schema.get(combinator)
         if isinstance(subschemas, list):
             for item in subschemas:
                 yield from _iter_allowed_types(item, root_schema, visited)
     path = schema.get("$ref")
     if isinstance(path, str) and path.startswith("#/"):
-        part = root_schema
+        target = root_schema
         for segment in path.removeprefix("#/").split("/"):
-            part = part.get(segment) if isinstance(part, dict) else None
-        yield from _iter_allowed_types(part, root_schema, visited)
+            target = target.get(segment) if isinstance(target, dict) else None
+        yield from _iter_allowed_types(target, root_schema, visited)
 
 
 def _infer_types(schema: Mapping[str, Any]) -> list[str]:
@@ -95,8 +95,8 @@ def _convert_type(value: Any, json_type: str) -> Any:
             value = DECODER.decode(value.lower() if json_type == "boolean" else value)
         except (ValueError, RecursionError):
             return value
-    if json_type == "integer" and isinstance(value, float) and value.is_integer():
-        with suppress(InvalidOperation):  # The exponent may be out of range.
+    if json_type == "integer" and isinstance(value, float) and value.is_integer():  # 5.0 or 1e3
+        with suppress(InvalidOperation):  # Decimal avoids rounding, but rejects a huge exponent.
             exact = Decimal(encode_json(value))
             return int(exact) if exact == exact.to_integral_value() else value
     return value
@@ -115,9 +115,11 @@ def decode_typed_value(text: str, json_types: set[str], prefers_json: bool = Fal
     If both a string and another type are allowed, the value is a string unless `prefers_json` is set.
     """
     is_null = text in ("null", "None") and "null" in json_types
-    if is_null or "string" not in json_types or (prefers_json and len(json_types) > 1):
+    may_be_other_type = "string" not in json_types or (prefers_json and len(json_types) > 1)
+    if is_null or may_be_other_type:
         with suppress(ValueError):
             value = DECODER.decode(text)
+            # JSON has no NaN or infinity.
             return text if isinstance(value, float) and not math.isfinite(value) else value
         if json_types:  # Some templates print values with Python's `str`.
             with suppress(ValueError):

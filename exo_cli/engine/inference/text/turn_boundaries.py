@@ -16,10 +16,10 @@ _USER, _ASSISTANT = ChatMessage(role="user", content="\u2063"), ChatMessage(role
 def find_turn_boundaries(
     params: ChatParams, formats: ModelFormats, encode: Callable[[str], Sequence[int]], n_tokens: int
 ) -> list[int]:
-    """Return up to three ascending positions in a prompt of `n_tokens`, each leaving at least one token after it.
+    """Return up to three ascending token positions at which later prompts are likely to diverge from this one.
 
-    They are the end of the system prompt and tools, the end of the part that survives another user turn (templates
-    drop earlier reasoning), and the start of the generation suffix.
+    They are the end of the system prompt and tools, the end of the part that survives another user turn (templates drop
+    earlier reasoning), and the start of the generation suffix. Each leaves at least one of `n_tokens` after it.
     """
     if params.raw:
         return [n_tokens - 1]
@@ -29,15 +29,17 @@ def find_turn_boundaries(
 
 
 def _diverging_tails(params: ChatParams, formats: ModelFormats) -> Iterator[str]:
-    """Yield the end of the prompt that changes with another conversation, another user turn, and a response."""
+    """Yield the suffix of the prompt that each of three likely later prompts does not share with it."""
 
     def render(*messages: ChatMessage) -> str:
         return str(prepare_prompt("", params.model_copy(update={"messages": messages}), formats)[0].content)
 
     text = render(*params.messages)
     system = takewhile(lambda message: message.role in ("system", "developer"), params.messages)
-    continuations = ((*system, _USER), (*params.messages, _ASSISTANT, _USER), (*params.messages, _ASSISTANT))
-    for messages in continuations:
+    new_conversation = (*system, _USER)
+    with_response = (*params.messages, _ASSISTANT)
+    with_next_user_turn = (*with_response, _USER)
+    for messages in (new_conversation, with_next_user_turn, with_response):
         tail = ""
         with suppress(EngineError):  # A template may reject a continuation.
             shared = commonprefix((text, render(*messages)))  # noqa: RUF071  # text, not paths
