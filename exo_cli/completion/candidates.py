@@ -17,7 +17,7 @@ _SAFE_CHARS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ012
 TIMEOUT_SECONDS = 0.08
 MAX_CANDIDATES = 200
 _PLACEABLE_KINDS = ("model", "completion-model", "embedding-model", "image-model")
-"""Kinds of values that can also be a model in the catalog. A prefix names the capability that the model must have."""
+"""Kinds of values that may name a model in the catalog. `X-model` requires a model with the capability X."""
 _MODEL_KINDS = (*_PLACEABLE_KINDS, "draft", "instance", "runner")
 """Kinds of values that can also be the path of a model."""
 _SUGGESTED_VALUES = {"engine": ("auto", "mlx", "llamacpp"), "keep-alive": ("forever",)}
@@ -37,7 +37,7 @@ def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) 
     try:
         shell, words, current, breaks = _parse_request(argv)
         matches, prefix = find_candidates(words, current, plugins)
-    except Exception:
+    except Exception:  # An error message would garble the user's command line.
         return 1
     try:
         sys.stdout.write(_format_candidates(shell, current, breaks, matches, prefix))
@@ -51,16 +51,19 @@ def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) 
 
 
 def _format_candidates(shell: str, current: str, breaks: str, matches: "Candidates | None", prefix: str) -> str:
-    """Format the candidates for the shell's script, as described in `run_completion`."""
+    """Return the output for the shell's script: a line per match and `:done`, or `:files` if `matches` is None.
+
+    `current` is the word being completed, `breaks` has bash's word-break characters, and `prefix` precedes each value.
+    """
     if matches is None:
         return ":files\n"
     lines: list[str] = []
     for value, description in matches:
         if shell == "bash":
             # bash replaces only the text after the last word break.
-            start = max((current.rfind(char) for char in "=:" if char in breaks), default=-1) + 1
+            replace_from = max((current.rfind(char) for char in "=:" if char in breaks), default=-1) + 1
             space = "" if value.endswith("=") else " "
-            lines.append((prefix + value)[start:] + space)
+            lines.append((prefix + value)[replace_from:] + space)
         else:
             lines.append(f"{prefix}{value}\t{_sanitize_description(description)}")
     return "\n".join([*lines, ":done\n"])
@@ -84,7 +87,7 @@ class _ParsedWords:
     Attributes:
         command: The command table's entry for the innermost subcommand.
         path: The names of the subcommands.
-        arguments: The positional arguments that it has been given.
+        arguments: The positional arguments of that subcommand so far.
         value_kind: The kind of value that the last word expects, if that is an option.
         options_ended: Whether `--` has been given.
     """
@@ -124,11 +127,11 @@ class _ParsedWords:
 def find_candidates(
     words: list[str], current: str, plugins: "Callable[[], Candidates]"
 ) -> "tuple[Candidates | None, str]":
-    """Return the candidates for `current` (None for file names) and the prefix to put before each."""
+    """Return the candidates for the word `current` after `words` (None for file names) and a prefix for each."""
     from exo_cli.completion.command_table import TABLE
 
     parsed = _ParsedWords(TABLE, words)
-    if parsed.arguments and not parsed.path:  # An unknown command may be one of Ollama's.
+    if parsed.arguments and not parsed.path:  # The command is unknown, but may be an Ollama-style alias, such as `run`.
         parsed = _ParsedWords(_build_alias_root(parsed.arguments[0]), words)
     command = parsed.command
     if parsed.value_kind is not None:
@@ -139,12 +142,14 @@ def find_candidates(
         if kind is not None:
             return _complete_option_value(kind, value, prefix=f"{name}=")
         return _complete_option_name(command, current), ""
-    if command["commands"] and not parsed.arguments and not parsed.options_ended:
+    expects_subcommand = bool(command["commands"]) and not parsed.arguments and not parsed.options_ended
+    if expects_subcommand:
         return _filter_by_prefix(_list_subcommands(command, plugins), current), ""
     return _filter_by_prefix(_complete_argument(parsed, current), current), ""
 
 
 def _list_subcommands(command: "dict[str, Any]", plugins: "Callable[[], Candidates]") -> Candidates:
+    """Return a command's subcommands with their help. The root also gets the Ollama-style aliases and plugins."""
     from exo_cli.completion.command_table import ALIAS_TABLE, PLUGINS, TABLE
 
     names = {name: child["help"] for name, child in command["commands"].items() if name not in PLUGINS}
@@ -154,14 +159,14 @@ def _list_subcommands(command: "dict[str, Any]", plugins: "Callable[[], Candidat
 
 
 def _build_alias_root(name: str) -> "dict[str, Any]":
-    """Return a root whose only command is one of Ollama's, with its own options and those that it passes on."""
+    """Return a command table that has only the Ollama-style alias `name`, or the usual table if it is no alias."""
     from exo_cli.completion.command_table import ALIAS_TABLE, ALIASES, TABLE
 
     alias = ALIAS_TABLE.get(name)
     if alias is None:
         return TABLE
     options = alias["options"]
-    if name != "ps":
+    if name != "ps":  # `ps` is a command of its own. The other aliases also accept their target's options.
         target = _ParsedWords(TABLE, ALIASES[name].split()).command
         options = target["options"] | options
     command = alias | {"options": options, "commands": {}}
@@ -184,31 +189,34 @@ def _complete_option_name(command: "dict[str, Any]", current: str) -> Candidates
 
 def _complete_option_value(kind: ValueKind, current: str, prefix: str = "") -> tuple[Candidates | None, str]:
     """Return the candidates and their prefix. In a comma-separated list, only the last item is completed."""
-    if isinstance(kind, list) or kind in {"nodes", "layers"}:
+    is_comma_separated = isinstance(kind, list) or kind in {"nodes", "layers"}
+    if is_comma_separated:
         completed, comma, current = current.rpartition(",")
         prefix += completed + comma
     return _filter_by_prefix(_complete_value(kind, current), current), prefix
 
 
 def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
-    """Return the candidates for a positional argument, except those already given. The last may be variadic."""
+    """Return the candidates for the next positional argument, without those already given; None for file names."""
     from exo_cli.completion.command_table import TABLE
 
     declared = parsed.command["arguments"]
     given = parsed.arguments
-    if given and parsed.path == ["help"]:
+    if given and parsed.path == ["help"]:  # exo help COMMAND... SUBCOMMAND
         topic = _ParsedWords(TABLE, given)
         if topic.arguments:  # The words do not name a command.
             return []
         return [(name, child["help"]) for name, child in topic.command["commands"].items()]
-    if given and parsed.path == ["config", "set"]:
+    if given and parsed.path == ["config", "set"]:  # exo config set COMMAND.OPTION VALUE
         *path, option = given[0].split(".")
         options = _ParsedWords(TABLE, path).command["options"]
         _, kind = options.get(f"--{option}", ("", ""))
         is_flag = kind is None
         return _complete_value(("true", "false") if is_flag else kind, current)
+
     if not declared:
         return []
+    # Arguments beyond the declared ones repeat the last, if that is variadic.
     kind, is_variadic = declared[min(len(given), len(declared) - 1)]
     if len(given) >= len(declared) and not is_variadic:
         return []
@@ -237,16 +245,16 @@ def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
         return _complete_resource("node")
     if kind == "layers":
         return [(f"{name}=", description) for name, description in _complete_resource("node")]
-    if kind in {"", "number", "time"}:
+    if kind in {"", "number", "time"}:  # Free-form values.
         return []
     return _complete_resource(kind)
 
 
 def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
-    """Return resource names, or None to complete a path if no name starts with `current`."""
+    """Return the names that start with `current`, or None to complete a path if it looks like one or none match."""
     if current.startswith((".", "/", "~")):
         return None
-    if kind == "draft":
+    if kind == "draft":  # Speculative decoding takes a method or a draft model.
         names = [("lookup", ""), ("mtp", ""), ("none", ""), *_complete_resource("model")]
     else:
         names = _complete_resource(kind)
@@ -257,7 +265,7 @@ def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
 
 
 def _complete_resource(kind: str) -> Candidates:
-    """Return resource names from the local node, falling back to its last cached response."""
+    """Return resource names from the local node, else from its cached response or, for stored models, from disk."""
     from exo_cli.engine.system.home.paths import find_paths
 
     paths = find_paths()
@@ -272,7 +280,8 @@ def _complete_resource(kind: str) -> Candidates:
     matches: Candidates = []
     for line in lines[:MAX_CANDIDATES]:
         value, _, description = line.partition("\t")
-        if value and _SAFE_CHARS.issuperset(value) and not value.startswith("-"):
+        is_safe = _SAFE_CHARS.issuperset(value) and not value.startswith("-")
+        if value and is_safe:
             matches.append((value, description))
     return matches
 
@@ -284,11 +293,11 @@ def _query_node(path: str, kind: str) -> list[str] | None:
     import time
 
     # Startup time counts against the timeout, but the node always gets at least half.
-    remaining = TIMEOUT_SECONDS - min(time.process_time(), TIMEOUT_SECONDS / 2)
-    deadline = time.monotonic() + remaining
+    timeout_seconds = TIMEOUT_SECONDS - min(time.process_time(), TIMEOUT_SECONDS / 2)
+    deadline = time.monotonic() + timeout_seconds
     connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.settimeout(remaining)
+        connection.settimeout(timeout_seconds)
         connection.connect(path)
         connection.sendall(b'{"id":1,"method":"complete","params":{"kind":"%b"}}\n' % kind.encode())
         buffer = b""
@@ -317,7 +326,7 @@ def _read_cache(cache: str) -> list[str]:
 
 
 def _list_stored_models() -> list[str]:
-    """Read the model directories, which is slow but needs no node."""
+    """Return the full and short names of the local models. This reads the disk, which is slow but needs no node."""
     from exo_cli.engine.store.catalogue import shorten_model_name
     from exo_cli.engine.store.models import ModelStore
     from exo_cli.engine.system.home.paths import find_paths
@@ -341,6 +350,7 @@ def _classify_catalog_row(row: "dict[str, Any]") -> str:
 
 
 def _write_cache(cache: str, lines: list[str]) -> None:
+    """Atomically save a node's response in the file `cache`, ignoring errors."""
     import os
 
     temp_path = f"{cache}.{os.getpid()}"

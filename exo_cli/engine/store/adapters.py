@@ -15,20 +15,23 @@ _DIMENSIONS = ("n_layers", "hidden_size", "n_heads", "n_kv_heads", "head_dim", "
 def card_from_adapter_config(
     name: str, config: Mapping[str, object], storage_bytes: int, folder: Path | None = None
 ) -> ModelCard:
-    """Build an adapter's card. `folder` is given for the user's own directory. Raises ValueError."""
+    """Build an adapter's card. `folder` is its directory, or None for a hub download. Raises ValueError."""
     parsed = parse_adapter_config(config)
+    # Runners pad each LoRA rank to a multiple of RANK_MULTIPLE. The memory estimate uses the rank that grows the most.
     padding_ratios = {rank: (-rank % RANK_MULTIPLE) / rank for rank in parsed.ranks}
     most_padded_rank = max(parsed.ranks, key=padding_ratios.__getitem__)
     lora = LoraInfo(base_model=_locate_base_model(parsed.base_model, folder), rank=most_padded_rank)
     fields = {"model_id": name, "family": "lora", "lora": lora, "storage_bytes": storage_bytes, "embedding_bytes": 0}
+    # A card requires a model's dimensions, which an adapter does not have.
     placeholders = dict.fromkeys(_DIMENSIONS, 1) | {"context_length": 1_000_000_000}
     return ModelCard.model_validate(fields | placeholders)
 
 
 def _locate_base_model(name: str | None, folder: Path | None) -> str | None:
-    """Return the base model's path or name. A downloaded adapter cannot name a path.
+    """Resolve the base model that an adapter's config names to a local path or a model name; None if it is neither.
 
-    A relative path starts where the training ran, which is usually a parent of the adapter's directory.
+    Paths are tried only if the adapter has a local `folder`. A relative path starts where the training ran, which is
+    usually a parent of that folder.
     """
     if name is None or not name.isprintable() or len(name) > 4096:
         return None

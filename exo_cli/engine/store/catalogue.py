@@ -48,7 +48,7 @@ class CatalogEntry:
 
     @cached_property
     def gguf_card(self) -> "ModelCard | None":
-        """An estimate of the GGUF file's card. A vision tower is a file of its own, the projector."""
+        """An estimate of the GGUF model's card, or None without one. Any vision tower counts as its projector file."""
         from exo_cli.engine.core.cards import card_from_config
         from exo_cli.engine.core.models.gguf_estimate import estimate_gguf_card
 
@@ -64,10 +64,10 @@ class CatalogEntry:
     @property
     def routed_fraction(self) -> float:
         """The fraction of a layer's experts used per token; 0 without experts."""
-        n_experts = self._get_size("num_experts", "n_routed_experts", "num_local_experts")
-        return self._get_size("num_experts_per_tok", "top_k_experts") / max(1, n_experts)
+        n_experts = self._get_config_int("num_experts", "n_routed_experts", "num_local_experts")
+        return self._get_config_int("num_experts_per_tok", "top_k_experts") / max(1, n_experts)
 
-    def _get_size(self, *keys: str) -> int:
+    def _get_config_int(self, *keys: str) -> int:
         config = get_text_config(self.config)
         return next((value for key in keys if isinstance(value := config.get(key), int)), 0)
 
@@ -97,14 +97,14 @@ def short_names(name: str) -> list[str]:
 
 
 def list_model_ids(name: str) -> tuple[str, ...]:
-    """Return the models that a name can mean: each format of a catalog name, or else as `resolve_short_name`."""
+    """Return the IDs that a name can mean: the MLX and GGUF models of a catalog name, or else just one ID."""
     return entry.model_ids if (entry := load_catalog().get(name)) else (resolve_short_name(name),)
 
 
 def resolve_short_name(name: str) -> str:
     """Expand a short name or hub URL to its MLX repository's ID, keeping any revision. Other names are unchanged."""
     short, at, revision = name.partition("@")
-    # The replica of a local model keeps its name, even if the catalog has it too.
+    # NAME@local-DIGEST is a copy of a peer's local model, even if the catalog has NAME too.
     entry = None if revision.startswith("local-") else load_catalog().get(short)
     return f"{entry.repository}{at}{revision}" if entry else normalize_hub_name(name)
 
@@ -113,7 +113,7 @@ def resolve_short_name(name: str) -> str:
 def shorten_model_name(model_id: str) -> str:
     """Return a model's name in the catalog, or its ID if it has none."""
     repository, at, revision = model_id.partition("@")
-    # After a short name, a revision is that of the MLX repository.
+    # SHORT@REVISION means a revision of the MLX repository, so a GGUF model with a revision cannot be shortened.
     is_gguf_revision = bool(at) and ":" in repository
     if "/" not in repository or is_gguf_revision:
         return model_id

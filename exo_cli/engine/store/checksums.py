@@ -22,10 +22,10 @@ _MAX_THREADS = 4
 def record_download(file: Path, sha256: str) -> None:
     """Cache the checksum of a file that was verified while it was downloaded. The entry is stored next to it."""
     if (identity := identify_file(file)).size_bytes > SMALL_FILE_BYTES:
-        _write_entry(_sidecar(file), identity, sha256)
+        _write_entry(_sidecar_path(file), identity, sha256)
 
 
-def _sidecar(file: Path) -> Path:
+def _sidecar_path(file: Path) -> Path:
     return file.with_name(f".{file.name}.sha256")
 
 
@@ -70,10 +70,12 @@ class ChecksumCache:
                 return hashlib.sha256(file.read_bytes()).hexdigest()
         except OSError:
             return None
+
+        # A large file's checksum comes from a finished job, or else from an entry on disk.
         job = self._jobs.get(file)
         if job and job.identity == identity and isinstance(job.result, str):
             return job.result
-        for entry in (_sidecar(file), self._entry(file)):
+        for entry in (_sidecar_path(file), self._central_path(file)):
             with suppress(OSError, ValueError):
                 recorded_identity, sha256 = entry.read_text().split()
                 if recorded_identity == _format_identity(identity) and len(sha256) == 64:
@@ -81,7 +83,7 @@ class ChecksumCache:
         return None
 
     def start(self, files: Iterable[Path]) -> list[HashJob]:
-        """Start or join a job for each existing file whose checksum is unknown. Raises OSError."""
+        """Return a job for each existing, unhashed file, reusing any that is current and not failed. Raises OSError."""
         jobs = list[HashJob]()
         unhashed = {file.resolve() for file in files if file.is_file() and self.get(file) is None}
         for file in unhashed:
@@ -109,8 +111,8 @@ class ChecksumCache:
         if not is_unchanged:
             job.result = OSError(f"{file} changed while it was read")
             return
-        _write_entry(self._entry(file), job.identity, digest.hexdigest())
+        _write_entry(self._central_path(file), job.identity, digest.hexdigest())
         job.result = digest.hexdigest()
 
-    def _entry(self, file: Path) -> Path:
+    def _central_path(self, file: Path) -> Path:
         return self._root / hashlib.sha256(os.fsencode(file)).hexdigest()

@@ -14,7 +14,7 @@ from exo_cli.engine.store.manifest import file_size
 
 
 def conversion_names(model: Path | None) -> list[str]:
-    """Return the names under which a GGUF file's conversions are cached; none for anything else."""
+    """Return the names under which a GGUF file's conversions are cached; empty if `model` is not a readable file."""
     try:
         return cache_names(gguf_parts(model)) if model and model.is_file() else []
     except OSError:

@@ -35,6 +35,8 @@ MODEL_NAME_HINT = Hint("exo place smollm2", "or org/name[@revision], ./folder, /
 _JSON_FILES = (CONFIG, INDEX, TOKENIZER, "generation_config.json", "special_tokens_map.json")
 _UNFINISHED = re.compile(r"\.?(?P<name>.+)\.(?:part|partial|crdownload|download|incomplete|aria2|icloud)")
 _RENAMED = re.compile(r"(?P<stem>.+?)(?: ?\(\d+\))?(?P<suffix>\.[a-z]+)(?:\.txt|\.\d+|\?download=true)?", re.IGNORECASE)
+_WEB_PAGE = re.compile(rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype|html|head|\?xml)")
+_SERVER_ERROR = re.compile(rb'(?i)\s*((?:\{"error"|access to|invalid user|\w+ not found)[ -~]{0,400})\s*')
 _FOREIGN_WEIGHTS = {
     **dict.fromkeys((".bin", ".pt", ".pth", ".ckpt"), "PyTorch"),
     ".onnx": "ONNX",
@@ -57,7 +59,7 @@ def _list_hint(path: Path) -> str:
 
 
 def _download_hint(file: Path) -> str:
-    """Return the command that fetches a file again, which depends on how its directory was made."""
+    """Return the command that downloads a file again: into exo's store, the Hugging Face cache or a plain directory."""
     folder = file.parent
     if manifest := read_manifest(folder):
         return f"exo models rm {quote(manifest.repository)} && exo models pull {quote(manifest.repository)}"
@@ -69,9 +71,10 @@ def _download_hint(file: Path) -> str:
 
 
 def diagnose_path(path: Path) -> ExoError:
-    """Explain why a path that is not a directory is not a GGUF model either."""
+    """Return the error for a path that is neither a model directory nor a GGUF file, saying what it is instead."""
     error = diagnose_file(path)
-    if isinstance(error, BadDataError) and not path.exists():
+    is_broken_symlink = isinstance(error, BadDataError) and not path.exists()
+    if is_broken_symlink:
         message = f"{path} not found: it is a broken symlink to {os.path.realpath(path)}"
         return NotFoundError(message, _list_hint(path), details=PERMANENT)
     if error:
@@ -95,21 +98,21 @@ def diagnose_file(file: Path) -> ExoError | None:
         if error := _diagnose_content(file, head):
             return error
         if file.suffix == ".json":
-            read_json(file)
+            read_json(file)  # Raises ValueError with "NAME:LINE:COLUMN: ..." for a syntax error.
         elif file.suffix == ".safetensors":
             return _diagnose_safetensors(file)
     except PermissionError:
         return permission_error(file)
     except OSError as error:
         if os.path.islink(file):  # noqa: PTH114 - Path.is_symlink raises for some errors
-            copy = Hint(f"cp -RL ORIGINAL {quote_path(file.parent)}", "copies the files behind the links")
-            return _bad_data(f"{file} is a broken symlink to {file.readlink()}", copy, _download_hint(file))
+            copy_hint = Hint(f"cp -RL ORIGINAL {quote_path(file.parent)}", "copies the files behind the links")
+            return _bad_data(f"{file} is a broken symlink to {file.readlink()}", copy_hint, _download_hint(file))
         if os.path.lexists(file):
             return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file))
     except ValueError as error:
-        location = re.match(rf"{re.escape(file.name)}:(?P<line>\d+):", str(error))
-        hints = (f"{editor_command()} +{location['line']} {quote_path(file)}",) if location else ()
-        return _bad_data(f"{file.parent}/{error}", *hints, _download_hint(file))
+        line_match = re.match(rf"{re.escape(file.name)}:(?P<line>\d+):", str(error))
+        edit_hints = (f"{editor_command()} +{line_match['line']} {quote_path(file)}",) if line_match else ()
+        return _bad_data(f"{file.parent}/{error}", *edit_hints, _download_hint(file))
     return None
 
 
@@ -123,7 +126,7 @@ def permission_error(path: Path) -> AuthError:
 
 
 def _diagnose_content(file: Path, head: bytes) -> ExoError | None:
-    """Recognize what failed downloads leave in place of a file."""
+    """Return an error if a file's first bytes, `head`, are what a failed download leaves behind, else None."""
     if head.startswith(b"version https://git-lfs"):
         hint = Hint(f"git -C {quote_path(file.parent)} lfs pull", "needs git-lfs")
         return _bad_data(f"{file} is a Git LFS pointer: its content was never downloaded", hint, _download_hint(file))
@@ -131,10 +134,10 @@ def _diagnose_content(file: Path, head: bytes) -> ExoError | None:
         problem = "is empty"
     elif not head.strip(b"\0"):
         problem = "starts with zeros, like an unfinished download"
-    elif re.match(rb"(?i)(\xef\xbb\xbf)?\s*<(!doctype|html|head|\?xml)", head):
+    elif _WEB_PAGE.match(head):
         problem = "is a web page that was saved in place of the file"
-    elif text := re.fullmatch(rb'(?i)\s*((?:\{"error"|access to|invalid user|\w+ not found)[ -~]{0,400})\s*', head):
-        problem = f"holds a server's error message: {text[1].decode()!a:.120}"
+    elif server_error := _SERVER_ERROR.fullmatch(head):
+        problem = f"holds a server's error message: {server_error[1].decode()!a:.120}"
     else:
         return None
     return _bad_data(f"{file} {problem}", _download_hint(file))
@@ -183,7 +186,7 @@ def diagnose_folder(folder: Path) -> ExoError | None:
 
 
 def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
-    """Yield the result of each check of a directory that has the entries `names`: an error, or None if it passes."""
+    """Check a model directory whose entries are `names`. Yield each check's error, or None if it passes."""
     if MANIFEST in names and read_manifest(folder) is None:
         hint = f"rm {quote_path(folder / MANIFEST)}"
         yield _bad_data(f"the download manifest {folder / MANIFEST} is damaged", hint)
@@ -192,23 +195,28 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
     elif not is_diffusion_folder(folder):
         yield from (diagnose_file(folder / name) for name in _JSON_FILES)
         if CONFIG not in names:
-            yield _find_misnamed(folder, names, CONFIG) or _explain_no_config(folder, names)
+            yield _explain_misnamed(folder, names, CONFIG) or _explain_no_config(folder, names)
+
+    # Weights and tokenizer. For a download, only the files that differ from its manifest are suspect.
     files_to_check = missing_files(folder) if MANIFEST in names else [str(file) for file in weight_files(folder)]
     yield from (diagnose_file(folder / name) for name in files_to_check)
-    if MANIFEST not in names and not is_diffusion_folder(folder) and not is_adapter_folder(folder):
+    is_user_language_model = MANIFEST not in names and not is_diffusion_folder(folder) and not is_adapter_folder(folder)
+    if is_user_language_model:
         if not files_to_check:
-            yield _find_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
+            yield _explain_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
         yield _diagnose_tokenizer(folder, names)
+
     if absent := missing_files(folder):
-        yield _find_misnamed(folder, names, absent[0]) or _explain_incomplete(folder, absent)
+        yield _explain_misnamed(folder, names, absent[0]) or _explain_incomplete(folder, absent)
 
 
 def _find_adapter_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
+    """Check a LoRA adapter's config and weights. Yield each check's error, or None if it passes."""
     yield from map(diagnose_file, (folder / ADAPTER_CONFIG, *weight_files(folder)))
-    pickled = folder / "adapter_model.bin"
-    if missing_files(folder) and pickled.name in names:
-        resave = Hint.advice("load it with PEFT and call save_pretrained, which writes adapter_model.safetensors")
-        yield _bad_data(f"{pickled} has PyTorch weights; exo needs safetensors", resave)
+    pytorch_weights = folder / "adapter_model.bin"
+    if missing_files(folder) and pytorch_weights.name in names:
+        resave_hint = Hint.advice("load it with PEFT and call save_pretrained, which writes adapter_model.safetensors")
+        yield _bad_data(f"{pytorch_weights} has PyTorch weights; exo needs safetensors", resave_hint)
 
 
 def _explain_incomplete(folder: Path, missing: Sequence[str]) -> ExoError:
@@ -219,16 +227,18 @@ def _explain_incomplete(folder: Path, missing: Sequence[str]) -> ExoError:
 
 
 def _diagnose_tokenizer(folder: Path, names: list[str]) -> ExoError | None:
-    if vocabulary := next((name for name in VOCAB_FILES if name in names), None):
-        return diagnose_file(folder / vocabulary)
-    return _find_misnamed(folder, names, VOCAB_FILES[0]) or _bad_data(
+    """Return an error if a directory's vocabulary file is damaged, misnamed or missing, else None."""
+    for vocab_file in VOCAB_FILES:
+        if vocab_file in names:
+            return diagnose_file(folder / vocab_file)
+    return _explain_misnamed(folder, names, VOCAB_FILES[0]) or _bad_data(
         f"{folder} has no tokenizer (missing {VOCAB_FILES[0]})",
         Hint(f"hf download ORG/NAME --include 'tokenizer*' --local-dir {quote_path(folder)}", "from the base model"),
     )
 
 
-def _find_misnamed(folder: Path, names: list[str], expected: str) -> ExoError | None:
-    """Find a missing file under the name that a browser or download tool gave it."""
+def _explain_misnamed(folder: Path, names: list[str], expected: str) -> ExoError | None:
+    """Return an error if `expected` exists under a browser's name, like `X.part` or `config (1).json`, else None."""
     for name in names:
         unfinished = _UNFINISHED.fullmatch(name)
         if unfinished and unfinished["name"] == expected:
@@ -266,16 +276,16 @@ def _explain_no_config(folder: Path, names: list[str]) -> ExoError:
 
 
 def _find_nested_models(folder: Path) -> list[Path]:
-    """Return the GGUF models in a directory, and the model directories up to three levels below it."""
+    """Return the GGUF models and model directories in `folder`. Descend up to three levels until there are any."""
     models = [file for _, file in list_repository_ggufs(folder, folder.name)]
-    level = [folder]
+    current_level = [folder]
     for _ in range(3):
-        entries = list[Path]()
-        for parent in level:
+        subfolders = list[Path]()
+        for parent in current_level:
             with suppress(OSError):
-                entries += islice(parent.glob("[!.]*/"), _MAX_SCANNED_ENTRIES - len(entries))
-        level = sorted(entries)
-        models += (path for path in level if _is_model_folder(path))
+                subfolders += islice(parent.glob("[!.]*/"), _MAX_SCANNED_ENTRIES - len(subfolders))
+        current_level = sorted(subfolders)
+        models += (path for path in current_level if _is_model_folder(path))
         if models:
             break
     return models
@@ -298,7 +308,7 @@ def _explain_no_weights(folder: Path, names: list[str]) -> ExoError:
     for name in names:
         framework = _FOREIGN_WEIGHTS.get(Path(name).suffix)
         if framework and re.search("model|weights|consolidated", name):
-            resave = Hint(f'cd {quote_path(folder)} && python -c "{_RESAVE}"', "needs torch")
-            hints = (resave, _SEARCH_HINT) if framework == "PyTorch" else (_SEARCH_HINT,)
+            resave_hint = Hint(f'cd {quote_path(folder)} && python -c "{_RESAVE}"', "needs torch")
+            hints = (resave_hint, _SEARCH_HINT) if framework == "PyTorch" else (_SEARCH_HINT,)
             return _bad_data(f"{folder} has only {framework} weights ({name}); exo needs safetensors or GGUF", *hints)
     return _bad_data(f"{folder} is incomplete: missing *.safetensors", _download_hint(folder / "model.safetensors"))

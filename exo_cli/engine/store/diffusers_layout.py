@@ -35,9 +35,13 @@ def select_metadata(names: Collection[str]) -> list[str]:
 
 
 def select_weights(names: Collection[str], read: JsonReader) -> list[str]:
-    """Return the expected weight files, present or not. mlx-vlm would silently keep random weights for absent ones."""
+    """Return the expected weight files: those in `names`, their sibling shards, and those that an index lists.
+
+    Absent files must be detected, because mlx-vlm would silently keep random weights in their place.
+    """
     weights = set(filter(_WEIGHT_FILE.fullmatch, names))
-    shard_sets = {match.groups() for name in weights if (match := _SHARD.fullmatch(name))}
+    shard_matches = filter(None, map(_SHARD.fullmatch, weights))
+    shard_sets = {match.groups() for match in shard_matches}
     for stem, count in shard_sets:
         weights.update(f"{stem}-{i + 1:05}-of-{count}.safetensors" for i in range(int(count)))
     for component in _WEIGHT_COMPONENTS:
@@ -53,7 +57,7 @@ def select_weights(names: Collection[str], read: JsonReader) -> list[str]:
 
 def missing_components(names: Collection[str]) -> list[str]:
     """Return a file name or pattern for each required component that is absent."""
-    present = {match[1] for name in names if (match := _WEIGHT_FILE.fullmatch(name))}
+    present = {name.partition("/")[0] for name in names if _WEIGHT_FILE.fullmatch(name)}
     missing = [f"{component}/*.safetensors" for component in _WEIGHT_COMPONENTS if component not in present]
     tokenizer = f"{TOKENIZER_FOLDER}/tokenizer.json"
     if tokenizer not in names:

@@ -34,6 +34,7 @@ def find_repository_gguf(folder: Path, name: str) -> Path | None:
 
 
 def _list_variants(folder: Path) -> dict[str, str]:
+    """Map each GGUF variant in `folder` or a direct subdirectory to the relative path of its first part."""
     with suppress(OSError):
         files = (*folder.glob("[!.]*.gguf"), *folder.glob("[!.]*/[!.]*.gguf"))
         return gguf_variants(str(file.relative_to(folder)) for file in files if file.is_file())
@@ -41,9 +42,9 @@ def _list_variants(folder: Path) -> dict[str, str]:
 
 
 def list_ollama_models(root: Path) -> Iterator[tuple[str, Path]]:
-    """Yield the name and weight blob of each model in `manifests/REGISTRY/OWNER/MODEL/TAG`.
+    """Yield the name and weight blob of each model that has a manifest at `manifests/REGISTRY/OWNER/MODEL/TAG`.
 
-    Only names with an owner can have a tag, so the models of Ollama's library get the owner `ollama`.
+    exo allows a tag only after `owner/name`, so the models of Ollama's own library get the owner `ollama`.
     """
     with suppress(OSError):
         for manifest in sorted(root.glob("manifests/*/*/*/*")):
@@ -67,12 +68,12 @@ def find_ollama_projector(blob: Path) -> Path | None:
 
 
 def _find_weight_blob(root: Path, manifest: Path) -> Path | None:
-    """Return the blob with all of a model's weights. A model with a LoRA adapter has none."""
+    """Return the blob with a model's weights, or None if the manifest also has a LoRA adapter or the blob is absent."""
     return _find_blob(root, manifest, _OLLAMA_WEIGHTS, _OLLAMA_ADAPTER)
 
 
 def _find_blob(root: Path, manifest: Path, *media_types: str) -> Path | None:
-    """Return the blob of a manifest's only layer with one of the media types."""
+    """Return the blob of the one layer in an Ollama manifest with any of `media_types`; None if absent or ambiguous."""
     with suppress(OSError, ValueError):
         layers = read_json(manifest).get("layers") if manifest.is_file() else None
         if not isinstance(layers, list):

@@ -27,7 +27,7 @@ class FileFault(NamedTuple):
 
 
 def identify_model_files(path: Path) -> dict[Path, FileIdentity]:
-    """Identify the files in a model's folder, or the parts of its GGUF file. Those that are missing are left out."""
+    """Return the identity (inode, size, times) of each existing file in a model's folder, or of each GGUF part."""
     identities = dict[Path, FileIdentity]()
     with suppress(OSError, ValueError):
         if path.is_dir():
@@ -53,7 +53,7 @@ def check_readable(path: Path) -> FileFault | None:
 
 
 def find_file_fault(identities: Mapping[Path, FileIdentity]) -> FileFault | None:
-    """Return the fault of the first file that no longer is what `identities` recorded."""
+    """Return the fault of the first file that is unreadable or whose size or mtime has changed, or None."""
     for file, identity in identities.items():
         if fault := check_readable(file):
             return fault

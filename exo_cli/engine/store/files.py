@@ -1,6 +1,7 @@
 """The files of a model directory: completeness checks on untrusted content, and import by hard link or copy.
 
-The hub subprocess imports this module too.
+A directory that exo downloads has a manifest, which lists every file of the model with its size. The hub subprocess
+imports this module too.
 """
 
 import os
@@ -67,8 +68,8 @@ def is_diffusion_folder(folder: Path) -> bool:
 def list_expected_names(folder: Path) -> set[str]:
     """List a directory's entries, and the files that its download has yet to fetch. Raises OSError or ValueError."""
     names = set(os.listdir(folder))  # noqa: PTH208 - needs names, not paths
-    listed = read_json(folder / MANIFEST).get("files") if MANIFEST in names else None
-    return names.union(listed) if isinstance(listed, dict) else names
+    manifest_files = read_json(folder / MANIFEST).get("files") if MANIFEST in names else None
+    return names.union(manifest_files) if isinstance(manifest_files, dict) else names
 
 
 def is_adapter_folder(folder: Path) -> bool:
@@ -87,7 +88,8 @@ def read_diffusion_config(folder: Path) -> dict[str, object]:
 def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[str]:
     """Return the required files that are absent or incomplete in a model directory.
 
-    Downloaded models are checked against their manifest, others against the weight index and safetensors headers.
+    Downloaded models are checked against their manifest, others against the weight index and safetensors headers. If
+    the directory, manifest or index cannot be read, the result is `[MANIFEST]`.
     """
     try:
         if (folder / MANIFEST).is_file():
@@ -98,19 +100,20 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
             return [*diffusers_layout.missing_components(list_file_names(folder)), *incomplete]
     except (OSError, ValueError, KeyError):
         return [MANIFEST]
-    unfinished = [file.name for file in weights if not _is_complete_safetensors(file)]
+
+    incomplete_weights = [file.name for file in weights if not _is_complete_safetensors(file)]
     if is_adapter_folder(folder):
-        return unfinished
-    missing = [] if _is_file(folder / CONFIG) else [CONFIG]
+        return incomplete_weights
+    missing_metadata = [] if _is_file(folder / CONFIG) else [CONFIG]
     if not any(_is_file(folder / name) for name in VOCAB_FILES):
-        missing.append(VOCAB_FILES[0])
+        missing_metadata.append(VOCAB_FILES[0])
     if not weights:
-        return [*missing, "*.safetensors"]
-    return missing + unfinished
+        return [*missing_metadata, "*.safetensors"]
+    return missing_metadata + incomplete_weights
 
 
 def _missing_manifest_files(folder: Path, manifest: Mapping[str, object], selection: FileSelection) -> list[str]:
-    """Return the selected files whose size differs from the manifest's, or the manifest itself if it is invalid."""
+    """Return the selected files whose size differs from the manifest's, or `[MANIFEST]` if the manifest is invalid."""
     match manifest:
         case {"files": dict(sizes), "layers": dict(layers)} if sizes:
             pass
@@ -133,7 +136,7 @@ def weight_files(folder: Path) -> list[Path]:
         return [folder / name for name in weights]
     index = read_json(folder / INDEX) if (folder / INDEX).is_file() else None
     if index is not None or is_adapter_folder(folder):
-        # Include the files that a partial download has yet to fetch, or its index would look stale.
+        # Count the files that a download has yet to fetch. Otherwise the index would be ignored for listing them.
         names: Collection[str] = list_expected_names(folder)
     else:
         names = [path.name for path in folder.iterdir()]
@@ -141,7 +144,7 @@ def weight_files(folder: Path) -> list[Path]:
 
 
 def read_parameter_count(folder: Path) -> int | None:
-    """Return the number of parameters that a converter recorded in the index. Mixed widths defeat an estimate."""
+    """Return the parameter count in the index, or None. It cannot be estimated for weights with mixed bit widths."""
     try:
         count = as_mapping(read_json(folder / INDEX).get("metadata")).get("total_parameters")
     except (OSError, ValueError):
@@ -170,12 +173,15 @@ def select_weight_files(names: Collection[str], index: Mapping[str, object] | No
     # Prevent path traversal.
     if any("/" in name or name.startswith(".") or not name.endswith(".safetensors") for name in indexed):
         raise ValueError(f"{INDEX} lists invalid weight file paths")
+
     absent = indexed.difference(names)
-    if absent and (complete := _complete_weight_set(names)):
-        overlaps_index = not indexed.isdisjoint(complete)
+    complete_set = _complete_weight_set(names) if absent else []
+    if complete_set:
+        # An index that lists both files of this set and absent `model*` files is not stale: a shard is missing.
+        overlaps_index = not indexed.isdisjoint(complete_set)
         lacks_shard = overlaps_index and any(name.startswith("model") for name in absent)
         if not lacks_shard:
-            return complete
+            return complete_set
     return sorted(indexed)
 
 
@@ -185,9 +191,9 @@ def _complete_weight_set(names: Collection[str]) -> list[str]:
     if files == ["model.safetensors"]:
         return files
     matches = filter(None, map(_SHARD.fullmatch, files))
-    shards = sorted((int(match["number"]), int(match["count"])) for match in matches)
-    full_set = [(number, len(shards)) for number in range(1, len(shards) + 1)]
-    return files if shards and shards == full_set else []
+    numbering = sorted((int(match["number"]), int(match["count"])) for match in matches)
+    complete_numbering = [(number, len(numbering)) for number in range(1, len(numbering) + 1)]
+    return files if numbering and numbering == complete_numbering else []
 
 
 def is_weight_file(name: str) -> bool:
@@ -243,7 +249,7 @@ def safetensors_data_bytes(header: Mapping[str, object]) -> int:
     """Return the size of the data that follows a safetensors header. Raises ValueError."""
     entries = (entry for entry in header.values() if isinstance(entry, dict) and "data_offsets" in entry)
     try:
-        return max((int(entry["data_offsets"][1]) for entry in entries), default=0)
+        return max((int(entry["data_offsets"][1]) for entry in entries), default=0)  # Offsets are [start, end].
     except (LookupError, TypeError, OverflowError):
         raise ValueError("the header has invalid offsets") from None
 
@@ -292,7 +298,7 @@ def import_model_files(
 ) -> None:
     """Atomically create `target` from the selected files of a complete model, leaving `source` unchanged.
 
-    If `source` is a GGUF file, all of its parts are imported, and its `projector` under a name that pairs them.
+    If `source` is a GGUF file, all of its parts are imported, and any image `projector` as `mmproj-FIRST_PART`.
     `on_progress(copied, total)` may raise to abort.
 
     Raises:
@@ -305,14 +311,14 @@ def import_model_files(
         is_gguf = source.is_file()
         files = _list_gguf_imports(source, projector) if is_gguf else _list_folder_imports(source, selection)
         copied_bytes = 0
-        total = sum(file.stat().st_size for file in files.values())
+        total_bytes = sum(file.stat().st_size for file in files.values())
         for name, file in files.items():
             copy = staging / name
             copy.parent.mkdir(exist_ok=True)
             # Resolve symlinks, which would dangle once the Hugging Face cache is cleared.
-            for size in _link_or_copy(file.resolve(), copy):
-                copied_bytes += size
-                on_progress(copied_bytes, total)
+            for n_bytes in _link_or_copy(file.resolve(), copy):
+                copied_bytes += n_bytes
+                on_progress(copied_bytes, total_bytes)
         if not is_gguf and (missing := missing_files(staging)):
             raise BadDataError(f"{source} changed while it was copied: {missing[0]}", f"ls -l {quote(source)}")
 
@@ -343,7 +349,7 @@ def _list_folder_imports(source: Path, selection: FileSelection) -> dict[str, Pa
 
 
 def _link_or_copy(source: Path, target: Path) -> Iterable[int]:
-    """Hard-link a file, falling back to a copy, and yield progress increments in bytes."""
+    """Hard-link a file, or else copy it as the result is iterated. Return the progress increments in bytes."""
     try:
         target.hardlink_to(source)
     except OSError:

@@ -11,19 +11,20 @@ _FORMAT_VERSION = 3
 
 
 def cache_names(parts: list[Path]) -> list[str]:
-    """Return the cache directory names of a model's conversions. Raises OSError.
+    """Return the possible cache directory names of a GGUF model's conversions. Raises OSError.
 
-    The last two are current: the complete one, and the one without the weights that CPU kernels read from the file.
+    There is one name per format version, oldest first. A last name, with the suffix `-native`, is for the current
+    version without the weights that CPU kernels read directly from the GGUF file.
     """
     names = [_cache_name(parts, version) for version in range(1, _FORMAT_VERSION + 1)]
     return [*names, f"{names[-1]}-native"]
 
 
 def _cache_name(parts: list[Path], version: int) -> str:
-    """Return the directory name of one conversion. Raises OSError.
+    """Return the directory name of one conversion: the file's stem and a hash. Raises OSError.
 
-    It covers only the size and mtime of each part. More would rename existing conversions, whose names are also the
-    keys of their saved prefixes.
+    The hash covers only the version and each part's path, size and mtime. Adding to it would rename existing
+    conversions, whose names are also the keys of their saved prefix caches.
     """
     identities = [(part.resolve(), identify_file(part)) for part in parts]
     key = "".join(f"{path}\x1f{identity.size_bytes}\x1f{identity.mtime_ns}\x1f" for path, identity in identities)

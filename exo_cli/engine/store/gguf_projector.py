@@ -15,10 +15,11 @@ _LOG = logging.getLogger(__name__)
 
 
 def find_projector(model_path: Path) -> Path | None:
-    """Return the `mmproj` file of the GGUF model whose first or only part is `model_path`, or None.
+    """Return the image projector (`mmproj` file) of the GGUF model whose first part is `model_path`, or None.
 
-    Pass the path that the store gave, without resolving symlinks. Load the projector only if the instance's card has
-    `projector_bytes`: otherwise no memory is reserved for it.
+    Look in exo's manifest, then in Ollama's manifests, then among nearby files. Pass the path that the store gave,
+    without resolving symlinks. Load the projector only if the instance's card has `projector_bytes`: otherwise no
+    memory is reserved for it.
     """
     with suppress(OSError):
         manifest = read_manifest(model_path.parent)
@@ -26,9 +27,10 @@ def find_projector(model_path: Path) -> Path | None:
             file = model_path.parent / manifest.projector_file
             return file if file.is_file() else None
         if blob := find_ollama_projector(model_path):
-            projector = _read_header(blob)
-            model = _read_header(model_path)
-            return blob if projector and model and projects_into(projector, model) else None
+            projector_header = _read_header(blob)
+            model_header = _read_header(model_path)
+            is_compatible = projector_header and model_header and projects_into(projector_header, model_header)
+            return blob if is_compatible else None
         return _find_nearby_projector(model_path)
     return None
 
@@ -36,14 +38,15 @@ def find_projector(model_path: Path) -> Path | None:
 def _find_nearby_projector(model_path: Path) -> Path | None:
     """Select a projector among the GGUF files in the model's directory and at the root of its repository."""
     folder = model_path.parent
-    quantization = split_gguf_name(model_path.name)[1]
+    _, quantization = split_gguf_name(model_path.name)
     # Repositories keep each large quantization in a directory that is named after it.
     root = folder.parent if folder.name.upper() == quantization else folder
-    paths = list[str]()
+    gguf_paths = list[str]()
     for parent in {root, folder}:
-        paths += (file.relative_to(root).as_posix() for file in parent.glob("[!.]*.gguf") if file.is_file())
-    found = select_projector(model_path.relative_to(root).as_posix(), paths, lambda path: _read_header(root / path))
-    return root / found if found else None
+        gguf_paths += (file.relative_to(root).as_posix() for file in parent.glob("[!.]*.gguf") if file.is_file())
+    relative_model_path = model_path.relative_to(root).as_posix()
+    projector = select_projector(relative_model_path, gguf_paths, lambda path: _read_header(root / path))
+    return root / projector if projector else None
 
 
 def _read_header(file: Path) -> Header | None:

@@ -18,47 +18,51 @@ def read_headers(file: Path) -> dict[Path, Header]:
         OSError: a part cannot be read.
         ValueError: a part is missing, damaged or belongs to another model.
     """
-    first = read_cached_header(file)
-    count = first.metadata.get("split.count")
-    if not isinstance(count, int) or count < 2:
-        return {file: first}
-    name_match = re.fullmatch(rf"(.*)-\d{{5}}-of-{count:05}\.gguf", file.name)
+    first_header = read_cached_header(file)
+    n_parts = first_header.metadata.get("split.count")
+    if not isinstance(n_parts, int) or n_parts < 2:
+        return {file: first_header}
+
+    # The other parts are found by name, so this must be the first part under its standard name.
+    name_match = re.fullmatch(rf"(.*)-\d{{5}}-of-{n_parts:05}\.gguf", file.name)
     stem = name_match[1] if name_match else "NAME"
-    first_name = f"{stem}-00001-of-{count:05}.gguf"
-    if first.metadata.get("split.no"):
+    first_name = f"{stem}-00001-of-{n_parts:05}.gguf"
+    is_later_part = bool(first_header.metadata.get("split.no"))  # Parts are numbered from 0.
+    if is_later_part:
         raise ValueError(f"not the first part of a split GGUF: use {first_name}")
     if name_match is None or file.name != first_name:
         raise ValueError(f"the first part of a split GGUF must be named {first_name}")
-    headers = {file: first}
-    n_tensors = first.metadata.get("split.tensors.count")
-    for index in range(1, count):
-        part = file.with_name(f"{stem}-{index + 1:05}-of-{count:05}.gguf")
+
+    headers = {file: first_header}
+    n_tensors = first_header.metadata.get("split.tensors.count")
+    for index in range(1, n_parts):
+        part = file.with_name(f"{stem}-{index + 1:05}-of-{n_parts:05}.gguf")
         if not part.is_file():
-            raise ValueError(f"part {index + 1} of {count} is missing: {part.name}")
+            raise ValueError(f"part {index + 1} of {n_parts} is missing: {part.name}")
         try:
             headers[part] = read_cached_header(part)
         except ValueError as error:
             raise ValueError(f"{part.name}: {error}") from error
         if headers[part].metadata.get("split.no") != index:
             raise ValueError(f"{part.name} is not part {index + 1} of this model")
-    names = {tensor.name for header in headers.values() for tensor in header.tensors}
-    if len(names) != n_tensors:
-        raise ValueError(f"the {count} parts hold {len(names)} tensors, expected {n_tensors!a:.40}")
+    tensor_names = {tensor.name for header in headers.values() for tensor in header.tensors}
+    if len(tensor_names) != n_tensors:
+        raise ValueError(f"the {n_parts} parts hold {len(tensor_names)} tensors, expected {n_tensors!a:.40}")
     return headers
 
 
 def read_header(file: Path, arrays: Collection[str] = ()) -> Header:
-    """Read the header of one file, with the full contents of the named metadata arrays."""
-    length = _FIRST_READ_BYTES
+    """Read ever more of a file until its header parses. Include the full contents of the named metadata arrays."""
+    read_bytes = _FIRST_READ_BYTES
     while True:
         with file.open("rb") as stream:
-            head = stream.read(length)
+            head = stream.read(read_bytes)
         try:
             return parse_header(head, file.stat().st_size, arrays)
         except ShortHeaderError:
-            if length >= MAX_HEADER_BYTES:
+            if read_bytes >= MAX_HEADER_BYTES:
                 raise
-            length *= 4
+            read_bytes *= 4
 
 
 def read_cached_header(file: Path) -> Header:

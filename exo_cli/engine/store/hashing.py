@@ -1,4 +1,8 @@
-"""Hash a model's files: to pin a local model to its content, and to find damage before a model loads."""
+"""Hash a model's files, to pin a local model and to find damage before a model loads.
+
+A model that has no hub commit is *pinned* by a digest of its files in its card. An *original* is a copy with that
+digest that this machine already had, and a *replica* is one that peers transferred.
+"""
 
 import logging
 from collections.abc import Callable
@@ -20,7 +24,7 @@ _LOG = logging.getLogger(__name__)
 
 
 async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> ModelCard:
-    """Return the card of a local model with the digest of its files, and any other card unchanged.
+    """Hash a local model's files and return its card with their digest. A card that has a revision is unchanged.
 
     Raises:
         UnavailableError: with code `hashing` after `wait_seconds`. Hashing continues, so call again.
@@ -59,20 +63,21 @@ async def check_files(
         BadDataError: a file in another program's directory is damaged.
     """
     if card.digest:
-        if await trio.to_thread.run_sync(lookup.find, card, layers):
+        if await trio.to_thread.run_sync(lookup.find, card, layers):  # Cached checksums already match the digest.
             return
         if await _hash_originals(lookup, card, on_progress):
             return
+
     copy = await trio.to_thread.run_sync(lookup.describe_copy, card, layers)
     if copy is None:
         return
     folder, manifest = copy
     names = manifest.select(file_selection(card, layers)).files
-    # Users do edit the config of a hub model, which is fine if they do so on every rank.
+    # For a hub model, check only the weights: users may edit its config, provided that they do so on every rank.
     files = [folder / name for name in names if card.digest or is_weight_file(name)]
     await integrity.hash_files(lookup.checksums, files, on_progress)
 
-    def repair() -> None:
+    def discard_or_report_damage() -> None:
         damaged = integrity.find_damaged(lookup.checksums, folder, manifest, files)
         is_own_download = folder in lookup.own_folders(stored_name(card)) and read_manifest(folder) is not None
         if is_own_download:
@@ -82,7 +87,7 @@ async def check_files(
             hint = Hint(f"rm {quote_path(damaged[0].resolve())}", "then place the model again")
             raise BadDataError(f"{damaged[0]} does not match its checksum", hint, details=PERMANENT)
 
-    await trio.to_thread.run_sync(repair)
+    await trio.to_thread.run_sync(discard_or_report_damage)
 
 
 async def _hash_originals(lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None]) -> bool:

@@ -27,7 +27,7 @@ class HubSource:
     def __init__(self, lookup: ModelLookup, environment: Mapping[str, str]) -> None:
         self._lookup = lookup
         self._environment = environment
-        self._commits = set[str | None]()
+        self._looked_up_commits = set[str | None]()
         self._last_result: tuple[ModelCard, list[Header]] | None = None
 
     @property
@@ -36,7 +36,7 @@ class HubSource:
 
     def has_supplied(self, card: ModelCard) -> bool:
         """Return whether this node has looked up the card's commit on the hub."""
-        return card.commit in self._commits
+        return card.commit in self._looked_up_commits
 
     async def read_card(self, name: str) -> ModelCard:
         card, _ = await self._look_up(name, name)
@@ -53,11 +53,12 @@ class HubSource:
         return headers
 
     async def _look_up(self, name: str, reference: str) -> tuple[ModelCard, list[Header]]:
+        """Fetch the card and any GGUF headers of the hub repository `reference`, and call the card's model `name`."""
         self._require_online(name)
         metadata = await client.call_hub("config", reference, self._environment, "--gguf")
         card, headers = await trio.to_thread.run_sync(inventory.card_from_hub_metadata, metadata, name)
         self._last_result = card, headers
-        self._commits.add(card.commit)
+        self._looked_up_commits.add(card.commit)
         return card, headers
 
     async def search(self, query: str) -> list[Mapping[str, object]]:
@@ -70,7 +71,7 @@ class HubSource:
             raise UnavailableError("offline", f"unset {variable}", details=PERMANENT)
         result = await client.call_hub("search", query, self._environment)
         models = cast("list[Mapping[str, object]]", result["models"])
-        return [candidate for candidate in models if not validate_model_name(str(candidate["repository"]))]
+        return [model for model in models if validate_model_name(str(model["repository"])) is None]
 
     async def download(self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None) -> None:
         """Download the files needed for `layers`, resuming any partial download."""
@@ -79,6 +80,7 @@ class HubSource:
         if card.commit is None and "/" not in name:
             raise NotFoundError(f"{name} is a local model of another machine", import_hint, details=PERMANENT)
         self._require_online(card.model_id)
+
         folder = self._lookup.download_folder(card)
         copies = self._find_other_copies(card, name, folder)
         if card.commit:
@@ -94,8 +96,9 @@ class HubSource:
             # Converted and imported models have no commit, but may be named like a repository.
             message = f"{name} is a local model of another machine; tried the hub: {error.message}"
             raise type(error)(message, import_hint, *error.hints, details=error.details) from None
+
         if not await trio.to_thread.run_sync(self._lookup.find, card, layers):
-            # Possible only for a card without a commit, built from another program's copy.
+            # The download does not match the card. That needs a card without a commit, from another program's copy.
             message = f"the hub's weights for {card.model_id} differ from the copy that was placed"
             raise BadDataError(
                 message, Hint.advice("copy the directory to each machine and place its path"), details=PERMANENT
@@ -104,7 +107,7 @@ class HubSource:
     def _find_other_copies(self, card: ModelCard, name: str, folder: Path) -> list[Path]:
         """Return the directories besides `folder` that may already hold some of a model's files."""
         copies = list(self._lookup.find_folders(card.model_id, card.commit))
-        if card.source == "gguf":  # Another tag, or none, may have selected the same files.
+        if card.source == "gguf":  # The same files may be stored under another tag, or without one.
             repository = parse_hub_name(name).repository
             copies += self._lookup.find_folders(repository, card.commit)
             copies += folder.parent.glob(f"{repository.replace('/', '--')}--*")
@@ -114,7 +117,7 @@ class HubSource:
         return next((variable for variable in OFFLINE_VARIABLES if is_truthy(self._environment.get(variable))), None)
 
     def _require_online(self, name: str) -> None:
-        """Raise UnavailableError if the node is offline, saying what it lacks of the model `name`."""
+        """Raise UnavailableError if the node is offline, naming the missing files of the model `name`."""
         variable = self._offline_variable()
         if variable is None:
             return

@@ -58,7 +58,7 @@ _LOG = logging.getLogger(__name__)
 async def hash_files(
     checksums: ChecksumCache, files: Collection[Path], on_progress: Callable[[int, int], None]
 ) -> None:
-    """Wait until the checksums of `files` are cached. Cancellation ends the wait, not the work. Raises OSError."""
+    """Wait until `files` are hashed and cached. If cancelled, hashing continues in the background. Raises OSError."""
     jobs = await trio.to_thread.run_sync(checksums.start, files)
     total_bytes = await trio.to_thread.run_sync(lambda: sum(map(file_size, files)))
     while any(job.result is None for job in jobs):
@@ -71,9 +71,10 @@ async def hash_files(
 
 
 def list_model_files(path: Path, *, code: bool = False, projector: bool = False) -> dict[str, Path]:
-    """Return the files that a runner reads from a model directory or GGUF file, by their name in a manifest.
+    """Return the files that a runner reads from a model directory or GGUF file, keyed by their name in a manifest.
 
-    GGUF parts get standard names, so that a renamed copy is the same model. `projector` adds its image projector.
+    GGUF parts get standard names, so that a renamed copy is the same model. `code` adds a directory's Python files, and
+    `projector` adds a GGUF model's image projector.
 
     Raises:
         OSError, ValueError: the directory or its index cannot be read.
@@ -81,17 +82,18 @@ def list_model_files(path: Path, *, code: bool = False, projector: bool = False)
     if path.is_file():
         projector_file = find_projector(path) if projector else None
         return _name_gguf_files(path, projector_file)
+
     names = list_file_names(path)
     if is_diffusion_folder(path):
-        selected = diffusers_layout.select_metadata(names)
+        metadata_names = diffusers_layout.select_metadata(names)
     else:
         top_level = (name for name in names if "/" not in name)
-        selected = [name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))]
-        selected += filter(is_module_file, names)
+        metadata_names = [name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))]
+        metadata_names += filter(is_module_file, names)
         if is_adapter_folder(path):
-            selected.append(ADAPTER_CONFIG)
-    metadata = (path / name for name in selected if is_safe_path(name) and (path / name).is_file())
-    return {relative_name(path, file): file for file in sorted([*metadata, *weight_files(path)])}
+            metadata_names.append(ADAPTER_CONFIG)
+    metadata_files = (path / name for name in metadata_names if is_safe_path(name) and (path / name).is_file())
+    return {relative_name(path, file): file for file in sorted([*metadata_files, *weight_files(path)])}
 
 
 def _name_gguf_files(path: Path, projector: Path | None) -> dict[str, Path]:
@@ -108,25 +110,26 @@ def _name_gguf_files(path: Path, projector: Path | None) -> dict[str, Path]:
 
 def build_manifest(repository: str, commit: str, files: Mapping[str, Path], hashes: Mapping[str, str]) -> Manifest:
     """Build the manifest of a complete model from its files and their checksums. Raises OSError or ValueError."""
-    layers = dict[str, list[int]]()
+    file_layers = dict[str, list[int]]()
     weight_map = read_json(files[INDEX]).get("weight_map") if INDEX in files else None
     if isinstance(weight_map, dict):
         config = read_json(files[CONFIG])
         if is_known_architecture(config) and has_native_weights(config, files.__contains__):
-            layers = layers_by_file({str(weight): str(file) for weight, file in weight_map.items()})
-    is_index_usable = len(layers) > 1 and layers.keys() == set(filter(is_weight_file, files))
+            file_layers = layers_by_file({str(weight): str(file) for weight, file in weight_map.items()})
+    # The layer map lets a shard skip weight files, so it helps only if there are several and it covers exactly those.
+    is_index_usable = len(file_layers) > 1 and file_layers.keys() == set(filter(is_weight_file, files))
     sizes = {name: file.stat().st_size for name, file in files.items()}
-    return Manifest(repository, commit, sizes, dict(hashes), layers if is_index_usable else {})
+    return Manifest(repository, commit, sizes, dict(hashes), file_layers if is_index_usable else {})
 
 
 def blob_checksum(file: Path) -> str:
-    """Return the checksum that names a Hugging Face cache entry's blob; empty for any other file."""
+    """Return the checksum of a file in the Hugging Face cache, which is its blob's name; empty for any other file."""
     target = file.resolve()
     return target.name if target.parent.name == "blobs" and is_checksum(target.name) else ""
 
 
 def describe_folder(folder: Path, repository: str, commit: str, *, code: bool = False) -> Manifest:
-    """Return a directory's manifest, or derive one whose unknown checksums are empty. Raises OSError or ValueError."""
+    """Read a directory's manifest, or else build one in which unknown hashes are empty. Raises OSError, ValueError."""
     if manifest := read_manifest(folder):
         return manifest
     files = list_model_files(folder, code=code)
@@ -143,13 +146,16 @@ def unhashed_files(folder: Path, manifest: Manifest) -> list[Path]:
 
 
 def fill_checksums(checksums: ChecksumCache, folder: Path, manifest: Manifest, *, save: bool) -> Manifest:
-    """Add cached checksums where `manifest` has none. `save` also updates it on disk, unless a download is running."""
-    computed = dict[str, str]()
+    """Return `manifest` with its missing checksums filled in from the cache.
+
+    With `save`, also write the result to `folder`, unless a download holds its lock or has changed its manifest.
+    """
+    cached_hashes = dict[str, str]()
     for file in unhashed_files(folder, manifest):
         if sha256 := checksums.get(file):
-            computed[relative_name(folder, file)] = sha256
-    filled = replace(manifest, hashes=manifest.hashes | computed)
-    if computed and save:
+            cached_hashes[relative_name(folder, file)] = sha256
+    filled = replace(manifest, hashes=manifest.hashes | cached_hashes)
+    if cached_hashes and save:
         with suppress(OSError), lock_model_folder(folder):
             if read_manifest(folder) == manifest:
                 filled.write(folder)
@@ -165,7 +171,8 @@ def find_damaged(checksums: ChecksumCache, folder: Path, manifest: Manifest, fil
             return False
         is_sha256 = len(expected) == 64
         if is_sha256:
-            return checksums.get(file) not in (None, expected)
+            cached = checksums.get(file)
+            return cached is not None and cached != expected
         return not is_intact(file, expected)  # Only small files have git blob IDs.
 
     return [file for file in files if file.is_file() and is_damaged(file)]

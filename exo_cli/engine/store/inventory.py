@@ -1,4 +1,4 @@
-"""Local model inventory: build cards, list models, verify checksums and delete models.
+"""Local model inventory: build cards (model metadata), list models, verify checksums and delete models.
 
 These functions block on disk I/O, so call them in a thread. Other programs' files are never modified.
 """
@@ -79,6 +79,7 @@ def card_from_path(path: Path) -> ModelCard:
         raise diagnose_path(path)
     if not os.access(path, os.R_OK | os.X_OK):
         raise permission_error(path)
+
     name = model_name_from_path(path)
     if snapshot := find_snapshot(path):
         repository_name = path.name.rpartition("--")[2]  # The cache calls its directory models--ORG--NAME.
@@ -88,9 +89,10 @@ def card_from_path(path: Path) -> ModelCard:
         return card_from_path(sole_gguf)
     if missing := missing_files(path):
         raise diagnose_folder(path) or _unreadable_error(path, f"missing {missing[0]}")
-    gguf_file = load_path(path)
-    if gguf_file != path:
-        return card_from_path(gguf_file)
+    file_to_load = load_path(path)
+    is_gguf_download = file_to_load != path
+    if is_gguf_download:
+        return card_from_path(file_to_load)
     return card_from_folder(path, name, "folder")
 
 
@@ -99,24 +101,28 @@ def _unreadable_error(path: Path, reason: object) -> BadDataError:
 
 
 def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
-    """Build the card of a directory with `config.json` and safetensors weights, or with a downloaded GGUF model."""
-    gguf_file = load_path(folder)
-    if gguf_file != folder:
-        return card_from_gguf_file(gguf_file, name).model_copy(update={"path": None, "commit": read_commit(folder)})
+    """Build the card of a directory with a downloaded GGUF model, a diffusion model, an adapter or a language model.
+
+    `source` is `hub` for a model that nodes find by name and commit, or `folder` for one that they find by path.
+    """
+    file_to_load = load_path(folder)
+    is_gguf_download = file_to_load != folder
+    if is_gguf_download:
+        return card_from_gguf_file(file_to_load, name).model_copy(update={"path": None, "commit": read_commit(folder)})
     try:
         if is_diffusion_folder(folder):
             card = card_from_pipeline_config(name, read_diffusion_config(folder), total_weight_bytes(folder))
         elif is_adapter_folder(folder):
             config = read_json(folder / ADAPTER_CONFIG)
-            own_folder = None if source == "hub" else folder
-            card = card_from_adapter_config(name, config, total_weight_bytes(folder), own_folder)
+            local_folder = None if source == "hub" else folder
+            card = card_from_adapter_config(name, config, total_weight_bytes(folder), local_folder)
         else:
             config = read_json(folder / CONFIG)
             config |= read_pooling_settings(
                 lambda file: (folder / file).is_file(), lambda file: read_json(folder / file)
             )
-            remote_code = folder_has_remote_code(folder, config)
-            card = card_from_config(name, config, total_weight_bytes(folder), own_code=remote_code)
+            has_remote_code = folder_has_remote_code(folder, config)
+            card = card_from_config(name, config, total_weight_bytes(folder), own_code=has_remote_code)
             card = card.model_copy(update={"has_unused_adapter": (folder / ADAPTER_CONFIG).is_file()})
         origin = {"commit": read_commit(folder)} if source == "hub" else {"source": source, "path": str(folder)}
         return card.model_copy(update=origin)
@@ -125,7 +131,7 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
 
 
 def read_capabilities(path: Path) -> tuple[Capability, ...]:
-    """Return the capabilities of a stored model, or none if it is unreadable or of a kind that exo does not serve."""
+    """Return the capabilities of a stored model; empty if it is unreadable or of a kind that exo does not serve."""
     try:
         file = load_path(path) if path.is_dir() else path
         if file.is_dir():
@@ -134,7 +140,8 @@ def read_capabilities(path: Path) -> tuple[Capability, ...]:
         with file.open("rb") as stream:
             head = stream.read(1 << 16)
         is_causal = _GGUF_NOT_CAUSAL not in head
-        if not is_causal or _GGUF_POOLING in head:
+        may_be_embedding_model = not is_causal or _GGUF_POOLING in head
+        if may_be_embedding_model:
             fallback = TEXT_ONLY if is_causal else ()
             return card_from_gguf_file(file, "model").capabilities or fallback
         return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
@@ -193,19 +200,21 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         return False
     if card.projector_bytes not in {None, stored.projector_bytes}:
         return False
+
+    # `card` may describe the file as it is stored, as older releases sized it, or as it is after conversion for MLX.
     candidates = [stored, expanded_card(stored, headers)]
     with suppress(ValueError):
         candidates.append(converted_card(stored, headers))
-    # Cards in logs from 0.1.0 cover only the first part of a split model, and have the first layer's head counts.
-    with suppress(ValueError):
+    with suppress(ValueError):  # Cards from 0.1.0 cover only the first part of a split model.
         candidates.append(card_from_headers(card.model_id, headers[:1]))
+
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
-    ignored = {"path", "projector_bytes", "capabilities"}
-    if has_per_layer_heads:
-        ignored |= {"n_heads", "n_kv_heads", "head_dim"}
-    if not stored.supports("completion"):  # Cards before format 6 took an embedding model for a language model.
-        ignored.add("context_length")
-    fields = (stored.model_fields_set | {"commit"}) - ignored
+    ignored_fields = {"path", "projector_bytes", "capabilities"}
+    if has_per_layer_heads:  # Cards from 0.1.0 have the first layer's head counts.
+        ignored_fields |= {"n_heads", "n_kv_heads", "head_dim"}
+    if not stored.supports("completion"):  # Before log format 6, embedding models got a language model's card.
+        ignored_fields.add("context_length")
+    fields = (stored.model_fields_set | {"commit"}) - ignored_fields
     return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
 
 
@@ -213,7 +222,8 @@ def model_name_from_path(path: Path) -> str:
     """Sanitize the last path component into a model name, falling back to a hash of the path."""
     stem = path.stem if path.suffix == ".gguf" else path.name
     name = re.sub(r"[^A-Za-z0-9._]+|\.\.+", "-", stem).strip("-._")[:95]
-    return derive_id("m", str(path)) if validate_model_name(name) else name
+    is_valid = validate_model_name(name) is None
+    return name if is_valid else derive_id("m", str(path))
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,7 +274,7 @@ def scan_models(locations: Sequence[ModelLocation]) -> Iterator[StoredModel]:
     for location in locations:
         for name, folder in location.models():
             if (
-                folder.is_file()
+                folder.is_file()  # A GGUF file.
                 or (folder / CONFIG).exists()
                 or (folder / MANIFEST).exists()
                 or is_diffusion_folder(folder)
@@ -288,13 +298,14 @@ def _list_gguf_files(file: Path) -> list[Path]:
 
 
 def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredModel:
-    """Measure a copy of a model: a GGUF file, a download with a manifest, or any other directory."""
+    """Return the size and missing files of a copy: a GGUF file, a download with a manifest, or a plain directory."""
     if folder.is_file():
         parts = _list_gguf_files(folder)
         present_bytes = sum(map(file_size, parts))
         missing = tuple(part.name for part in parts if not part.is_file())
         total_bytes = None if missing else present_bytes
         return StoredModel(name, folder, location, None, present_bytes, total_bytes, missing)
+
     missing = tuple(missing_files(folder))
     manifest = read_manifest(folder)
     if manifest is not None:
@@ -303,6 +314,7 @@ def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredMo
         total = required.total_bytes
         layers = manifest.layers_without(missing) if missing else ()
         return StoredModel(name, folder, location, manifest.commit, present_bytes, total, missing, layers)
+
     present_bytes = sum(file_size(folder / file) for file in list_file_names(folder))
     warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(folder) else None
     total_bytes = None if missing else present_bytes
@@ -320,12 +332,12 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
     damaged = list[str]()
     unknown = list[str]()
     read_bytes = 0
-    total = sum(sizes.values())
+    total_bytes = sum(sizes.values())
 
     def add_progress(n_bytes: int) -> None:
         nonlocal read_bytes
         read_bytes += n_bytes
-        on_progress(read_bytes, total)
+        on_progress(read_bytes, total_bytes)
 
     for file, size in sizes.items():
         name = file.name if folder.is_file() else relative_name(folder, file)
@@ -341,7 +353,10 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
 
 
 def _find_expected_hash(file: Path, name: str, manifest: Manifest | None, location: ModelLocation) -> str:
-    """Return the hash that a file's name, manifest or link target records. The result may not be a checksum."""
+    """Return a file's expected hash, from its name (Ollama), the manifest or its link target (Hugging Face cache).
+
+    The result may be empty, an ETag or an ordinary file name, so test it with `is_checksum`.
+    """
     if location.layout == "blobs":
         return file.name.removeprefix("sha256-")
     if manifest:
@@ -353,7 +368,7 @@ def _find_expected_hash(file: Path, name: str, manifest: Manifest | None, locati
 def is_hub_download(folder: Path, name: str) -> bool:
     """Return whether a directory holds only what downloading `name` from the hub would restore."""
     manifest = None if folder.is_symlink() else read_manifest(folder)
-    # The replica of a peer's local model has a digest in place of the commit.
+    # A copy of a peer's local model has a content digest in place of the commit, and the hub cannot restore it.
     if manifest is None or manifest.repository != name.partition("@")[0] or not is_commit(manifest.commit):
         return False
     return all(

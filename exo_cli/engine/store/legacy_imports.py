@@ -25,14 +25,16 @@ def may_be_corrupt(folder: Path) -> bool:
     try:
         config: dict[str, Any] = read_json(folder / CONFIG)
         base_keys = config.keys() - {"quantization", "quantization_config"}
-        if base_keys != _CONFIG_KEYS or (folder / MANIFEST).exists():
+        is_legacy_import = base_keys == _CONFIG_KEYS and not (folder / MANIFEST).exists()
+        if not is_legacy_import:
             return False
         if "quantization_config" in config:  # Written by `models convert`, whose input had only float matrices.
             return True
         header: dict[str, Any] = read_safetensors_header(folder / "model.safetensors")[1]
         weights = [tensor for name, tensor in header.items() if name.endswith(".weight")]
         n_outside_layers = 2 if config["tie_word_embeddings"] else 3  # Embedding, final norm and any output head.
-        if len(weights) < _WEIGHTS_PER_LAYER * config["num_hidden_layers"] + n_outside_layers:
+        n_expected = _WEIGHTS_PER_LAYER * config["num_hidden_layers"] + n_outside_layers
+        if len(weights) < n_expected:  # Only the first part of a split file was read.
             return True
         return any(weight["dtype"] == "F16" and len(weight["shape"]) > 1 for weight in weights)
     except (OSError, ValueError, LookupError, TypeError):

@@ -32,23 +32,23 @@ class ModelLibrary(ModelLookup):
         self.conversions = ConversionCache(conversions)
 
     def models(self, name: str | None = None) -> list[StoredModel]:
-        """List the local copies of a model in order of precedence, or all models if `name` is None."""
-        requested = name
+        """List the local copies of a model (by name, preset or path) in order of precedence, or all models for None."""
+        unresolved_name = name
         name = name and self.resolve_preset(name)
-        # Inspect only paths that were validated as models; callers must not probe arbitrary paths.
-        if name and name != requested and is_path(name):
+        # A preset's path was validated as a model, so inspect it directly. Callers must not probe arbitrary paths.
+        if name and name != unresolved_name and is_path(name):
             return [inventory.inspect_path(Path(name))] if Path(name).exists() else []
         stored = list(inventory.scan_models(self.locations))
         if name is None:
             return stored
         if by_path := [model for model in stored if str(model.folder) == name]:
-            return by_path[:1]
+            return [by_path[0]]
         if is_path(name):
             return [_inspect_model_path(name)]
         return self._select_copies(name, stored)
 
     def _select_copies(self, name: str, stored: list[StoredModel]) -> list[StoredModel]:
-        """Return the copies of `name` in order of precedence. Replicas count only if no other copy is complete."""
+        """Return the copies of `name` by precedence, adding those from peers (replicas) if no other is complete."""
         paths = {find_gguf_file(self.locations, name), *self.find_folders(name)}
         matches = [model for model in stored if model.folder in paths]
         if not any(model.is_complete for model in matches):
@@ -102,7 +102,7 @@ class ModelLibrary(ModelLookup):
             )
 
     def is_download(self, name: str) -> bool:
-        """Return whether `remove` would delete something, and only files that the hub can supply again."""
+        """Return whether the model has writable copies, and all are hub downloads that could be fetched again."""
         self.check_name(name)
         name = self.expand_name(name)
         folders = [folder for folder in writable_folders(self.locations, name) if folder.exists()]
@@ -119,15 +119,18 @@ class ModelLibrary(ModelLookup):
         """
         if deleted := self.conversions.remove(name):
             return deleted
+
         self.check_name(name)
         writable = [location for location in self.locations if location.is_writable]
-        paths = map(load_path, writable_folders(writable, self.expand_name(name)))
-        gguf_file = find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, paths), None)
-        conversions = conversion_names(gguf_file)  # These names derive from the file, so it must still exist.
+        download_paths = map(load_path, writable_folders(writable, self.expand_name(name)))
+        gguf_file = find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, download_paths), None)
+        conversions = conversion_names(gguf_file)  # These derive from the file, so get them before deleting it.
         if deleted := inventory.remove_model(self.locations, self.expand_name(name)):
             for conversion in conversions:
                 deleted += self.conversions.remove(conversion)
             return deleted
+
+        # The only copies may be replicas, which peers transferred here as NAME@local-DIGEST.
         if replicas := self.pinned.list_replicas(name):
             return [folder for replica in replicas for folder in self.remove(replica)]
         raise inventory.not_stored_error(name, self.models(name))

@@ -37,7 +37,7 @@ class InstalledBuilds(PidLock):
         return self._read_link(_PREVIOUS_LINK)
 
     def activate(self, name: str | None) -> None:
-        """Make a build the current one, or none of them, and remember the one that it replaces."""
+        """Point the link `current` at the build `name`, and `previous` at the replaced build. None means no build."""
         if name != self.current:
             self._write_link(_PREVIOUS_LINK, self.current)
             self._write_link(CURRENT_LINK, name)
@@ -66,9 +66,9 @@ class InstalledBuilds(PidLock):
 
 
 def unpack_archive(archive: Path, folder: Path) -> None:
-    """Unpack the contents of an archive's top-level folder into `folder`, beside what that already has.
+    """Unpack the contents of an archive's top-level folder into `folder`, keeping the files already there.
 
-    tarfile's own filters are missing before Python 3.11.4.
+    Entries are checked here because tarfile has no extraction filters before Python 3.11.4.
 
     Raises:
         BadDataError: The archive is damaged, or has an entry that could reach outside the folder.
@@ -80,22 +80,24 @@ def unpack_archive(archive: Path, folder: Path) -> None:
                 if not _is_safe(member):
                     message = f"{archive.name} is unsafe: its entry {member.name[:200]!a} could escape its folder"
                     raise BadDataError(message, _ARCHIVE_HINT)
-                if parts := PurePosixPath(member.name).parts[1:]:
-                    _unpack_member(tar, member, folder.joinpath(*parts))
-            while stream.read(1 << 20):  # gzip compares its checksum at the end.
+                parts_below_top = PurePosixPath(member.name).parts[1:]
+                if parts_below_top:
+                    _unpack_member(tar, member, folder.joinpath(*parts_below_top))
+            while stream.read(1 << 20):  # Read to the end, where gzip verifies its checksum.
                 pass
     except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, FileExistsError, ValueError) as error:
         raise BadDataError(f"{archive.name} is damaged: {error}", _ARCHIVE_HINT) from None
 
 
 def _is_safe(member: tarfile.TarInfo) -> bool:
-    """Allow files, folders, and links to a sibling, which libraries have. No chain of those leads outside."""
+    """Return whether an entry stays inside the folder: a file, a folder, or a symlink to a sibling (for libraries)."""
     path = PurePosixPath(member.name)
     is_sibling_link = member.issym() and "/" not in member.linkname and member.linkname not in ("", ".", "..")
     return not path.is_absolute() and ".." not in path.parts and (member.isfile() or member.isdir() or is_sibling_link)
 
 
 def _unpack_member(tar: tarfile.TarFile, member: tarfile.TarInfo, target: Path) -> None:
+    """Create the symlink or regular file `target` from an archive entry. Directories are created only as parents."""
     target.parent.mkdir(parents=True, exist_ok=True)
     if member.issym():
         target.symlink_to(member.linkname)

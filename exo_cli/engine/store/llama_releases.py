@@ -65,7 +65,7 @@ class Package:
 
 
 def list_packages(assets: Sequence[Asset]) -> list[Package]:
-    """Return the builds for this system and processor. Those of older toolkits, which more drivers run, come first."""
+    """Return the builds for this OS and CPU, oldest GPU toolkit first, because more drivers can run those."""
     system = "macos" if sys.platform == "darwin" else "ubuntu"
     machine = {"x86_64": "x64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
     packages = list[Package]()
@@ -73,9 +73,9 @@ def list_packages(assets: Sequence[Asset]) -> list[Package]:
         match = _ARCHIVE_NAME.fullmatch(asset.name)
         if match is None or (match["system"], match["machine"]) != (system, machine):
             continue
-        runtime = [other for other in assets if other.name == _CUDA_RUNTIME_PREFIX + asset.name]
+        cuda_runtimes = [other for other in assets if other.name == _CUDA_RUNTIME_PREFIX + asset.name]
         default_variant = "metal" if system == "macos" else "cpu"
-        packages.append(Package(match["tag"], match["variant"] or default_variant, (asset, *runtime)))
+        packages.append(Package(match["tag"], match["variant"] or default_variant, (asset, *cuda_runtimes)))
     return sorted(packages, key=_toolkit_version)
 
 
@@ -102,7 +102,7 @@ def parse_assets(metadata: bytes, source: str) -> list[Asset]:
 
 
 def read_local_package(archive: Path) -> Package:
-    """Describe an archive, with the CUDA runtime if that lies beside it. Raises ExoError and OSError."""
+    """Return the package of a local archive, with any CUDA runtime archive beside it. Raises ExoError and OSError."""
     runtime = archive.with_name(_CUDA_RUNTIME_PREFIX + archive.name)
     files = [archive, runtime] if runtime.exists() else [archive]
     packages = list_packages([_hash_file(file) for file in files])
@@ -184,7 +184,7 @@ class ReleaseSource:
                 file.truncate()
             for chunk in response.iter_raw():
                 file.write(chunk)
-                if file.tell() > asset.size_bytes:  # The digest rejects it.
+                if file.tell() > asset.size_bytes:  # Too long: stop, and let the caller's digest check fail.
                     return
                 on_progress(file.tell())
         if file.tell() < asset.size_bytes:
@@ -207,7 +207,7 @@ def _validate_mirror(mirror: str) -> str:
 
 
 def _is_secure(url: httpx2.URL) -> bool:
-    """Whether nobody on the path can replace a program together with its digest."""
+    """Return whether a URL is HTTPS or loopback HTTP. Otherwise an attacker could replace a program and its digest."""
     return url.scheme == "https" or (url.scheme == "http" and url.host in _LOOPBACK_HOSTS)
 
 
@@ -217,8 +217,8 @@ def _reject_insecure_redirect(request: httpx2.Request) -> None:
 
 
 @cache
-def _create_client() -> httpx2.Client:
-    """Return the client of this process. Loading the trusted certificates is slow."""
+def _shared_client() -> httpx2.Client:
+    """Return the HTTP client of this process. It is cached because loading the trusted certificates is slow."""
     try:
         return httpx2.Client(
             headers={"User-Agent": f"exo-cli/{__version__}", "Accept-Encoding": "identity"},
@@ -235,7 +235,7 @@ def _get(url: str, offset: int = 0) -> Iterator[httpx2.Response]:
     """Stream a URL from `offset`. Raises TransientError if a retry may succeed, else ExoError."""
     headers = {"Range": f"bytes={offset}-"} if offset else {}
     try:
-        with _create_client().stream("GET", url, headers=headers) as response:
+        with _shared_client().stream("GET", url, headers=headers) as response:
             _check_status(url, response)
             yield response
     except (httpx2.HTTPError, httpx2.InvalidURL) as error:
@@ -244,6 +244,7 @@ def _get(url: str, offset: int = 0) -> Iterator[httpx2.Response]:
 
 
 def _check_status(url: str, response: httpx2.Response) -> None:
+    """Raise TransientError for a server error, and ExoError for any other unsuccessful response."""
     reason = f"{url} returned HTTP {response.status_code}"
     if response.status_code == httpx2.codes.NOT_FOUND:
         raise NotFoundError(f"{url} does not exist", Hint("exo engine install --help", "check --release and --mirror"))

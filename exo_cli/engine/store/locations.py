@@ -42,14 +42,20 @@ class ModelLocation:
         repository, _, revision = name.partition("@")
         if self.layout == "cache":
             repo = self.root / f"models--{repository.replace('/', '--')}"
+            # A revision is a branch or tag with a file in refs/, or else is itself a commit.
             snapshot = commit or _read_ref(repo / "refs" / (revision or "main")) or revision
             return repo / "snapshots" / snapshot if is_commit(snapshot) else None
+        # Ollama has no directory per model, and only exo's own locations put a revision in a directory's name.
         if self.layout == "blobs" or (revision and not self.is_writable):
             return None
         return self.root / (repository if self.layout == "nested" else _flat_name(name))
 
     def gguf_file(self, name: str) -> Path | None:
-        """Return the imported or read-only GGUF file called `name`, if any."""
+        """Return the GGUF file that the user stored here as `name`, or None.
+
+        That is `NAME.gguf` in a location from EXO_MODELS_READ_ONLY_DIRS, or the only GGUF model in the directory `NAME`
+        there or in a writable location.
+        """
         stem = _flat_name(name)
         file = self.root / f"{stem}.gguf"
         if self.kind == READ_ONLY and file.is_file():
@@ -60,7 +66,7 @@ class ModelLocation:
 
     def external_gguf(self, name: str) -> Path | None:
         """Return the GGUF file that another program downloaded for `org/name[:TAG][@revision]`, if any."""
-        if self.layout == "flat" or "/" not in name or validate_model_name(name):
+        if self.layout == "flat" or "/" not in name or validate_model_name(name) is not None:
             return None
         if self.layout == "blobs":
             return dict(list_ollama_models(self.root)).get(name)
@@ -71,16 +77,17 @@ class ModelLocation:
     def models(self) -> Iterator[tuple[str, Path]]:
         """Yield the name and path of each directory or GGUF file that may be a model."""
         entries = list_ollama_models(self.root) if self.layout == "blobs" else self._scan_folders()
-        return ((name, path) for name, path in entries if not validate_model_name(name))
+        return ((name, path) for name, path in entries if validate_model_name(name) is None)
 
     def _scan_folders(self) -> Iterator[tuple[str, Path]]:
         """Yield the name and path of each candidate model, and of each GGUF model inside a copy of a repository."""
         pattern = {"flat": "*", "nested": "*/*", "cache": "models--*/snapshots/*"}[self.layout]
         for path in sorted(self.root.glob(pattern)):
             name = self._model_name(path)
-            if validate_model_name(name) or path.name.startswith("."):
+            if validate_model_name(name) is not None or path.name.startswith("."):
                 continue
-            if not path.is_dir() and path != self.gguf_file(name):
+            is_unrelated_file = not path.is_dir() and path != self.gguf_file(name)
+            if is_unrelated_file:
                 continue
             file = self.gguf_file(name)
             if file and file.parent == path:  # The directory holds a single GGUF model.
@@ -108,16 +115,17 @@ def _flat_name(name: str) -> str:
 
 
 def find_sole_gguf(folder: Path) -> Path | None:
-    """Return the first file of a directory that holds exactly one GGUF model, as `models import` leaves it."""
+    """Return the first part of a directory's only GGUF model; None if it has none, several, a config or a manifest."""
     try:
         files = sorted(file for file in folder.glob("*.gguf") if file.is_file() and not file.name.startswith("._"))
         if not files or (folder / CONFIG).exists() or (folder / MANIFEST).exists():
             return None
     except OSError:
         return None
-    files = [file for file in files if not is_projector_file(file.name)] or files
-    is_one_model = set(files) <= set(gguf_parts(files[0]))
-    return files[0] if is_one_model else None
+    without_projectors = [file for file in files if not is_projector_file(file.name)]
+    parts = without_projectors or files
+    is_one_model = set(parts) <= set(gguf_parts(parts[0]))
+    return parts[0] if is_one_model else None
 
 
 def find_snapshot(folder: Path) -> Path | None:
@@ -125,12 +133,13 @@ def find_snapshot(folder: Path) -> Path | None:
     if not folder.name.startswith("models--"):
         return None
     snapshots = {path.name: path for path in folder.glob("snapshots/[!.]*/")}
-    only = next(iter(snapshots.values())) if len(snapshots) == 1 else None
-    return snapshots.get(_read_ref(folder / "refs" / "main"), only)
+    sole_snapshot = next(iter(snapshots.values())) if len(snapshots) == 1 else None
+    main_commit = _read_ref(folder / "refs" / "main")
+    return snapshots.get(main_commit, sole_snapshot)
 
 
 def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[ModelLocation, ...]:
-    """Return all locations in search order, starting with `models`.
+    """Return all locations in search order, starting with `models`. A root that appears twice keeps its first role.
 
     Raises:
         UsageError: a search path variable contains a relative path.
@@ -138,17 +147,17 @@ def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[Model
     home = Path(environment.get("HOME") or Path.home())
     cache = Path(environment.get("XDG_CACHE_HOME") or home / ".cache")
     if sys.platform == "darwin":
-        data = home / ".exo"
+        upstream_data = home / ".exo"
     else:
-        data = Path(environment.get("XDG_DATA_HOME") or home / ".local/share") / "exo"
-    hub = environment.get("HF_HUB_CACHE") or Path(environment.get("HF_HOME") or cache / "huggingface") / "hub"
+        upstream_data = Path(environment.get("XDG_DATA_HOME") or home / ".local/share") / "exo"
+    hub_cache = environment.get("HF_HUB_CACHE") or Path(environment.get("HF_HOME") or cache / "huggingface") / "hub"
     read_only = _parse_path_list(environment, "EXO_MODELS_READ_ONLY_DIRS")
     extra_roots = [root for root in _parse_path_list(environment, "EXO_MODELS_DIRS") if root not in read_only]
     locations = (
         *(ModelLocation(root, "exo-cli", "flat", is_writable=True) for root in (models, *extra_roots)),
         *(ModelLocation(root, READ_ONLY, "flat") for root in read_only),
-        ModelLocation(Path(hub).expanduser(), "huggingface", "cache"),
-        ModelLocation(Path(environment.get("EXO_DEFAULT_MODELS_DIR") or data / "models"), "exo", "flat"),
+        ModelLocation(Path(hub_cache).expanduser(), "huggingface", "cache"),
+        ModelLocation(Path(environment.get("EXO_DEFAULT_MODELS_DIR") or upstream_data / "models"), "exo", "flat"),
         ModelLocation(home / ".lmstudio" / "models", "lmstudio", "nested"),
         ModelLocation(cache / "lm-studio" / "models", "lmstudio", "nested"),
         *(ModelLocation(root, "ollama", "blobs") for root in _ollama_roots(home, environment)),
@@ -171,7 +180,11 @@ def find_model_folders(locations: Sequence[ModelLocation], name: str, commit: st
 
 
 def find_gguf_file(locations: Sequence[ModelLocation], name: str) -> Path | None:
-    """Return the first GGUF file called `name` in search order. Other programs' files yield to a complete directory."""
+    """Return the first GGUF file called `name` in search order, or None.
+
+    The user's own files come first. A file that another program downloaded counts only if it has all its parts and no
+    complete model directory has the same name.
+    """
     for location in locations:
         if file := location.gguf_file(name):
             return file
@@ -206,7 +219,7 @@ def can_create_models(root: Path) -> bool:
 
 
 def describe_download_fallback(locations: Sequence[ModelLocation], folder: Path, needed_bytes: int) -> str | None:
-    """Explain why a new model's `folder` is in the default directory, if EXO_MODELS_DIRS could not take it."""
+    """Return a warning if a download goes to the default directory because EXO_MODELS_DIRS is unusable, else None."""
     default, *configured = (location.root for location in locations if location.is_writable)
     problems = list[str]()
     for root in configured:
@@ -220,7 +233,7 @@ def describe_download_fallback(locations: Sequence[ModelLocation], folder: Path,
 
 
 def choose_download_folder(locations: Sequence[ModelLocation], name: str, needed_bytes: int) -> Path:
-    """Choose an existing directory of the model, else the first download location with room, else the first."""
+    """Return where to download a model: its existing directory, else the first location with room, else the first."""
     existing = (folder for folder in writable_folders(locations, name) if folder.is_dir())
     folders = writable_folders(list_download_locations(locations), name)
     with_space = (folder for folder in folders if _free_bytes(folder) > needed_bytes)

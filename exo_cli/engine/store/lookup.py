@@ -2,6 +2,9 @@
 
 A name is a catalog short name, a hub `org/name[:TAG][@revision]` or URL, a preset, the name of a GGUF file in a search
 path, or an absolute or ./relative path to an mlx-lm directory or GGUF file.
+
+A card holds a model's metadata. Its `revision` is a hub `commit` or, for a *pinned* local model, a `digest` of the
+files. A *replica* is a copy of a pinned model that peers transferred to this machine.
 """
 
 import os
@@ -66,30 +69,30 @@ class ModelLookup:
         return preset.model if preset else normalize_hub_name(name)
 
     def expand_name(self, name: str) -> str:
-        """Expand a short name, unless a local model had that name before the catalog did."""
+        """Expand a catalog short name to its repository, unless a local model directory has that very name."""
         expanded = resolve_short_name(name)
-        flat = [location for location in self.locations if location.layout == "flat"]
+        flat_locations = [location for location in self.locations if location.layout == "flat"]
         is_short_name = expanded != name and "/" not in name
-        if is_short_name and any(find_model_folders(flat, name)):
+        if is_short_name and any(find_model_folders(flat_locations, name)):
             return name
         return expanded
 
     def check_name(self, name: str) -> None:
-        """Raise UsageError for an invalid name, including an unknown `name:tag`. Others stay within a directory."""
+        """Raise UsageError if `name` is a path or is malformed. A name that passes cannot cause path traversal."""
         if is_path(name):
             hint = f"exo models import {quote_path(name)}"
             raise UsageError(f"{name!a} is a path, not a model name", "exo models", hint, details=PERMANENT)
         if error := validate_model_name(name):
             looks_tagged = re.fullmatch(r"\w[\w.-]{0,99}:[\w.-]{1,99}", name, re.ASCII)
-            if looks_tagged:
+            if looks_tagged:  # Probably one of Ollama's names, so suggest models from the catalog.
                 unknown = unknown_model_error(name, load_catalog())
                 raise UsageError(unknown.message, *unknown.hints, details=unknown.details)
             hint = f"exo place {quote(name)}/" if name in {".", ".."} else MODEL_NAME_HINT
             raise UsageError(error, hint, details=PERMANENT)
 
     def stored_card(self, name: str) -> ModelCard | None:
-        """Return the card of the model that this machine stores as `name`, if any."""
-        if name in self.pinned.list_replicas(name):
+        """Return the card of the replica, GGUF file or directory that is stored as `name`, or None if there is none."""
+        if name in self.pinned.list_replicas(name):  # The name has the form NAME@local-DIGEST.
             return self.pinned.replica_card(name)
         if file := find_gguf_file(self.locations, name):
             return self._read_gguf_card(file, name)
@@ -106,22 +109,24 @@ class ModelLookup:
             raise BadDataError(error.message, hint, details=error.details) from None
 
     def _local_card(self, name: str) -> ModelCard | None:
-        """Build a card from a complete local copy, else from a partial one whose layers can be placed offline."""
-        paths = list(self.find_folders(name))
-        complete = (folder for folder in paths if not missing_files(folder))
-        folder = next(complete, None) or next(filter(runnable_layers, paths), None)
+        """Build a card from a complete local copy, else from a partial download with runnable layers, else None."""
+        folders = list(self.find_folders(name))
+        complete = (folder for folder in folders if not missing_files(folder))
+        partly_runnable = (folder for folder in folders if runnable_layers(folder))
+        folder = next(complete, None) or next(partly_runnable, None)
         return inventory.card_from_folder(folder, name, "hub") if folder else None
 
     def diagnose_copy(self, name: str) -> ExoError | None:
-        """Explain why a model that was copied into a models directory by hand is unusable."""
-        flat = [location for location in self.locations if location.layout == "flat"]
-        for folder in find_model_folders(flat, name):
-            if not read_manifest(folder) and any(folder.glob("[!.]*")):
+        """Return the problem of a model that was copied into a models directory by hand, or None if none is found."""
+        flat_locations = [location for location in self.locations if location.layout == "flat"]
+        for folder in find_model_folders(flat_locations, name):
+            is_manual_copy = not read_manifest(folder) and any(folder.glob("[!.]*"))
+            if is_manual_copy:
                 return diagnose_folder(folder)
         return None
 
     def find_pruned_file(self, card: ModelCard, layers: range | None) -> FileFault | None:
-        """Return a file of a hub model whose link has lost its target, as when the Hugging Face cache is pruned."""
+        """Return the fault of a model's first broken symlink, as left by pruning the Hugging Face cache, or None."""
         for folder in self.find_folders(card.model_id, card.commit):
             for name in missing_files(folder, file_selection(card, layers)):
                 if (folder / name).is_symlink() and (fault := check_readable(folder / name)):
@@ -140,6 +145,7 @@ class ModelLookup:
                 if not missing_files(folder, selection) and _folder_matches_card(folder, card):
                     return load_path(folder)
             return None
+        # What remains is a local model that has not been pinned.
         path = Path(card.path) if card.path and card.path.startswith("/") else None
         if card.source == "gguf":
             # The card may come from a node that has the same file at a different path.
@@ -155,22 +161,24 @@ class ModelLookup:
         """
         if path := self.find(card, layers):
             return path
+
+        details: dict[str, object] = {**PERMANENT}
         if is_hub_model(card):
             location = self.format_search_paths()
             hint = Hint(f"exo place {quote(card.model_id)}", "downloads it")
         else:
             location = str(card.path)
-            hint = Hint.advice("copy it to the same path on each machine that runs a shard")
             if card.source == "gguf":
                 hint = Hint(f"exo models import FILE {quote(card.model_id)}", "on each machine that runs a shard")
-        details: dict[str, object] = {**PERMANENT}
-        if not is_hub_model(card) and card.path:
-            fault = check_readable(Path(card.path))
-            details |= {"cause": fault.cause if fault else FailureCause.FILE_MISSING, "path": card.path}
+            else:
+                hint = Hint.advice("copy it to the same path on each machine that runs a shard")
+            if card.path:
+                fault = check_readable(Path(card.path))
+                details |= {"cause": fault.cause if fault else FailureCause.FILE_MISSING, "path": card.path}
         raise NotFoundError(f"{card.model_id} is not in {location}", hint, details=details)
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
-        """Return the runnable layers of a partial download, or None for a complete model."""
+        """Return the runnable layers of an incomplete download or replica, or None for any other model."""
         if card.digest:
             return None if self.find(card) else self.pinned.replica_layers(card)
         if is_hub_model(card) and self.find(card) is None:
@@ -178,7 +186,10 @@ class ModelLookup:
         return None
 
     def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
-        """Return the downloaded and total bytes of the files needed for `layers`."""
+        """Return the downloaded and total bytes of the files needed for `layers`.
+
+        Without a manifest of the card's revision, both are the model's size if it is complete, and 0 otherwise.
+        """
         complete_path = self.find(card, layers)
         folder = complete_path
         if folder is None and card.revision:
@@ -198,14 +209,17 @@ class ModelLookup:
         return [name for name, size in sizes.items() if file_size(folder / name) != size]
 
     def describe_copy(self, card: ModelCard, layers: range | None) -> tuple[Path, Manifest] | None:
-        """Return the directory that `layers` are loaded from or downloaded to, and its manifest."""
+        """Return the directory that `layers` are loaded from or downloaded to, and its manifest.
+
+        For a pinned model, that is its replica. Return None if there is no manifest of the card's revision yet.
+        """
         if card.digest:
             folder, manifest = self.pinned.replica(card)
         else:
             path = self.find(card, layers)
             if path and path.is_dir():
                 return path, integrity.describe_folder(path, card.model_id, card.commit or "")
-            folder = path.parent if path else self.download_folder(card)
+            folder = path.parent if path else self.download_folder(card)  # Here `path` can only be a GGUF file.
             manifest = read_manifest(folder)
         return (folder, manifest) if manifest and manifest.commit == card.revision else None
 
@@ -229,12 +243,14 @@ class ModelLookup:
         return choose_download_folder(self.locations, self.expand_name(stored_name(card)), card.storage_bytes)
 
     def describe_download_fallback(self, card: ModelCard) -> str | None:
-        """Return a warning if a model must be downloaded, and EXO_MODELS_DIRS cannot take it."""
-        if not (is_hub_model(card) or card.digest) or self.find(card):
+        """Return a warning if a model must be downloaded but no directory in EXO_MODELS_DIRS can take it, else None."""
+        is_downloadable = is_hub_model(card) or bool(card.digest)
+        if not is_downloadable or self.find(card):
             return None
         return describe_download_fallback(self.locations, self.download_folder(card), card.storage_bytes)
 
     def format_search_paths(self) -> str:
+        """Return the model directories for an error message, leaving out other programs' unreadable ones."""
         return ", ".join(
             str(location.root)
             for location in self.locations
@@ -258,7 +274,10 @@ def is_path(name: str) -> bool:
 
 
 def _folder_matches_card(folder: Path, card: ModelCard) -> bool:
-    """Return whether a directory has the card's commit, comparing weight sizes if either commit is unknown."""
+    """Return whether a directory holds the card's commit, including any image projector that the card needs.
+
+    If either commit is unknown, a safetensors model matches by the size of its weights, and a GGUF model never does.
+    """
     if card.projector_bytes:
         manifest = read_manifest(folder)
         if not manifest or not manifest.projector_file:

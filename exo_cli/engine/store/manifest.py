@@ -81,14 +81,14 @@ class Manifest:
         return replace(self, files=files)
 
     def layers_without(self, missing: Collection[str]) -> LayerRanges:
-        """Return the layers that can run without the `missing` files."""
+        """Return the layers that can run although the `missing` files are absent."""
         all_layers = {layer for file_layers in self.layers.values() for layer in file_layers}
         # A file without an entry in `layers`, such as the config, is needed by every layer.
         blocked_layers = (self.layers.get(file, all_layers) for file in missing)
         return to_layer_ranges(all_layers.difference(*blocked_layers))
 
     def is_peer_verifiable(self, file: str) -> bool:
-        """Return whether a checksum makes it safe to download `file` from a peer.
+        """Return whether `file` may be downloaded from a peer, which requires a checksum to verify it.
 
         Code never qualifies: its hash may itself come from a peer, and only the hub is trusted for code.
         """
@@ -112,7 +112,7 @@ def parse_manifest(document: Mapping[str, object]) -> Manifest | None:
     match document:
         case {"repository": str(repository), "commit": str(commit), "files": dict(files), "hashes": dict(hashes)}:
             sizes = {name: size for name, size in files.items() if is_safe_path(name) and isinstance(size, int)}
-            if not files or len(sizes) != len(files) or min(sizes.values()) < 0:
+            if not files or len(sizes) != len(files) or min(sizes.values()) < 0:  # One bad entry invalidates it all.
                 return None
             checksums = {str(name): str(value) for name, value in hashes.items()}
             return Manifest(repository, commit, sizes, checksums, _parse_layers(document.get("layers"), sizes))
@@ -138,8 +138,9 @@ def total_weight_bytes(folder: Path) -> int:
     Raises:
         OSError, ValueError: the size cannot be determined.
     """
-    sizes = manifest.files if (manifest := read_manifest(folder)) else dict[str, int]()
-    return sum(sizes.get(relative_name(folder, file)) or file.stat().st_size for file in weight_files(folder))
+    manifest = read_manifest(folder)
+    listed_sizes = manifest.files if manifest else dict[str, int]()
+    return sum(listed_sizes.get(relative_name(folder, file)) or file.stat().st_size for file in weight_files(folder))
 
 
 def runnable_layers(folder: Path) -> LayerRanges:
@@ -149,7 +150,7 @@ def runnable_layers(folder: Path) -> LayerRanges:
 
 
 def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], None] = lambda _n_bytes: None) -> None:
-    """Delete existing files that do not match `manifest`, then write it.
+    """Delete the files in `folder` that do not match `manifest`, then write the manifest there.
 
     This order ensures that the manifest never lists a file with the wrong content.
     """
@@ -160,17 +161,19 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
             return False
         expected_hash = manifest.hashes.get(file, "")
         has_same_hash = previous is not None and previous.hashes.get(file) == expected_hash
-        if has_same_hash and expected_hash != "etag:":  # An empty ETag identifies nothing.
+        if has_same_hash and expected_hash != "etag:":  # No need to hash it again. An empty ETag identifies nothing.
             return True
         return is_intact(folder / file, expected_hash, on_read)
 
-    old_parts = previous.files if previous and previous.gguf_file else {}
     for path in folder.iterdir():
         if is_model_subfolder(path.name) and path.is_symlink():
             path.unlink()  # Never delete or write files outside the store.
+
+    # Check the manifest's own files, and also any weights that an earlier download has left.
     names = list_file_names(folder)
     weights = (name for name in names if name.endswith((".safetensors", INDEX)))
-    for file in dict.fromkeys([*weights, *old_parts, *manifest.files]):
+    previous_gguf_files = previous.files if previous and previous.gguf_file else {}
+    for file in dict.fromkeys([*weights, *previous_gguf_files, *manifest.files]):
         if os.path.lexists(folder / file) and not matches_manifest(file):
             (folder / file).unlink()
     _delete_stale_partials(folder, names, previous, manifest)
@@ -246,7 +249,7 @@ def is_intact(file: Path, expected_hash: str, on_read: Callable[[int], None] = l
 
 
 def etag_conflicts(expected_hash: str, etag: str) -> bool:
-    """Return whether an ETag shows that the server has a different file. Incomparable formats never conflict."""
+    """Return whether an ETag shows that the server has a different file; False if the two cannot be compared."""
     if expected_hash.startswith("etag:"):
         expected_etag = expected_hash.removeprefix("etag:")
         return bool(expected_etag and etag) and etag != expected_etag
@@ -291,7 +294,7 @@ class PartialFile:
     def __init__(
         self, manifest: Manifest, file: str, folder: Path, on_read: Callable[[int], None] = lambda _n_bytes: None
     ) -> None:
-        """Open the partial file and hash its existing data, restarting it if it is too long.
+        """Open the partial file and hash its existing data. Empty it if it is longer than the complete file.
 
         `on_read` receives the size of each chunk and may raise to abort.
 
@@ -311,7 +314,7 @@ class PartialFile:
             if os.fstat(fd).st_size > self.size:
                 self.reset()
             while chunk := self._stream.read(_CHUNK_BYTES):
-                self._advance(chunk)
+                self._count_and_hash(chunk)
                 on_read(len(chunk))
             cleanup.pop_all()
 
@@ -330,12 +333,12 @@ class PartialFile:
         while rest:  # An unbuffered write may be partial.
             n_written = self._stream.write(rest)
             rest = rest[n_written:]
-        self._advance(chunk)
+        self._count_and_hash(chunk)
 
     def flush(self) -> None:
         os.fsync(self._stream)
 
-    def _advance(self, chunk: bytes) -> None:
+    def _count_and_hash(self, chunk: bytes) -> None:
         self.offset += len(chunk)
         if self._digest is not None:
             self._digest.update(chunk)
@@ -343,7 +346,8 @@ class PartialFile:
     def finish(self) -> bool:
         """Verify size and hash, then rename the file into place. On a mismatch, delete it and return False."""
         checksum = None if self._digest is None else self._digest.hexdigest()
-        if self.offset != self.size or checksum not in (None, self._hash):
+        has_wrong_checksum = checksum is not None and checksum != self._hash
+        if self.offset != self.size or has_wrong_checksum:
             self._partial.unlink()
             return False
         self.flush()

@@ -1,8 +1,9 @@
 """Decide whether the mlx engine can load a model, before its weights are downloaded, transferred or read.
 
-A runner process builds the model lazily, from local files or from a skeleton of the hub repository. Only a definite
-failure refuses a model: without MLX, the hub or enough time, loading decides. Passes are remembered on disk, with
-the `SplitReport` of a model that needs one.
+A runner process builds the model lazily, from local files or from a *skeleton* of the hub repository: its small files
+and safetensors headers. Only a definite failure refuses a model: without MLX, the hub or enough time, loading decides.
+A pass is recorded in a *marker* file. For an architecture that needs a trial to tell where it can be cut into pipeline
+stages, the marker holds the result, a `SplitReport`; otherwise it is empty.
 """
 
 import hashlib
@@ -52,13 +53,13 @@ class ModelChecker:
         self._running = dict[Path, _Check]()
 
     async def check(self, card: ModelCard, folder: Path | None) -> ModelCard:
-        """Check the model in `folder`, or on the hub if that is None. Return the card with what the check found.
+        """Check the model in `folder`, or on the hub if that is None. Return the card with any split report applied.
 
         Raises:
             BadDataError, InfeasibleError: the files are damaged, or the engine does not support the model.
             UnavailableError: with code `hashing` after `WAIT_SECONDS`. The check continues, so call again.
         """
-        marker = await trio.to_thread.run_sync(self._marker, card, folder)
+        marker = await trio.to_thread.run_sync(self._marker_path, card, folder)
         if not await trio.Path(marker).exists():
             await self._wait(card, folder, marker)
         try:
@@ -79,29 +80,30 @@ class ModelChecker:
         if check.error:
             raise check.error
 
-    def _marker(self, card: ModelCard, folder: Path | None) -> Path:
-        """Return the file that records a pass for this content and these library versions."""
-        content: list[object] = [card.model_id, card.revision, _needs_report(card)]
+    def _marker_path(self, card: ModelCard, folder: Path | None) -> Path:
+        """Return the path of a model's marker. Its name hashes the model's identity and the installed versions."""
+        model_identity: list[object] = [card.model_id, card.revision, _needs_split_report(card)]
         if folder and not card.revision:
-            content += [(str(file), *identity) for file, identity in identify_folder(folder).items()]
-        return self._cache / hashlib.sha256(ascii([__version__, install_fingerprint(), content]).encode()).hexdigest()
+            model_identity += [(str(file), *identity) for file, identity in identify_folder(folder).items()]
+        key = ascii([__version__, install_fingerprint(), model_identity])
+        return self._cache / hashlib.sha256(key.encode()).hexdigest()
 
     async def _run(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
-        """Run a check. Write `marker` if it passes, and keep the error for its waiters if it refuses the model."""
+        """Run a check and wake its waiters. Write `marker` if it passes, or store the error if the model is refused."""
         try:
-            with tempfile.NamedTemporaryFile(prefix="exo-") as report:
-                flags = (SPLIT_REPORT_FLAG, report.name) if _needs_report(card) else ()
+            with tempfile.NamedTemporaryFile(prefix="exo-") as report_file:
+                flags = (SPLIT_REPORT_FLAG, report_file.name) if _needs_split_report(card) else ()
                 if folder:
                     has_passed = await self._build(card, folder, *flags)
                 else:
                     has_passed = await self._build_from_hub(card, *flags)
                 if has_passed:
                     await trio.Path(self._cache).mkdir(parents=True, exist_ok=True)
-                    await trio.to_thread.run_sync(atomic_write, marker, report.read())
+                    await trio.to_thread.run_sync(atomic_write, marker, report_file.read())
         except Exception as error:  # An exception in a system task would stop the node.
             if isinstance(error, ExoError) and error.code in {"bad_model", "unsupported_model"}:
-                cause = await trio.to_thread.run_sync(diagnose_folder, folder) if folder else None
-                self._running[marker].error = cause or _refusal(card, folder, error)
+                file_problem = await trio.to_thread.run_sync(diagnose_folder, folder) if folder else None
+                self._running[marker].error = file_problem or _build_refusal(card, folder, error)
             else:
                 _LOG.info("cannot check %s: %s", card.model_id, error)
         finally:
@@ -117,15 +119,16 @@ class ModelChecker:
                 await client.call_hub("skeleton", reference, self._environment, folder)
             try:
                 return await self._build(card, folder, HEADERS_ONLY_FLAG, *flags)
-            except BadDataError as error:
+            except BadDataError as error:  # Keep the temporary directory's path out of the message.
                 raise BadDataError(error.message.replace(f"{parent}/", ""), code=error.code) from None
 
     async def _build(self, card: ModelCard, folder: Path, *flags: str) -> bool:
+        """Build the model in `folder` in a runner process. Return True if it passed, or False if inconclusive."""
         job = partial(run_check, "--check-model", folder, str(card.n_layers), *flags)
         return await trio.to_thread.run_sync(job, abandon_on_cancel=True)
 
 
-def _needs_report(card: ModelCard) -> bool:
+def _needs_split_report(card: ModelCard) -> bool:
     return bool(card.splittable) and needs_split_check(card.family)
 
 
@@ -134,7 +137,7 @@ def _short_name(card: ModelCard) -> str:
     return card.model_id.partition("@")[0].rpartition("/")[2]
 
 
-def _refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
+def _build_refusal(card: ModelCard, folder: Path | None, error: ExoError) -> ExoError:
     """Build the user's error for a model that failed its check, with hints for finding another upload."""
     base_name = _QUANTIZATION_SUFFIX.sub("", _short_name(card))
     search = f"exo models search {quote_path(base_name)}"

@@ -2,6 +2,9 @@
 
 Local files are the job of `lookup` and `library`, the hub that of `hub_source`, and checksums that of `hashing`. Models
 given by path are never modified.
+
+A card is a model's metadata. A local model has no hub commit, so it is *pinned* by a `digest` of its files in the card.
+A *replica* is a copy of a pinned model that peers transferred to this machine.
 """
 
 import logging
@@ -68,7 +71,7 @@ class ModelStore(ModelLibrary):
         return card
 
     async def _load_card(self, name: str) -> ModelCard:
-        """Build the card of a preset, path or name. A name is tried in the store, then remotely, then as a replica."""
+        """Build the card of a preset, path or name. Try local files, then the hub or peers, then a stored replica."""
         name = await trio.to_thread.run_sync(self.resolve_preset, name)
         if is_path(name):
             return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))
@@ -80,14 +83,16 @@ class ModelStore(ModelLibrary):
         try:
             return await self._remote_card(name)
         except (AuthError, NotFoundError, UnavailableError) as error:
-            # A replica is the last resort, because its original may have changed.
+            # A replica is the last resort, because its original may have changed. Code `hashing` asks for a retry.
             if error.code != "hashing" and (card := await trio.to_thread.run_sync(self.pinned.replica_card, name)):
                 return card
+            # A broken manual copy on this machine explains the failure better than the remote error does.
             if error.details.get("permanent") and (cause := await trio.to_thread.run_sync(self.diagnose_copy, name)):
                 raise cause from None
             raise
 
     async def _remote_card(self, name: str) -> ModelCard:
+        """Fetch a card from the hub. Raises NotFoundError at once for a name that cannot be a repository."""
         if await trio.to_thread.run_sync(self.conversions.entries, name):
             hint = Hint.advice("use the name or path of that file")
             raise NotFoundError(
@@ -109,6 +114,7 @@ class ModelStore(ModelLibrary):
         if card.source != "gguf":
             return []
         if card.digest:
+            # A pinned model can be found only after its files have been hashed.
             await self.check_files(card, lambda _read_bytes, _total_bytes: None)
             file: Path | None = await trio.to_thread.run_sync(self.model_path, card)
         elif card.path:
@@ -140,17 +146,22 @@ class ModelStore(ModelLibrary):
             if self.is_offline and (fault := await trio.to_thread.run_sync(self.find_pruned_file, card, layers)):
                 raise UnavailableError(f"{fault}, and this node is offline", details=PERMANENT | fault.details)
             await self._hub.download(card, on_progress, layers)
-        elif fault := await self._find_fault(card):
+        elif fault := await self._find_fault(card):  # A local model that is not pinned has no other source.
             raise NotFoundError(str(fault), details=PERMANENT | fault.details)
         return await trio.to_thread.run_sync(self.model_path, card, layers)
 
     async def _fetch_pinned(
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None
     ) -> Path:
-        """Try the hub for a pinned model that no peer supplied: it may be another program's copy of a repository."""
+        """Return the path of a pinned model that no peer supplied, after trying the hub. Raises UnavailableError.
+
+        The hub may have the same files, because the model may be another program's copy of a repository.
+        """
         _, replica_manifest = await trio.to_thread.run_sync(self.pinned.replica, card)
         transient_error = None
-        if card.source == "hub" and "/" in card.model_id and replica_manifest is None:
+        may_be_on_hub = card.source == "hub" and "/" in card.model_id
+        has_transfer_started = replica_manifest is not None
+        if may_be_on_hub and not has_transfer_started:
             try:
                 await self.fetch(card.unpinned(), on_progress)
             except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
@@ -159,6 +170,8 @@ class ModelStore(ModelLibrary):
         await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             return path
+
+        # No copy matches the digest. Report what is wrong here, and why nobody else supplied the model.
         fault = await self._find_fault(card)
         reason, hint, permanent = await self._explain_no_source(card)
         if transient_error:
@@ -181,7 +194,7 @@ class ModelStore(ModelLibrary):
     async def check_model(self, card: ModelCard) -> ModelCard:
         """Check that the mlx engine can load a safetensors language model. Returns and raises as `ModelChecker.check`.
 
-        A model that this node neither has nor found on the hub, such as one from a peer, is left to the loader.
+        A model that this node neither stores nor has found on the hub, such as a peer's, is not checked until it loads.
         """
         is_skipped = is_truthy(self._environment.get(SKIP_CHECK_VARIABLE))
         if is_skipped or card.source not in {"hub", "folder"} or not card.supports("completion"):

@@ -13,14 +13,15 @@ _PRECISION_SUFFIXES = ("-8bit", "-bf16")
 
 
 def resolve_tagged_name(name: str) -> str | None:
-    """Return the catalog's name for one of Ollama's: `qwen3:4b` is `qwen3-4b`, and `qwen3:30b` is `qwen3-30b-a3b`."""
+    """Return the catalog name for an Ollama name, or None: `qwen3:4b` is `qwen3-4b`, `qwen3:30b` is `qwen3-30b-a3b`."""
     if "/" in name:
         return None
     dashed = name.removesuffix(":latest").replace(":", "-")
-    if resolve_short_name(dashed) != dashed:
+    if resolve_short_name(dashed) != dashed:  # The catalog has this name.
         return dashed
     family, _, size = name.partition(":")
-    entry = load_catalog().get(family)  # A name without a size, such as smollm2, has one in its repository.
+    # Some catalog names, such as smollm2, have no size. Look for the size in their repository's name.
+    entry = load_catalog().get(family)
     if entry and re.fullmatch(_SIZE, size) and size in entry.repository.lower().split("-"):
         return family
     mixture_of_experts = re.compile(rf"{re.escape(dashed)}-a\d+b")  # The suffix counts the active parameters.
@@ -28,26 +29,34 @@ def resolve_tagged_name(name: str) -> str | None:
 
 
 def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
-    """Build the error for a name without an owner. It suggests a known name, else lists the family in the catalog."""
+    """Build the error for an unknown name that has no `org/` prefix.
+
+    Suggest the `known` name that has the same words, or else the same family and size. Failing that, list the family's
+    models in the catalog. If it has none, suggest similar spellings or a search.
+    """
     message = f"unknown model {name!a}"
-    typed = name.lower().removesuffix(":latest")
-    family = re.split(rf":|-(?={_SIZE})", typed)[0]
-    members = _list_family_members(family)
+    normalized = name.lower().removesuffix(":latest")
+    family = re.split(rf":|-(?={_SIZE})", normalized)[0]
+    family_members = _list_family_members(family)
     candidates = sorted(set(known) - {name})
-    is_ambiguous = typed == family and len(members) > 1
-    suggestions = [] if is_ambiguous else _match_words(typed, candidates)
-    size = re.search(_SIZE, typed.removeprefix(family))
+
+    names_whole_family = normalized == family and len(family_members) > 1
+    suggestions = [] if names_whole_family else _match_words(normalized, candidates)
+    size = re.search(_SIZE, normalized.removeprefix(family))
     if size and not suggestions and (same_size := resolve_tagged_name(f"{family}:{size[0]}")):
         suggestions = [same_size]  # The rest of the tag names a variant, as in 7b-instruct-q4_0.
-    if members and not suggestions:
+
+    if family_members and not suggestions:
         hints: list[str] = [Hint(f"exo models fit {quote(family)}", "which of these fit")]
         if size:
             # The hub's names have a dash before the version, as in gemma-3-270m.
             unversioned = re.split(r"[\d-]", family)[0]
             hints.append(Hint(f"exo models search {quote(unversioned)} {quote(size[0])}", "look on Hugging Face"))
-        listing = "".join(f"\n  {member}" for member in members)
+        listing = "".join(f"\n  {member}" for member in family_members)
         return NotFoundError(f"{message}; the catalog has:{listing}", *hints, details=PERMANENT)
-    suggestions = suggestions or _match_spelling(typed, candidates)
+
+    if not suggestions:
+        suggestions = _match_spelling(normalized, candidates)
     hints = [f"exo place {quote(suggestion)}" for suggestion in suggestions] or [f"exo models search {quote(family)}"]
     return NotFoundError(message, *hints, details={**PERMANENT, "suggestions": suggestions})
 
@@ -59,7 +68,7 @@ def _list_family_members(family: str) -> list[str]:
 
 
 def _match_words(name: str, candidates: Iterable[str]) -> list[str]:
-    """Return the shortest candidate that has all words of `name`, counting those of its repository."""
+    """Return, as a list of at most one, the shortest candidate whose name and repository have all words of `name`."""
 
     def split_words(text: str) -> set[str]:
         return set(re.split(r"[-:/_ ]", text.lower())) - {""}

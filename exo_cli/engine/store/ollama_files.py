@@ -19,19 +19,19 @@ _HEAD_BYTES = 1 << 16
 
 
 class _Refusal(NamedTuple):
-    predicate: str
+    reason: str  # Completes a sentence that starts with the model's name.
     hint: str
 
 
 def check_gguf_format(card: ModelCard, headers: Sequence[Header]) -> None:
     """Raise InfeasibleError, with an alternative, if only Ollama can run a model."""
-    if headers and (refusal := _explain(card, headers)):
-        message = f"{card.model_id} {refusal.predicate}"
+    if headers and (refusal := _find_refusal(card, headers)):
+        message = f"{card.model_id} {refusal.reason}"
         raise InfeasibleError(message, refusal.hint, code="unsupported_model", details=PERMANENT)
 
 
 def read_format_warning(name: str, path: Path) -> str | None:
-    """Return the warning for a stored model that only Ollama can run. It follows the model's name."""
+    """Return a warning, to be printed after the model's name, if only Ollama can run the file; else None."""
     with suppress(OSError, AuthError, BadDataError):
         if not path.is_file():
             return None
@@ -39,25 +39,25 @@ def read_format_warning(name: str, path: Path) -> str | None:
             if not may_be_ollama_file(stream.read(_HEAD_BYTES)):
                 return None
         card, headers = read_gguf(path, name)
-        if refusal := _explain(card, headers):
-            return f"{refusal.predicate}; instead: {refusal.hint}"
+        if refusal := _find_refusal(card, headers):
+            return f"{refusal.reason}; instead: {refusal.hint}"
     return None
 
 
-def _explain(card: ModelCard, headers: Sequence[Header]) -> _Refusal | None:
+def _find_refusal(card: ModelCard, headers: Sequence[Header]) -> _Refusal | None:
     """Return why a file in Ollama's own format cannot run and what to place instead, or None for standard GGUF."""
-    if (found := detect_ollama_file(headers)) is None:
+    if (ollama_file := detect_ollama_file(headers)) is None:
         return None
-    predicate = f"is in Ollama's own GGUF format ({found.difference}), which neither MLX nor llama.cpp supports"
-    if found.family and (name := _find_catalog_name(card, found.family)):
-        return _Refusal(predicate, f"exo place {name}")
-    if found.family and found.family.ollama:
-        return _Refusal(predicate, Hint(f"exo place {found.family.ollama.example}", "or another size"))
-    return _Refusal(predicate, Hint("exo place ORG/NAME-GGUF", "the same model from Hugging Face"))
+    reason = f"is in Ollama's own GGUF format ({ollama_file.difference}), which neither MLX nor llama.cpp supports"
+    if ollama_file.family and (name := _find_catalog_name(card, ollama_file.family)):
+        return _Refusal(reason, f"exo place {name}")
+    if ollama_file.family and ollama_file.family.ollama:
+        return _Refusal(reason, Hint(f"exo place {ollama_file.family.ollama.example}", "or another size"))
+    return _Refusal(reason, Hint("exo place ORG/NAME-GGUF", "the same model from Hugging Face"))
 
 
 def _find_catalog_name(card: ModelCard, family: Family) -> str | None:
-    """Return the catalog model with the card's family and dimensions whose name is most similar."""
+    """Return the most similar name among the catalog's models with the card's family and dimensions, or None."""
     names = [
         entry.name
         for entry in load_catalog().values()

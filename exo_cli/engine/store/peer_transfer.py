@@ -86,12 +86,12 @@ class TransferSource:
 class ExternalSource(TransferSource):
     """A reader for a complete model that exo did not download. It serves a file only while that is unchanged.
 
-    A symlink must lead to weights, whose format was checked, to a Hugging Face blob or to a file of the same name.
-    A cloned repository therefore cannot expose a private file as its `merges.txt`.
+    A symlink is served only if it is a weight file (whose format was checked), or leads to a Hugging Face blob or to
+    a file of the same name. A cloned repository therefore cannot expose a private file as its `merges.txt`.
     """
 
     def __init__(self, folder: Path, manifest: Manifest, files: Mapping[str, Path]) -> None:
-        """`files` maps the manifest's names to paths. Raises OSError."""
+        """Record the target and identity of each servable file. `files` maps names to paths. Raises OSError."""
         super().__init__(folder, manifest)
         self._targets = dict[str, Path]()
         for name, file in files.items():
@@ -138,6 +138,8 @@ class TransferSink:
         with ExitStack() as cleanup:
             cleanup.enter_context(lock_model_folder(folder))
             cleanup.callback(self._close_files)
+
+            # Write the manifest. When resuming the same commit, keep the checksums that are already recorded.
             previous = read_manifest(folder)
             if previous is None or previous.commit != full_manifest.commit:
                 prepare_download(full_manifest, folder, _check_cancelled)
@@ -145,18 +147,19 @@ class TransferSink:
                 adopt_checksums(full_manifest, previous, previous.files).write(folder)
             if seed is not None:
                 seed(folder, manifest)
+
             self.offsets = resume_offsets(folder, manifest)
-            needed = manifest.total_bytes - sum(self.offsets.values())
-            free = shutil.disk_usage(folder).free
-            if needed > free:
-                sizes = f"needs {format_bytes(needed)}, {format_bytes(free)} available"
-                raise OSError(errno.ENOSPC, f"not enough disk space in {folder}: {sizes}")
-            for file, size in manifest.files.items():
-                awaits_rename = self.offsets[file] == size and file_size(folder / file) != size
-                if awaits_rename or size == 0:
-                    self.open(file)
-                    self.append(file, b"")  # Already complete: verify and rename it.
+            _require_free_space(folder, manifest.total_bytes - sum(self.offsets.values()))
+            self._finish_complete_files()
             self._cleanup = cleanup.pop_all()
+
+    def _finish_complete_files(self) -> None:
+        """Verify and rename the files that need no more data: full partial files and empty files."""
+        for file, size in self._manifest.files.items():
+            awaits_rename = self.offsets[file] == size and file_size(self._folder / file) != size
+            if awaits_rename or size == 0:
+                self.open(file)
+                self.append(file, b"")
 
     def close(self) -> None:
         """Close the files and release the lock, keeping partial data."""
@@ -173,12 +176,12 @@ class TransferSink:
             self.offsets[file] = self._partials[file].offset
 
     def append(self, file: str, chunk: bytes) -> bool:
-        """Append a chunk to an open file. If the completed file fails verification, discard it and return False."""
+        """Append a chunk to an open file. Return False if the completed file is corrupt and was discarded."""
         partial = self._partials[file]
         partial.write(chunk)
         self.offsets[file] = partial.offset
-        has_crossed_interval = partial.offset % _FSYNC_INTERVAL_BYTES < len(chunk)
-        if has_crossed_interval:
+        is_fsync_due = partial.offset % _FSYNC_INTERVAL_BYTES < len(chunk)
+        if is_fsync_due:
             partial.flush()
         if partial.offset < partial.size:
             return True
@@ -186,6 +189,13 @@ class TransferSink:
             is_valid = partial.finish()
         self.offsets[file] = partial.size if is_valid else 0
         return is_valid
+
+
+def _require_free_space(folder: Path, needed_bytes: int) -> None:
+    free_bytes = shutil.disk_usage(folder).free
+    if needed_bytes > free_bytes:
+        sizes = f"needs {format_bytes(needed_bytes)}, {format_bytes(free_bytes)} available"
+        raise OSError(errno.ENOSPC, f"not enough disk space in {folder}: {sizes}")
 
 
 def _check_cancelled(_read_bytes: int) -> None:
@@ -205,7 +215,7 @@ def resume_offsets(folder: Path, manifest: Manifest) -> dict[str, int]:
 
 
 def adopt_checksums(manifest: Manifest, other: Manifest, files: Iterable[str]) -> Manifest:
-    """Return `manifest` with the checksums that only `other`, a manifest of the same commit, has for `files`."""
+    """Return `manifest` with its missing checksums for `files` copied from `other`, a manifest of the same commit."""
     adopted = dict[str, str]()
     for file in files:
         checksum = other.hashes.get(file, "")

@@ -44,7 +44,7 @@ def has_digest(manifest: Manifest, digest: str) -> bool:
 
 
 def stored_name(card: ModelCard) -> str:
-    """Return the name under which a node stores its download of a model."""
+    """Return the name under which a node stores a model: `NAME@local-DIGEST` if it is pinned, else its ID."""
     return f"{card.model_id.partition('@')[0]}@local-{card.digest[:12]}" if card.digest else card.model_id
 
 
@@ -61,7 +61,7 @@ class PinnedModels:
         self._checksums = checksums
 
     def find(self, card: ModelCard, selection: FileSelection) -> Path | None:
-        """Return the path of a copy whose selected files are known to match the card's digest."""
+        """Return the path of the original, else of the replica if its selected files are verified, else None."""
         if original := self.find_original(card):
             path, _, _ = original
             return path
@@ -73,7 +73,10 @@ class PinnedModels:
     # Originals
 
     def candidates(self, card: ModelCard) -> dict[Path, dict[str, Path]]:
-        """Return the files of each complete copy that has the card's size and its path or name."""
+        """Return the possible originals: complete copies at the card's path or name that match it apart from content.
+
+        Each copy's path maps to its files, keyed by their name in a manifest. Nothing is hashed.
+        """
         paths = [
             Path(card.path) if card.path and card.path.startswith("/") else None,
             find_gguf_file(self._locations, card.model_id),
@@ -83,16 +86,20 @@ class PinnedModels:
         for path in filter(None, paths):
             with suppress(OSError, ValueError):
                 if card.source == "gguf":
-                    matches = path.is_file() and inventory.gguf_matches_card(path, card)
+                    matches_card = path.is_file() and inventory.gguf_matches_card(path, card)
                 else:
-                    matches = not missing_files(path) and total_weight_bytes(path) == card.storage_bytes
-                if matches:
+                    matches_card = not missing_files(path) and total_weight_bytes(path) == card.storage_bytes
+                if matches_card:
                     candidates[path] = list_pinned_files(card, path)
         return candidates
 
     def find_fault(self, card: ModelCard) -> FileFault | None:
-        """Return what is wrong with the original of a model that `find` cannot find, or None if it has no path."""
-        path = next(iter(self.candidates(card)), Path(card.path or ""))
+        """Explain why a model's original is unusable: a file is missing, unreadable or has changed.
+
+        Call this only after `find` has failed. Return None if there is neither a candidate nor an absolute path.
+        """
+        placed_path = Path(card.path or "")
+        path = next(iter(self.candidates(card)), placed_path)
         if not path.is_absolute():
             return None
         for file in (path, *identify_model_files(path)):
@@ -103,12 +110,12 @@ class PinnedModels:
             return fault
         try:
             inventory.card_from_path(path)
-        except ExoError:  # Placing it again would fail too, so it has to be restored.
+        except ExoError:  # The files are no longer a valid model, so they must be restored, not just placed again.
             return FileFault(FailureCause.FILE_MISSING, path, "is incomplete or damaged")
         return FileFault(FailureCause.FILE_CHANGED, path, "differs from the model that was placed")
 
     def describe(self, card: ModelCard, files: Mapping[str, Path]) -> Manifest | None:
-        """Return the manifest of a copy, with its digest as the commit; None if a checksum is unknown."""
+        """Build the manifest of `files`, with their digest as the commit; None if one is unhashed or unreadable."""
         hashes = {name: sha256 for name, file in files.items() if (sha256 := self._checksums.get(file))}
         if len(hashes) == len(files):
             with suppress(OSError, ValueError):
@@ -125,7 +132,7 @@ class PinnedModels:
     # Replicas
 
     def replica(self, card: ModelCard) -> tuple[Path, Manifest | None]:
-        """Return the directory of a model's replica, and its manifest if a transfer has started."""
+        """Return the directory for a model's replica and its manifest, which is None until a transfer has started."""
         folder = choose_download_folder(self._locations, stored_name(card), card.storage_bytes)
         manifest = None if folder.is_symlink() else read_manifest(folder)
         if manifest and has_digest(manifest, card.digest or ""):
@@ -138,7 +145,7 @@ class PinnedModels:
         return manifest.layers_without(self._unverified_files(folder, manifest)) if manifest else ()
 
     def list_replicas(self, name: str) -> dict[str, Path]:
-        """Return the directories of the replicas that `name` or `name@local-DIGEST` refers to, by stored name."""
+        """Return the directories of a model's replicas, keyed by `NAME@local-DIGEST`. `name` may omit the suffix."""
         replicas = dict[str, Path]()
         for location in self._locations:
             if not location.is_writable:
@@ -150,7 +157,7 @@ class PinnedModels:
         return replicas
 
     def replica_card(self, name: str) -> ModelCard | None:
-        """Build the card of the most recently transferred replica of `name` that is complete."""
+        """Build a card from the newest complete replica of `name`, or return None if there is none."""
         newest_first = sorted(self.list_replicas(name).values(), key=lambda path: -path.stat().st_mtime_ns)
         for folder in newest_first:
             manifest = read_manifest(folder)
@@ -160,13 +167,13 @@ class PinnedModels:
         return None
 
     def link_unchanged_files(self, folder: Path, manifest: Manifest) -> None:
-        """Hard-link identical files from earlier replicas and hub downloads, so that weights are stored only once."""
-        download = folder.with_name(folder.name.partition("@")[0])
-        downloads = [download] if not download.is_symlink() and read_manifest(download) else []
-        donors = [*self.list_replicas(manifest.repository).values(), *downloads]
-        for donor in donors:
+        """Save space by hard-linking into `folder` the files that other replicas or the hub download already have."""
+        hub_folder = folder.with_name(folder.name.partition("@")[0])
+        hub_folders = [hub_folder] if not hub_folder.is_symlink() and read_manifest(hub_folder) else []
+        source_folders = [*self.list_replicas(manifest.repository).values(), *hub_folders]
+        for source_folder in source_folders:
             for name in manifest.files:
-                source = donor / name
+                source = source_folder / name
                 link = folder / name
                 if link.exists() or self._checksums.get(source) != manifest.hashes[name]:
                     continue

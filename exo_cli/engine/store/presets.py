@@ -54,7 +54,7 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
         return self.adapter or self.model
 
     def apply_defaults(self, chat: ChatParams, choice_index: int = 0) -> ChatParams:
-        """Fill in what a request leaves unset. Choice k of a request gets `seed + k`, so that the choices differ."""
+        """Fill in what a request leaves unset. Choice k gets the preset's `seed + k`, so that the choices differ."""
         defaults = self.sampling
         if defaults.seed is not None:
             defaults = defaults.model_copy(update={"seed": (defaults.seed + choice_index) % 2**32})
@@ -67,14 +67,17 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
         return chat.model_copy(update=updates)
 
     def _insert_messages(self, messages: tuple[ChatMessage, ...]) -> tuple[ChatMessage, ...]:
-        """Insert the preset's messages after the request's system prompt, which replaces the preset's."""
-        inserted = [ChatMessage(role="system", content=self.system)] if self.system else []
-        inserted += [ChatMessage(role=message.role, content=message.content) for message in self.messages or ()]
+        """Return `messages` with the preset's system prompt and messages inserted after any leading system messages.
+
+        If the request has a system message of its own, the preset's system messages are left out.
+        """
+        preset_messages = [ChatMessage(role="system", content=self.system)] if self.system else []
+        preset_messages += [ChatMessage(role=message.role, content=message.content) for message in self.messages or ()]
         is_system = [message.role in {"system", "developer"} for message in messages]
         if any(is_system):
-            inserted = [message for message in inserted if message.role != "system"]
+            preset_messages = [message for message in preset_messages if message.role != "system"]
         system_prompt_end = len(messages) if all(is_system) else is_system.index(False)
-        return (*messages[:system_prompt_end], *inserted, *messages[system_prompt_end:])
+        return (*messages[:system_prompt_end], *preset_messages, *messages[system_prompt_end:])
 
 
 class PresetStore:
@@ -88,13 +91,13 @@ class PresetStore:
         return cls(models / ".presets")
 
     def get(self, name: str) -> Preset | None:
-        """Load a preset by name, or return None if it does not exist. The tag `latest` is the same as none.
+        """Load a preset by name, ignoring a `:latest` tag. Return None if it does not exist.
 
         Raises:
             BadDataError: the preset file is corrupt.
         """
         name = name.removesuffix(":latest")
-        if validate_preset_name(name):
+        if validate_preset_name(name) is not None:  # No preset can have an invalid name.
             return None
         file = self._preset_path(name)
         try:
@@ -117,7 +120,7 @@ class PresetStore:
 
     def names(self) -> list[str]:
         names = (file.stem.replace("--", ":") for file in self._folder.glob("*.json"))
-        return sorted(name for name in names if not validate_preset_name(name))
+        return sorted(name for name in names if validate_preset_name(name) is None)
 
     def save(self, preset: Preset) -> None:
         """Write a preset, replacing any with the same name.
@@ -161,9 +164,9 @@ class PresetStore:
 
 
 def validate_preset_name(name: str) -> str | None:
-    """Return an error message unless `name` has the form `name[:tag]`."""
+    """Return an error message, or None if `name` has the form `name[:tag]`."""
     is_tagged = re.fullmatch(r"[^:/@]+:[^:/@]+", name)
-    if is_tagged and not any(map(validate_model_name, name.split(":"))):
+    if is_tagged and all(validate_model_name(part) is None for part in name.split(":")):
         return None
     if error := validate_model_name(name):
         return error.replace("name or org/name[@revision]", "name or name:tag")

@@ -12,8 +12,8 @@ from exo_cli.engine.system.home.paths import find_paths
 def is_model_path(argument: str) -> bool:
     """Return whether an argument refers to a path under the current directory. Known model names take precedence.
 
-    A single word may also be a host name or an ID, so it must hold a model. `DIR/FILE.gguf` needs only the directory
-    to exist, so that a misspelled file name is not sent to the hub.
+    A single word may also be a host name or an ID, so it counts only if that file or directory is a model.
+    `DIR/FILE.gguf` counts if the directory exists, so that a misspelled file name is not sent to the hub.
     """
     path = Path(argument)
     is_path = False
@@ -28,4 +28,4 @@ def is_model_path(argument: str) -> bool:
         else:
             is_path = is_gguf_file(path)
         return is_path and argument.removeprefix("model/") not in ModelStore(find_paths().models).names()
-    return is_path
+    return is_path  # A check failed, so ignore the known names.

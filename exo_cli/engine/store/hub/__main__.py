@@ -107,9 +107,9 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["config", name, *flags]:
             code = main(name, lambda: fetch_card_metadata(interactive_hub(), name, accepts_gguf="--gguf" in flags))
-        case ["files", name, need, folder, *copies]:
+        case ["files", name, selection, folder, *copies]:
             code = main(
-                name, lambda: handle_files(name, parse_file_selection(need), Path(folder), [*map(Path, copies)])
+                name, lambda: handle_files(name, parse_file_selection(selection), Path(folder), [*map(Path, copies)])
             )
         case ["skeleton", name, folder]:
             code = main(name, lambda: download_skeleton(interactive_hub(), name, Path(folder)))

@@ -49,10 +49,10 @@ async def call_hub(
         raise FailedError(f"cannot start hub request for {repository}: {error.strerror}", details=_TRANSIENT) from None
     try:
         response = await _read_response(process, on_progress)
-        code = await process.wait()
+        exit_code = await process.wait()
     finally:
         await _kill_and_reap(process)
-    return _unwrap_response(response, repository, code)
+    return _unwrap_response(response, repository, exit_code)
 
 
 def monotonic_progress(on_progress: Callable[[int, int], None]) -> Callable[[int, int], None]:
@@ -75,7 +75,7 @@ async def _read_response(process: trio.Process, on_progress: Callable[[int, int]
     response = cast("object", None)
     async for chunk in process.stdout:
         buffer += chunk
-        if b"\n" not in chunk:  # GGUF headers make lines of several megabytes
+        if b"\n" not in chunk:  # Avoid rescanning the buffer: a line with GGUF headers has several megabytes.
             continue
         *lines, buffer = buffer.split(b"\n")
         for line in lines:
@@ -103,8 +103,8 @@ async def _kill_and_reap(process: trio.Process) -> None:
                 await trio.aclose_forcefully(stream)
 
 
-def _unwrap_response(response: object, repository: str, code: int) -> dict[str, object]:
-    """Return the answer in the subprocess's final message, or raise the error in it. `code` is its exit code."""
+def _unwrap_response(response: object, repository: str, exit_code: int) -> dict[str, object]:
+    """Return the answer in the subprocess's final message, or raise the error in it."""
     match response:
         case {"answer": dict() as result}:
             return result
@@ -113,4 +113,4 @@ def _unwrap_response(response: object, repository: str, code: int) -> dict[str, 
             hints = map(str, error["hints"])
             raise error_class(error["message"], *hints, code=error["code"], details=error["details"])
         case _:
-            raise FailedError(f"hub request for {repository} exited with code {code}", details=_TRANSIENT)
+            raise FailedError(f"hub request for {repository} exited with code {exit_code}", details=_TRANSIENT)

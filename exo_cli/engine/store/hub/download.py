@@ -57,8 +57,12 @@ class ProgressTracker:
         on_progress(self.peak_bytes, total_bytes)
 
     def has_advanced(self, previous_bytes: int) -> bool:
-        """Return whether enough data arrived to reset the retry count; a few bytes per connection do not qualify."""
-        return self.peak_bytes - previous_bytes >= min(_MIN_PROGRESS_BYTES, (self._total - previous_bytes) // 8)
+        """Return whether enough data has arrived since `previous_bytes` to reset the retry count.
+
+        A few bytes per connection must not qualify. Near the end of a download, an eighth of the remainder does.
+        """
+        required_bytes = min(_MIN_PROGRESS_BYTES, (self._total - previous_bytes) // 8)
+        return self.peak_bytes - previous_bytes >= required_bytes
 
     def update(self, file: str, count: int) -> None:
         """Record that `count` bytes of a file have arrived. Report the total if it has reached a new peak."""
@@ -91,28 +95,28 @@ class FileDownload:
         self._tries_xet = is_weight_file(file)
 
     def run(self, copy: Path | None) -> None:
-        """Download and verify the file, first trying the local `copy`, which may have different content.
+        """Download and verify the file. The first of two attempts starts from the local `copy`, if it can be verified.
 
         Raises:
             ExoError: the download failed; `details["permanent"]` is false if a retry may succeed.
             OSError: the file cannot be written. Partial data is kept.
         """
-        reason = None
+        failure = None
         verifiable_copy = copy if is_checksum(self._hash) else None
-        for source in (verifiable_copy, None):  # The second attempt uses only the hub.
+        for local_source in (verifiable_copy, None):  # The second attempt uses only the hub.
             with closing(PartialFile(self._manifest, self._file, self._folder)) as target:
-                reason = self._download_remainder(target, source)
+                failure = self._download_remainder(target, local_source)
                 if target.offset == target.size and not is_checksum(self._hash):
                     self._record_checksum()
                 if target.finish():
                     return
             self._progress.update(self._file, 0)
-        message = f"{self._manifest.repository}: {self._file} {reason or 'failed checksum verification'} (2 attempts)"
+        message = f"{self._manifest.repository}: {self._file} {failure or 'failed checksum verification'} (2 attempts)"
         hint = Hint(f"curl -sSIL {quote(self._url)}", "on the downloading node")
         raise FailedError(message, hint, code="damaged", details=PERMANENT)
 
     def _record_checksum(self) -> None:
-        """Store the hash that the mirror did not supply, so that the file can be verified and shared later."""
+        """Add the file's SHA-256, which the mirror omitted, to the manifest, so that it can be verified and shared."""
         with partial_path(self._folder, self._file).open("rb") as stream:
             checksum = hashlib.file_digest(stream, "sha256").hexdigest()
         with _MANIFEST_LOCK:
@@ -120,7 +124,10 @@ class FileDownload:
             self._manifest.write(self._folder)
 
     def _download_remainder(self, target: PartialFile, copy: Path | None) -> str | None:
-        """Download the missing bytes with retries. Return the reason if the file must be restarted, else None."""
+        """Fill `target`: from the local `copy` if nothing has been downloaded yet, then from the hub with retries.
+
+        Return None on success, or the reason why the file must be restarted.
+        """
         self._progress.update(self._file, target.offset)
         if copy is not None and not target.offset:
             with copy.open("rb") as source:
@@ -140,9 +147,9 @@ class FileDownload:
         return None
 
     def _download_once(self, target: PartialFile) -> str | None:
-        """Append the data of one request to `target`. Return the reason if the response does not match, else None."""
-        # Firewalls may block the Xet hosts, so any retry uses HTTP, unless the file is too large for that.
+        """Append one Xet or HTTP transfer to `target`. Return the reason if the file must be restarted, else None."""
         tries_xet = self._tries_xet
+        # Firewalls may block the Xet hosts, so later attempts use HTTP, unless the file is too large for that.
         self._tries_xet = target.size > MAX_HTTP_DOWNLOAD_SIZE
         if tries_xet and (xet_file := self._hub.find_xet_file(self._manifest.repository, self._url)):
             with closing(stream_xet_file(self._hub, *xet_file, target.offset, target.size)) as chunks:
@@ -155,7 +162,7 @@ class FileDownload:
         return None
 
     def _download_over_http(self, target: PartialFile) -> str | None:
-        """Append one response body to `target`. Return the reason if the response does not match, else None."""
+        """Append one response body to `target`. Return the reason if the file must be restarted, else None."""
         byte_range = f"{target.offset}-" if target.offset else ""
         with self._hub.get(self._manifest.repository, self._url, byte_range) as response:
             start, total_bytes = content_range(response)
@@ -223,6 +230,7 @@ def download_model(
         if full_manifest is None or (selection.projector and not full_manifest.projector_file):
             full_manifest = fetch_manifest(hub, name, projector=selection.projector)
             prepare_download(full_manifest, folder)
+
         manifest = full_manifest.select(selection)
         missing = missing_files(folder, selection)
         downloaded = {
@@ -230,8 +238,9 @@ def download_model(
         }
         _check_disk_space(name, folder, manifest.total_bytes - sum(downloaded.values()))
         progress = ProgressTracker(manifest.total_bytes, downloaded, on_progress)
+
         urls = {file: hub.file_url(name, manifest.commit, file) for file in missing}
-        if missing and manifest.gguf_file:  # the manifest does not record subdirectories
+        if missing and manifest.gguf_file:  # GGUF files may be in subdirectories, which the manifest omits.
             reference = f"{manifest.repository}@{manifest.commit}"
             urls |= list_files(hub, reference, projector=manifest.projector_file in missing).urls
 
@@ -283,7 +292,7 @@ def no_space_error(name: str, folder: Path | None, reason: str, missing_bytes: i
 def _wait_for_lock(folder: Path, selection: FileSelection, on_progress: ProgressCallback) -> Iterator[None]:
     """Acquire and hold the directory lock, reporting the current holder's progress while polling for it."""
     with ExitStack() as stack:
-        reported = -1
+        reported_bytes = -1
         while True:
             try:
                 stack.enter_context(lock_model_folder(folder))
@@ -291,10 +300,10 @@ def _wait_for_lock(folder: Path, selection: FileSelection, on_progress: Progress
             except BlockingIOError:
                 if full_manifest := read_manifest(folder):
                     manifest = full_manifest.select(selection)
-                    downloaded = count_downloaded_bytes(folder, manifest)
-                    if downloaded > reported:
-                        reported = downloaded
-                        on_progress(downloaded, manifest.total_bytes)
+                    downloaded_bytes = count_downloaded_bytes(folder, manifest)
+                    if downloaded_bytes > reported_bytes:
+                        reported_bytes = downloaded_bytes
+                        on_progress(downloaded_bytes, manifest.total_bytes)
                 time.sleep(_LOCK_POLL_SECONDS)
         yield
 

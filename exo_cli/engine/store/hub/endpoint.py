@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from huggingface_hub import HfApi
 
 T = TypeVar("T")
+_TRANSIENT_CLIENT_STATUSES = {408, 416, 425, 429}  # Timeout, bad range, too early, rate limit.
 _ETAG = re.compile(r'(?:W/)?"?(.*?)(?:[-;:+]{1,2}(?:gzip|br|zstd|deflate))?"?')
 
 
@@ -37,13 +38,16 @@ class HubEndpoint:
         Raises:
             UsageError: `address` or `token` is invalid.
         """
-        error = None if _origin(address) else "HF_ENDPOINT is not an http(s) URL"
+        error = None
+        if _origin(address) is None:
+            error = "HF_ENDPOINT is not an http(s) URL"
         if "@" in urlsplit(address).netloc:
             error = "HF_ENDPOINT must not contain a username or password"
-        if token is not None and not re.fullmatch(r"[!-~]+", token):
+        if token is not None and not re.fullmatch(r"[!-~]+", token):  # Visible ASCII.
             error = "the hub token contains invalid characters"
         if error:
             raise UsageError(error, Hint("env | grep '^HF_'", "on the downloading node"), details=PERMANENT)
+
         self.address = address
         self._token = token
         self.retry_policy = retry_policy
@@ -52,6 +56,7 @@ class HubEndpoint:
         self.headers = {"user-agent": f"exo-cli/{__version__}; hf_hub/{huggingface_hub.__version__}"}
         if token:
             self.headers["authorization"] = f"Bearer {token}"
+
         constants.HF_HUB_DISABLE_TELEMETRY = True
         huggingface_hub.set_client_factory(
             lambda: httpx2.Client(
@@ -65,12 +70,13 @@ class HubEndpoint:
             raise UsageError("a proxy or certificate variable is invalid", hint, details=PERMANENT) from None
 
     def _prepare_request(self, request: httpx2.Request) -> None:
+        """Give every request a timeout, and remove the token from requests to other hosts."""
         # The library sends some requests without a timeout, and follows pagination links with the token.
         request.extensions["timeout"] = httpx2.Timeout(self.retry_policy.stall_seconds).as_dict()
-        if not self._is_own_url(request.url):
+        if not self._is_endpoint_url(request.url):
             request.headers.pop("authorization", None)
 
-    def _is_own_url(self, url: httpx2.URL | str) -> bool:
+    def _is_endpoint_url(self, url: httpx2.URL | str) -> bool:
         return _origin(str(url)) == _origin(self.address)
 
     def call_api(self, name: str, call: Callable[["HfApi"], T]) -> T:
@@ -97,7 +103,7 @@ class HubEndpoint:
                 ).xet_file_data
         except ExoError:
             return None  # Some mirrors reject HEAD. The GET request reports any real problem.
-        if xet and self._is_own_url(xet.refresh_route):  # That URL receives the hub token.
+        if xet and self._is_endpoint_url(xet.refresh_route):  # That URL receives the hub token.
             return xet.file_hash, xet.refresh_route
         return None
 
@@ -116,9 +122,9 @@ class HubEndpoint:
             yield response.raise_for_status()
 
     def etag(self, response: httpx2.Response) -> str:
-        """Return the ETag from the endpoint, not its CDN, without weak prefix, quotes or compression suffix."""
+        """Return the ETag from the endpoint, not its CDN, without `W/`, quotes or compression suffix; empty if none."""
         etags = [hop.headers.get("X-Linked-Etag") for hop in (*response.history, response)]
-        if self._is_own_url(response.url):
+        if self._is_endpoint_url(response.url):
             etags.append(response.headers.get("ETag"))
         first_etag = next(filter(None, etags), "")
         match = _ETAG.fullmatch(first_etag.strip())
@@ -139,7 +145,10 @@ class HubEndpoint:
 
     @contextlib.contextmanager
     def _translate_errors(self, name: str) -> Iterator[None]:
-        """Convert library errors, dropping their messages, which may contain the token or signed URLs."""
+        """Re-raise library errors as TransientError if a retry may succeed, else as ExoError.
+
+        Their messages are dropped, because they may contain the token or signed URLs.
+        """
         try:
             yield
         except (HfHubHTTPError, httpx2.HTTPStatusError) as error:
@@ -147,7 +156,7 @@ class HubEndpoint:
             status = error.response.status_code
             headers = error.response.headers
             # Errors from a redirect target are transient: signed URLs expire.
-            if self._is_own_url(url) and (permanent := self._permanent_error(name, status, headers)):
+            if self._is_endpoint_url(url) and (permanent := self._permanent_error(name, status, headers)):
                 raise permanent from None
             reason = f"{url.netloc.decode()} returned HTTP {status}"
             raise TransientError(reason, status=status, retry_after_seconds=parse_retry_after(headers)) from None
@@ -185,7 +194,7 @@ class HubEndpoint:
                     f"{name} has no such revision on the hub" if is_unknown_revision else f"{name} not found on the hub"
                 )
                 return NotFoundError(message, Hint.advice(f"check the name at {page}"), details=details)
-            case _ if status >= 500 or status in {408, 416, 425, 429}:
+            case _ if status >= 500 or status in _TRANSIENT_CLIENT_STATUSES:
                 return None
             case _:
                 return FailedError(f"the hub at {self.address} returned HTTP {status} for {name}", details=details)
@@ -202,7 +211,7 @@ def _find_root_cause(error: BaseException) -> BaseException:
 
 
 def content_range(response: httpx2.Response) -> tuple[int | None, int | None]:
-    """Return the file offset of the decoded body and the size of the whole file, each None if unknown."""
+    """Return the offset in the file at which a response's body starts, and the file's size; each None if unknown."""
     is_partial = response.status_code == 206
     is_compressed = response.headers.get("Content-Encoding", "identity") != "identity"
     if is_compressed:  # The headers count compressed bytes.

@@ -30,8 +30,9 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
         raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=PERMANENT)
     matches = match_gguf_tag(list(variants), parsed.tag, parsed.repository)
     if len(matches) != 1:
-        drafts_last = list(dict.fromkeys([*exclude_draft_heads(variants), *variants]))
-        tags = gguf_tags(matches or drafts_last)
+        # List the ambiguous matches, or else every variant. Draft heads go last, so that the hint names a full model.
+        all_variants = list(dict.fromkeys([*exclude_draft_heads(variants), *variants]))
+        tags = gguf_tags(matches or all_variants)
         problem = "several matching GGUF models" if matches else f"no {parsed.tag} file"
         error_class = UsageError if matches else NotFoundError
         raise error_class(
@@ -57,19 +58,19 @@ def fetch_gguf_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes
         if not size:
             raise ValueError("the file is empty")
         head = bytearray()
-        limit = min(size, MAX_HEADER_BYTES)
-        parse_at = 1 << 16
-        with hub.get(name, url, f"0-{limit - 1}") as response:
+        limit_bytes = min(size, MAX_HEADER_BYTES)
+        next_parse_bytes = 1 << 16
+        with hub.get(name, url, f"0-{limit_bytes - 1}") as response:
             for chunk in response.iter_bytes():
                 head += chunk
-                if len(head) < min(parse_at, limit):
+                if len(head) < min(next_parse_bytes, limit_bytes):
                     continue
                 try:
                     header = parse_header(bytes(head), size)
                 except ShortHeaderError:
-                    if len(head) >= limit:
+                    if len(head) >= limit_bytes:
                         raise
-                    parse_at = 2 * len(head)
+                    next_parse_bytes = 2 * len(head)
                 else:
                     return bytes(head[: header.data_offset])
         raise TransientError("the connection was closed")

@@ -61,7 +61,9 @@ class Listing:
 
 
 def fetch_manifest(hub: HubEndpoint, name: str, *, projector: bool = False) -> Manifest:
-    """Resolve `org/name[:TAG][@revision]` to a commit and return its manifest; see `list_files`.
+    """Resolve `org/name[:TAG][@revision]` to a commit and return the manifest of the files from `list_files`.
+
+    If the model can be sharded, the manifest maps each weight file to its layers, so that a node can skip files.
 
     Raises:
         ExoError: the hub rejects the request, or the repository has no runnable model.
@@ -78,9 +80,10 @@ def fetch_manifest(hub: HubEndpoint, name: str, *, projector: bool = False) -> M
 
 
 def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projector: bool = False) -> Listing:
-    """List the files of a model, with `projector` also the image projector of a GGUF model.
+    """List the files of a diffusion, GGUF or safetensors model. `projector` adds a GGUF model's image projector.
 
-    GGUF files in subdirectories are stored under their base names.
+    GGUF is chosen if `name` has a tag or the repository has only GGUF weights. GGUF files in subdirectories are stored
+    under their base names.
     """
     commit, entries = _fetch_entries(hub, name)
     top_level = {path: entry for path, entry in entries.items() if "/" not in path}
@@ -92,19 +95,21 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
     elif accepts_gguf and (tag or (not has_safetensors and gguf_variants(entries))):
         paths = select_gguf_paths(name, entries)
         read_header = partial(_fetch_parsed_header, hub, name, commit, entries)
-        if projector and (found := select_projector(paths[0], entries, read_header, is_repository=True)):
-            paths.append(found)
+        projector_path = select_projector(paths[0], entries, read_header, is_repository=True) if projector else None
+        if projector_path:
+            paths.append(projector_path)
     else:
         paths, weight_map = _select_safetensors_paths(hub, name, commit, top_level)
         paths += sorted(filter(is_module_file, entries))
-    files = dict[str, int]()
+
+    sizes = dict[str, int]()
     hashes = dict[str, str]()
     urls = dict[str, str]()
     for path in paths:
         file = path.rpartition("/")[2] if path.endswith(".gguf") else path
         urls[file] = hub.file_url(name, commit, path)
-        files[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
-    manifest = Manifest(repository=name.partition("@")[0], commit=commit, files=files, hashes=hashes)
+        sizes[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
+    manifest = Manifest(repository=name.partition("@")[0], commit=commit, files=sizes, hashes=hashes)
     return Listing(manifest, urls, weight_map)
 
 
@@ -125,16 +130,17 @@ def _fetch_parsed_header(
 def _select_safetensors_paths(
     hub: HubEndpoint, name: str, commit: str, top_level: Mapping[str, object]
 ) -> tuple[list[str], dict[str, str]]:
-    """Return the top-level files of a safetensors model, and the file of each tensor if its index is up to date."""
+    """Return the top-level files of a safetensors model, and its tensor-to-file map (empty without a current index)."""
     index = None
     if INDEX in top_level:
         index = _fetch_json(hub, name, hub.file_url(name, commit, INDEX), _MAX_INDEX_BYTES)
-    weights = _require_weight_files(name, top_level, index)
-    paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weights)
-    indexed = cast("dict[object, object]", index["weight_map"]) if index else {}
-    if set(map(str, indexed.values())) != set(weights):
+    weight_files = _require_weight_files(name, top_level, index)
+    paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weight_files)
+    weight_map = cast("dict[object, object]", index["weight_map"]) if index else {}
+    is_index_current = set(map(str, weight_map.values())) == set(weight_files)
+    if not is_index_current:
         return paths, {}  # A stale index cannot tell which files a shard needs.
-    return paths, {str(weight): str(file) for weight, file in indexed.items()}
+    return paths, {str(weight): str(file) for weight, file in weight_map.items()}
 
 
 def _select_diffusion_paths(hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, object]) -> list[str]:
@@ -157,9 +163,9 @@ def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSib
         info = hub.call_api(
             name, lambda api: api.model_info(repository, revision=revision or "main", files_metadata=True)
         )
-        # Mirrors may use commit IDs that are not git hashes.
+        # Mirrors may use commit IDs that are not git hashes, so require only a safe name.
         if info.sha is None or info.siblings is None or not is_safe_filename(info.sha):
-            raise ValueError
+            raise ValueError  # Reported below as an invalid file list.
         safe_entries = [entry for entry in info.siblings if all(map(is_safe_filename, entry.rfilename.split("/")))]
         return info.sha, {entry.rfilename: entry for entry in safe_entries}
     except HFValidationError:
@@ -170,22 +176,27 @@ def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSib
 
 
 def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> dict[str, object]:
-    """Fetch the inputs of a model card: its config, or under `gguf` the size and base64 header of each part."""
+    """Fetch what the parent process needs to build a model's card (its metadata record).
+
+    The kind of model decides the key: `gguf` has the size and base64 header of each part, and `pipeline` (diffusion),
+    `adapter` or `config` has the model's config.
+    """
     listing = list_files(hub, name, accepts_gguf=accepts_gguf, projector=True)
     manifest = listing.manifest
 
     def fetch_json_file(file: str) -> dict[str, object]:
         return _fetch_json(hub, name, listing.urls[file], _MAX_CONFIG_BYTES)
 
-    def fetch_part(file: str) -> tuple[int, str]:
+    def fetch_size_and_header(file: str) -> tuple[int, str]:
         size = manifest.files[file]
         return size, base64.b64encode(fetch_gguf_header(hub, name, listing.urls[file], size)).decode()
 
     if manifest.gguf_file:
         with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as pool:
-            parts = list(pool.map(fetch_part, manifest.gguf_parts))
+            parts = list(pool.map(fetch_size_and_header, manifest.gguf_parts))
         projector_bytes = manifest.files.get(manifest.projector_file or "")
         return {"gguf": parts, "projector_bytes": projector_bytes, "commit": manifest.commit}
+
     weight_bytes = sum(
         size for file, size in manifest.files.items() if file.endswith(".safetensors") and not is_module_file(file)
     )
@@ -200,6 +211,7 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
         return metadata | {"pipeline": diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)}
     if is_adapter(manifest.files):
         return metadata | {"adapter": fetch_json_file(ADAPTER_CONFIG)}
+
     model_config = fetch_json_file(CONFIG)
     has_code = any(map(is_code_file, manifest.files))
     model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json_file)
@@ -237,20 +249,20 @@ def _summarize_hit(hit: "ModelInfo") -> dict[str, object]:
 
     For quantized weights, the hub counts the parameters packed in each U32, and leaves out their scales.
     """
-    counts = hit.safetensors.parameters if hit.safetensors else {}
+    dtype_counts = hit.safetensors.parameters if hit.safetensors else {}
     bits = _read_bits(hit)
     size = None
-    has_counts = bool(counts) and all(isinstance(count, int) for count in counts.values())
-    if has_counts and (bits or "U32" not in counts):
+    has_counts = bool(dtype_counts) and all(isinstance(count, int) for count in dtype_counts.values())
+    if has_counts and (bits or "U32" not in dtype_counts):  # Packed weights can be sized only if their bits are known.
         bytes_per_packed_weight = ((bits or 0) + _SCALE_BITS) / 8
         dtype_bytes = {**_DTYPE_BYTES, "U32": bytes_per_packed_weight}
-        size = int(sum(count * dtype_bytes.get(dtype, 1) for dtype, count in counts.items()))
+        size = int(sum(count * dtype_bytes.get(dtype, 1) for dtype, count in dtype_counts.items()))
     downloads = hit.downloads if isinstance(hit.downloads, int) else None
     return {"repository": str(hit.id), "bytes": size, "bits": bits, "downloads": downloads, "gated": bool(hit.gated)}
 
 
 def _read_bits(hit: "ModelInfo") -> int | None:
-    """Return the bits per quantized weight, from the part of the config that the hub lists or else from the name."""
+    """Return a search hit's bits per quantized weight, from its config or else its name; None if neither says."""
     match hit.config:
         case {"quantization_config": {"bits": int(bits)}} if 0 < bits <= 8:
             return bits
@@ -283,7 +295,7 @@ def _listed_size_and_hash(entry: "RepoSibling") -> tuple[int, str] | None:
 
 
 def _fetch_size_and_hash(hub: HubEndpoint, name: str, url: str) -> tuple[int, str]:
-    """Read a file's size and hash (or ETag) from its response headers. A compressed body is measured instead."""
+    """Return a file's size and its SHA-256 or `etag:ETAG` from a GET's headers. Without a size, measure the body."""
 
     def measure() -> tuple[int, str]:
         with hub.get(name, url) as response:
@@ -303,6 +315,7 @@ def _fetch_size_and_hash(hub: HubEndpoint, name: str, url: str) -> tuple[int, st
 
 
 def _fetch_json(hub: HubEndpoint, name: str, url: str, limit_bytes: int) -> dict[str, object]:
+    """Download and parse a JSON object of the model `name`. Raises BadDataError if it is invalid or too large."""
     file = url.rpartition("/")[2]
 
     def read_body() -> bytes:

@@ -20,13 +20,13 @@ _LOG = logging.getLogger(__name__)
 HEADERS_ONLY_FLAG = "--headers-only"
 SPLIT_REPORT_FLAG = "--split-report"
 _RUNNER_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
-_REFUSALS: dict[int, str] = {ExitCode.BAD_DATA: "bad_model", ExitCode.INFEASIBLE: "unsupported_model"}
+_ERROR_CODE_BY_EXIT_CODE: dict[int, str] = {ExitCode.BAD_DATA: "bad_model", ExitCode.INFEASIBLE: "unsupported_model"}
 _CHECK_TIMEOUT_SECONDS = 120.0
 
 
 def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) -> None:
     """Raise BadDataError if the config or the tokenizer in `folder` cannot be loaded."""
-    if is_adapter_folder(folder):  # Its card has checked its config, and it needs no tokenizer.
+    if is_adapter_folder(folder):  # Building its card validated its config, and it needs no tokenizer.
         return
     try:
         if is_diffusion_folder(folder):
@@ -35,6 +35,8 @@ def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) ->
             trusts_code = False
         else:
             read_json(folder / CONFIG)
+
+        # A plain tokenizer.json can be loaded here. Remote code or any other format needs a runner process.
         has_code = (folder / TOKENIZER).is_file() and "auto_map" in read_json(folder / TOKENIZER)
         if has_code or not (folder / "tokenizer.json").is_file():
             flags = [TRUST_REMOTE_CODE_FLAG] if trusts_code else []
@@ -72,11 +74,11 @@ def run_check(*arguments: str | Path) -> bool:
         )
     except subprocess.TimeoutExpired:
         return False
-    output = result.stderr.decode(errors="replace")
-    for line in output.splitlines():
-        if line.startswith("note: "):  # The reason of a self-check, such as why a cut is invalid.
+    stderr = result.stderr.decode(errors="replace")
+    for line in stderr.splitlines():
+        if line.startswith("note: "):  # An explanation for the log, such as why a pipeline cut is invalid.
             _LOG.info("model check: %s", line.removeprefix("note: "))
-    if code := _REFUSALS.get(result.returncode):
-        last_line = output.strip().rpartition("\n")[2]
-        raise BadDataError(last_line[:600], code=code)
+    if error_code := _ERROR_CODE_BY_EXIT_CODE.get(result.returncode):
+        last_line = stderr.strip().rpartition("\n")[2]
+        raise BadDataError(last_line[:600], code=error_code)
     return result.returncode == 0

@@ -70,7 +70,7 @@ class Retrier:
 
 
 def parse_retry_after(headers: Mapping[str, str]) -> float:
-    """Parse the requested delay from `Retry-After` (seconds or a date), else from the `t` field of `RateLimit`."""
+    """Return the seconds to wait, from `Retry-After` (seconds or a date) or the `t` field of `RateLimit`; else 0."""
     retry_after = headers.get("Retry-After", "").strip()
     if retry_after.isdecimal():
         return float(retry_after)

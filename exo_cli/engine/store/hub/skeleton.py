@@ -26,7 +26,7 @@ def download_skeleton(hub: HubEndpoint, name: str, folder: Path) -> dict[str, ob
 
     def download(file: str) -> None:
         if is_auxiliary_file(file):
-            FileDownload(hub, manifest, file, listing.urls[file], folder, progress).run(None)
+            FileDownload(hub, manifest, file, listing.urls[file], folder, progress).run(copy=None)
         elif file.endswith(".safetensors"):
             try:
                 (folder / file).write_bytes(_fetch_header(hub, name, listing.urls[file], manifest.files[file]))
@@ -38,7 +38,7 @@ def download_skeleton(hub: HubEndpoint, name: str, folder: Path) -> dict[str, ob
 
 
 def _fetch_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes:
-    """Return a safetensors file of `size` bytes up to its data. Raises ValueError if it is invalid."""
+    """Download the length prefix and header of a safetensors file of `size` bytes. Raises ValueError if invalid."""
 
     def read_start(n_bytes: int) -> bytes:
         head = bytearray()

@@ -24,7 +24,7 @@ _BUFFER_SETTINGS = {
 
 
 def stream_xet_file(hub: HubEndpoint, file_hash: str, token_url: str, start: int, size: int) -> Generator[bytes]:
-    """Yield the bytes of a file from offset `start`. Only `token_url` receives the hub token.
+    """Yield a file's bytes from offset `start`. The hub token is sent only to `token_url`, which issues Xet tokens.
 
     Raises:
         TransientError: the transfer failed.
@@ -41,7 +41,7 @@ def stream_xet_file(hub: HubEndpoint, file_hash: str, token_url: str, start: int
         finally:
             stream.cancel()
     except (OSError, RuntimeError, ValueError) as error:
-        # The message may contain signed URLs.
+        # Leave out the error's message, which may contain signed URLs.
         raise TransientError(f"the Xet transfer failed ({type(error).__name__})") from None
 
 
@@ -58,7 +58,7 @@ def _session(policy: RetryPolicy) -> Any:
         "telemetry.enabled": False,
         **({} if constants.HF_XET_HIGH_PERFORMANCE else _BUFFER_SETTINGS),
     }
-    defaults = {
+    not_overridden = {
         key: value for key, value in settings.items() if f"HF_XET_{key.replace('.', '_').upper()}" not in os.environ
     }
-    return hf_xet.XetSession(hf_xet.XetConfig().with_config(defaults))
+    return hf_xet.XetSession(hf_xet.XetConfig().with_config(not_overridden))
