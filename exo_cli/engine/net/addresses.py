@@ -34,7 +34,9 @@ def split_address(address: str) -> tuple[str, int]:
         raise ValueError(f"invalid address (expected host:port): {address!r}")
     if len(digits) > 5 or not 0 < int(digits) <= MAX_BASE_PORT:
         raise ValueError(f"port must be 1 to {MAX_BASE_PORT} (a node uses three consecutive ports): {address!r}")
-    if host.startswith("[") and host.endswith("]") and "%" not in host:
+    is_bracketed = host.startswith("[") and host.endswith("]")
+    has_zone_id = "%" in host
+    if is_bracketed and not has_zone_id:
         with contextlib.suppress(ValueError):
             return str(ipaddress.IPv6Address(host[1:-1])), int(digits)
     if not _HOSTNAME_PATTERN.fullmatch(host):
@@ -167,10 +169,11 @@ def _is_port_free(host: str, port: int) -> bool:
 
 
 def reserve_port(host: str, ports: Iterable[int]) -> socket.socket | None:
-    """Reserve the first free TCP port against other nodes until the returned socket is closed. None if all are in use.
+    """Reserve the first free TCP port of `ports` against other nodes, or return None if all are in use.
 
-    The reservation binds the UDP port of the same number. The TCP port must stay free for the process that will listen
-    on it, and with SO_REUSEADDR several nodes could bind it at once.
+    The reservation is the returned UDP socket, bound to the same port number, and lasts until that is closed. Binding
+    the TCP port would not do: it must stay free for the process that will listen on it, and with SO_REUSEADDR several
+    nodes could bind it at once.
     """
     for port in ports:
         reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)

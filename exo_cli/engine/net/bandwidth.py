@@ -40,7 +40,7 @@ class BandwidthServer:
         return None
 
     async def _serve(self, host: str, task_status: trio.TaskStatus[BandwidthTestOffer]) -> None:
-        """Listen on a reserved port, pass its offer to `task_status`, and receive one test."""
+        """Listen on a free port, report that port and a one-time token through `task_status`, and receive one test."""
         async with self._lock:
             if (reservation := reserve_port(host, self._ports)) is None:
                 raise OSError("no free port")
@@ -94,21 +94,22 @@ async def measure_bandwidth(host: str, offer: BandwidthTestOffer) -> int | None:
         return None
     with stream.socket, trio.fail_after(TEST_SECONDS):
         await stream.send_all(offer.token.encode())
-        overhead = min([await _time_block(stream, 0) for _ in range(_SAMPLES)])
-        size = _MIN_BLOCK_BYTES
-        samples = list[float]()
-        while len(samples) < _SAMPLES:
-            samples.append(await _time_block(stream, size))
-            is_too_short = samples[-1] < max(_SAMPLE_SECONDS, 4 * overhead)
-            if is_too_short and size < _MAX_BLOCK_BYTES:
-                size = 4 * size
-                samples = []
-    fastest_seconds = min(samples)
-    transfer_seconds = max(fastest_seconds - overhead, fastest_seconds / 2)  # The overhead counts for at most half.
-    return round(size / transfer_seconds)
+        rtt_seconds = min([await _time_block(stream, 0) for _ in range(_SAMPLES)])
+        block_bytes = _MIN_BLOCK_BYTES
+        block_times = list[float]()
+        while len(block_times) < _SAMPLES:
+            block_times.append(await _time_block(stream, block_bytes))
+            is_too_short = block_times[-1] < max(_SAMPLE_SECONDS, 4 * rtt_seconds)
+            if is_too_short and block_bytes < _MAX_BLOCK_BYTES:
+                block_bytes = 4 * block_bytes
+                block_times = []
+    fastest_seconds = min(block_times)
+    transfer_seconds = max(fastest_seconds - rtt_seconds, fastest_seconds / 2)  # Deduct at most half for the RTT.
+    return round(block_bytes / transfer_seconds)
 
 
 async def _time_block(stream: trio.SocketStream, size: int) -> float:
+    """Send a block of `size` zeros, and return the seconds until the receiver acknowledges it."""
     block = size.to_bytes(_LENGTH_BYTES) + bytes(size)
     started_at = trio.current_time()
     await stream.send_all(block)

@@ -47,6 +47,7 @@ class BlockingRequester:
         return response
 
     def _send(self, payload: bytes, port_offset: int, deadline: float) -> BlockingRequestSocket:
+        """Send a request, reconnecting if needed, and return the socket to read the response from. Raises OSError."""
         while True:
             sock = self._ensure_connected(port_offset, deadline)
             if sock.send(payload, min(_SEND_POLL_SECONDS, deadline - time.monotonic())):
@@ -62,6 +63,7 @@ class BlockingRequester:
         return self._sockets[port_offset]
 
     def _dial(self, port_offset: int, deadline: float) -> BlockingRequestSocket:
+        """Return a socket that is connected to one port of the node, or raise the cause of the failure."""
         timeout_seconds = max(0.001, min(DIAL_TIMEOUT_SECONDS, deadline - time.monotonic()))
         sock = BlockingRequestSocket(self.address, port_offset, self._limits, self._secret)
         try:
@@ -73,9 +75,10 @@ class BlockingRequester:
         return sock
 
     def _wait_or_diagnose(self, sock: BlockingRequestSocket, port_offset: int, timeout_seconds: float) -> None:
-        """Wait for a slow connection, or raise the cause of its failure, which nng hides by retrying.
+        """Keep waiting for `sock` to connect, or raise the cause of its failure, which nng hides by retrying.
 
-        Do not probe sooner: an nng listener stalls for 100 ms after a client disconnects without a handshake.
+        Call this only once the connection is overdue: its probes disconnect without a handshake, which stalls an nng
+        listener for 100 ms.
         """
         deadline = time.monotonic() + timeout_seconds
         target = (self._host, self._port + port_offset)

@@ -78,7 +78,7 @@ class FaultyTransport:
                     if not self._sampler.should_inject(self.faults.drop):
                         due = trio.current_time() + self._sampler.sample_delay(self.faults)
                         topic, _ = message
-                        self._inbox.put(topic, message, due)
+                        self._inbox.put(channel=topic, message=message, due=due)
         await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here would lose the messages
         return ready
 

@@ -55,7 +55,7 @@ class DelayQueue:
         self._last_due: dict[str, float] = {}
 
     def put(self, channel: str, message: TopicMessage, due: float) -> None:
-        """Schedule a message for delivery at `due` or later. Overflow drops the oldest message."""
+        """Schedule a message for `due`, or after its channel's previous message. Overflow drops the oldest message."""
         due = max(due, self._last_due.get(channel, -math.inf))
         self._last_due[channel] = due
         heapq.heappush(self._heap, (due, next(self._sequence), message))
@@ -94,21 +94,24 @@ def parse_chaos_spec(text: str) -> tuple[NetworkFaults, int]:
         if (parsed := _parse_setting(name, value)) is None:
             raise UsageError(f"--chaos: {name}={value!a} is not {_EXPECTED_VALUES[name]}", _EXAMPLE)
         settings[name] = parsed
-    zero = (0.0, 0.0)
-    drop_rate, _ = settings.get("drop", zero)
-    loss_rate, _ = settings.get("lose", zero)
-    seed, _ = settings.get("seed", zero)
+    unset = (0.0, 0.0)
+    drop_rate, _ = settings.get("drop", unset)
+    loss_rate, _ = settings.get("lose", unset)
+    seed, _ = settings.get("seed", unset)
     faults = NetworkFaults(
         drop=drop_rate,
         lose_request=loss_rate / 2,
         lose_response=loss_rate / 2,
-        delay_seconds=settings.get("delay", zero),
+        delay_seconds=settings.get("delay", unset),
     )
     return faults, int(seed)
 
 
 def _parse_setting(name: str, value: str) -> tuple[float, float] | None:
-    """Parse a setting's value as a (low, high) range, or return None if it is invalid. Only a delay's ends differ."""
+    """Parse the value of a `--chaos` setting into (low, high), or return None if it is invalid.
+
+    Only `delay` can be a range. A seed or a probability is returned as both ends, so that all settings have one type.
+    """
     if name == "seed":
         return (float(value), float(value)) if re.fullmatch("[0-9]{1,15}", value) else None
     if name == "delay":
@@ -119,7 +122,9 @@ def _parse_setting(name: str, value: str) -> tuple[float, float] | None:
             return None
         return low, high
     match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?)%", value)
-    probability = float(match[1]) / 100 if match else math.inf
+    if match is None:
+        return None
+    probability = float(match[1]) / 100
     return (probability, probability) if probability <= 1 else None
 
 

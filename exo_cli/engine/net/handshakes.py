@@ -34,23 +34,26 @@ class HandshakeReaper:
         self._first_seen: dict[_ConnectionKey, float] = {}
         self._logged_hosts: set[str] = set()
         self._next_scan_at = self._overloaded_until = float("-inf")
-        self._fd_budget = 0
+        self._rescan_above_fd_count = 0
         self.poll_seconds = _POLL_SECONDS
 
     def is_due(self, now: float) -> bool:
         """Return whether `reap` should run: periodically, or when the descriptor count suggests an overflow."""
-        return now >= self._next_scan_at or len(_list_open_fds()) > self._fd_budget
+        return now >= self._next_scan_at or len(_list_open_fds()) > self._rescan_above_fd_count
 
     def reap(self, authenticated_ports: Collection[int], now: float) -> int:
-        """Close timed-out and excess connections whose remote port is not authenticated, and return their number."""
+        """Close the unauthenticated connections that have timed out or exceed the limit, and return their number."""
         fds = _list_open_fds()
         pending = self._find_pending(fds, authenticated_ports)
         self._first_seen = {key: self._first_seen.get(key, now) for key in pending}
         expired = {key for key, since in self._first_seen.items() if now - since >= HANDSHAKE_TIMEOUT_SECONDS}
         oldest_first = sorted(pending.keys() - expired, key=self._first_seen.__getitem__)
         excess = _select_excess(oldest_first)
-        self._fd_budget = len(fds) - len(pending) + MAX_PENDING_HANDSHAKES
+
+        n_other_fds = len(fds) - len(pending)
+        self._rescan_above_fd_count = n_other_fds + MAX_PENDING_HANDSHAKES
         self._schedule_next_scan(now, has_pending=bool(pending), is_overloaded=bool(excess))
+
         closed = list[_ConnectionKey]()
         for key in (*expired, *excess):
             if _shut_down_connection(pending[key], key):
@@ -87,7 +90,10 @@ class HandshakeReaper:
 
 
 def _select_excess(oldest_first: list[_ConnectionKey]) -> list[_ConnectionKey]:
-    """Select the connections over the limit: the oldest of the hosts with the most, so that other hosts can connect."""
+    """Return the connections to close so that at most `MAX_PENDING_HANDSHAKES` remain.
+
+    The hosts with the most connections lose their oldest ones, so that one host cannot crowd out the others.
+    """
     counts_by_host = Counter[str]()
     n_newer_from_host = dict[_ConnectionKey, int]()
     for key in reversed(oldest_first):

@@ -49,7 +49,7 @@ def list_interfaces(selectors: Collection[str] = ()) -> list[Interface]:
         addresses_by_name = psutil.net_if_addrs()
     except OSError:
         return []
-    result = list[Interface]()
+    interfaces = list[Interface]()
     for name, entries in addresses_by_name.items():
         ipv4 = tuple(entry.address for entry in entries if entry.family == socket.AF_INET)
         ipv6 = tuple(entry.address.partition("%")[0] for entry in entries if entry.family == socket.AF_INET6)
@@ -57,14 +57,14 @@ def list_interfaces(selectors: Collection[str] = ()) -> list[Interface]:
         is_up = name in stats and stats[name].isup
         if is_selected and is_up and (ipv4 or ipv6):
             try:
-                result.append(Interface(name, socket.if_nametoindex(name), ipv4, ipv6))
+                interfaces.append(Interface(name, socket.if_nametoindex(name), ipv4, ipv6))
             except OSError:
                 continue  # the interface was just removed
-    return result
+    return interfaces
 
 
 def _classify_hosts() -> dict[str, int]:
-    """Map this machine's IP addresses to their kind, guessed from the interface name. Lower kinds reach more peers."""
+    """Map each local IP address to its kind of link, guessed from the interface name. Lower kinds reach more peers."""
     kinds = dict[str, int]()
     for interface in list_interfaces():
         for host in (*interface.ipv4, *interface.ipv6):
@@ -86,7 +86,10 @@ def sort_hosts(hosts: Iterable[str]) -> list[str]:
 
 
 def list_usable_hosts() -> list[str]:
-    """List the IPv4 addresses, and that of the default route, at which other machines may reach this one."""
+    """List the local IPs at which other machines may reach this one, in the order of `sort_hosts`.
+
+    The candidates are the default route's IP and all IPv4 addresses. Loopback and container bridges are left out.
+    """
     kinds = _classify_hosts()
     ipv4_hosts = [host for host in kinds if ":" not in host]
     usable = list[str]()
@@ -102,18 +105,21 @@ def default_host() -> str:
 
 
 def list_endpoints(address: str, preferred: Collection[str], *, listens_on_all: bool) -> tuple[Endpoint, ...]:
-    """List a node's advertised `address`, then its other IPv4 addresses (MLX's ring has no IPv6), preferred first."""
-    advertised = address_host(address)
+    """List a node's endpoints: first its advertised `address`, then, if it `listens_on_all` interfaces, the others.
+
+    The others are IPv4 only, because MLX's ring has no IPv6. Those whose interface name or IP is in `preferred` lead.
+    """
+    advertised_host = address_host(address)
     port = address.rpartition(":")[2]
-    first = Endpoint(address=address)
+    advertised_endpoint = Endpoint(address=address)
     others = dict[str, Endpoint]()
     for interface in list_interfaces():
         for host in (*interface.ipv4, *interface.ipv6):
-            name = interface.name[:64]
+            interface_name = interface.name[:64]
             is_preferred = interface.name in preferred or host in preferred
-            if host == advertised:
-                first = Endpoint(address=address, interface=name, is_preferred=is_preferred)
+            if host == advertised_host:
+                advertised_endpoint = Endpoint(address=address, interface=interface_name, is_preferred=is_preferred)
             elif listens_on_all and host in interface.ipv4 and not ipaddress.ip_address(host).is_loopback:
-                others[host] = Endpoint(address=f"{host}:{port}", interface=name, is_preferred=is_preferred)
+                others[host] = Endpoint(address=f"{host}:{port}", interface=interface_name, is_preferred=is_preferred)
     preferred_first = sorted(others.values(), key=lambda endpoint: not endpoint.is_preferred)
-    return (first, *preferred_first)[:MAX_ENDPOINTS]
+    return (advertised_endpoint, *preferred_first)[:MAX_ENDPOINTS]

@@ -77,8 +77,8 @@ class MemoryNetwork:
         """Deliver a message to each reachable subscriber, subject to loss and delay."""
         secret = self._transports[source].secret
         for transport in self._transports.values():
-            is_cut = (source, transport.address) in self._cut_links or transport.secret != secret
-            if is_cut or not transport.is_subscribed(source, topic):
+            is_unreachable = (source, transport.address) in self._cut_links or transport.secret != secret
+            if is_unreachable or not transport.is_subscribed(source, topic):
                 continue
             if not self.sampler.should_inject(self.faults.drop):
                 transport.deliver(source, TopicMessage(topic, payload, source), self.sampler.sample_delay(self.faults))
@@ -111,6 +111,7 @@ class _RequestQueue:
 
     @contextlib.contextmanager
     def submit(self, payload: bytes) -> Iterator[_PendingRequest]:
+        """Queue a request for the workers and yield it. While the block runs, `close` fails it."""
         request = _PendingRequest(payload)
         self._pending.add(request)
         self._sender.send_nowait(request)
@@ -188,6 +189,7 @@ class MemoryTransport:
                 return await self._round_trip(peer, payload, data)
 
     async def _round_trip(self, peer: "MemoryTransport", payload: bytes, data: bool) -> bytes:
+        """Carry a request to `peer` and its response back, with simulated delay and loss in each direction."""
         network = self._network
         faults = self._network.faults
         await network.simulate_transit(self.address, peer.address)
@@ -225,6 +227,7 @@ class MemoryTransport:
         self._receive_waiters.unpark_all()
 
     async def receive(self) -> list[TopicMessage]:
+        """Wait until a queued message is due, and return all that are."""
         with self._cancel_on_close():
             await trio.lowlevel.checkpoint_if_cancelled()
             while self._inbox.next_due > trio.current_time():

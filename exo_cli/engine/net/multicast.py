@@ -76,6 +76,7 @@ class _MulticastChannel:
             self.receiver.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
 
     def join_group(self, interface: Interface) -> None:
+        """Join the multicast group on an interface, unless this socket already has. Raises OSError."""
         membership = (interface.index, self.protocol.encode_interface(interface))
         if membership not in self._memberships:
             try:
@@ -143,8 +144,10 @@ class Beacon:
                 for channel in self._channels
                 if channel.protocol.supports(interface)
             ]
-            if all(errors):
-                self.send_errors[interface.name] = next(iter(errors), "interface has no address")
+            if not errors:
+                self.send_errors[interface.name] = "interface has no address"
+            elif all(errors):  # One address family that works is enough.
+                self.send_errors[interface.name] = errors[0]
 
     async def listen(self, on_datagram: Callable[[bytes], None]) -> None:
         """Pass every received datagram, unauthenticated, to `on_datagram` until canceled."""
@@ -160,7 +163,7 @@ class Beacon:
 async def _receive_loop(receiver: trio.socket.SocketType, on_datagram: Callable[[bytes], None]) -> None:
     """Pass on received datagrams, at most MAX_DATAGRAMS_PER_SECOND in each one-second window."""
     window_start = trio.current_time()
-    count = 0
+    n_in_window = 0
     while True:
         try:
             datagram, _ = await receiver.recvfrom(MAX_BEACON_BYTES + 1)
@@ -168,12 +171,12 @@ async def _receive_loop(receiver: trio.socket.SocketType, on_datagram: Callable[
             await trio.sleep(1.0)  # the network is temporarily down
             continue
         on_datagram(datagram)
-        count += 1
+        n_in_window += 1
         now = trio.current_time()
         if now - window_start >= 1.0:
             window_start = now
-            count = 0
-        elif count >= MAX_DATAGRAMS_PER_SECOND:
+            n_in_window = 0
+        elif n_in_window >= MAX_DATAGRAMS_PER_SECOND:
             await trio.sleep(window_start + 1.0 - now)
 
 
@@ -182,19 +185,20 @@ ECHO_TIMEOUT_SECONDS = 1.0
 
 async def check_multicast_echo(interfaces: list[Interface], beacon: Beacon) -> dict[str, str]:
     """Check that this machine receives its own multicast. Return an error message, or "", by interface name."""
-    key = os.urandom(32)
+    probe_key = os.urandom(32)
     errors = dict[str, str]()
-    unechoed = {interface.name for interface in interfaces}
+    awaiting_echo = {interface.name for interface in interfaces}
 
     def is_complete() -> bool:
-        return unechoed.issubset(errors)  # No echo can come where the send failed.
+        """Return whether every interface has either echoed the datagram or failed to send it."""
+        return awaiting_echo.issubset(errors)
 
     def on_datagram(scope: trio.CancelScope, datagram: bytes) -> None:
         try:
-            interface_name = decode_beacon(key, datagram, time_ns() / 1e9)
+            interface_name = decode_beacon(probe_key, datagram, time_ns() / 1e9)
         except ValueError:
             return  # another sender's datagram
-        unechoed.discard(interface_name)
+        awaiting_echo.discard(interface_name)
         if is_complete():
             scope.cancel()
 
@@ -202,10 +206,10 @@ async def check_multicast_echo(interfaces: list[Interface], beacon: Beacon) -> d
         async with trio.open_nursery() as nursery:
             nursery.start_soon(beacon.listen, partial(on_datagram, nursery.cancel_scope))
             for interface in interfaces:
-                await beacon.send(encode_beacon(key, interface.name, time_ns() / 1e9), [interface])
+                await beacon.send(encode_beacon(probe_key, interface.name, time_ns() / 1e9), [interface])
                 errors |= beacon.send_errors
             if is_complete():
                 nursery.cancel_scope.cancel()
-    for name in unechoed:
+    for name in awaiting_echo:
         errors.setdefault(name, "no echo")
     return {interface.name: errors.get(interface.name, "") for interface in interfaces}

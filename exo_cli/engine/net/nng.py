@@ -1,6 +1,6 @@
 """Typed wrappers around nng sockets. Only this module, `nng_patches` and `ring_link` import pynng.
 
-Observed pitfalls:
+nng calls a connection a pipe, and a dialer or listener an endpoint. Observed pitfalls:
 
 * A canceled `asend` leaks its message, so it is freed here.
 * nng resends requests by default, so resending is disabled.
@@ -108,9 +108,10 @@ def count_rejections(sock: pynng.Socket) -> Counter[str]:
 
 
 def close_idle_pipes(sock: pynng.Socket, previous_counts: dict[int, int]) -> dict[int, int]:
-    """Close pipes that received nothing since `previous_counts`, so nng redials. Return message counts by pipe ID.
+    """Close the pipes that received nothing since `previous_counts`, so that nng redials them.
 
-    nng misses the close of a TLS connection if it arrives together with the last messages, e.g. after system sleep.
+    Return the current message counts by pipe ID, for the next call. The redial is needed because nng misses the close
+    of a TLS connection if it arrives together with the last messages, e.g. after system sleep.
     """
     counts = _count_received_by_pipe(sock)
     for pipe in sock.pipes:
@@ -268,6 +269,7 @@ def _dial(
     secret: Secret | None,
     on_pipe_event: Callable[[int, bool], None],
 ) -> pynng.Socket:
+    """Return a REQ socket that connects in the background and reports each connect and disconnect."""
     url = build_url(address, port_offset, secret)
     tls_config = psk_tls_config(secret, is_server=False)
     sock = pynng.Req0(
@@ -328,6 +330,7 @@ class Subscriber:
             close_endpoint(dialer, GRACE_SECONDS)
 
     def rekey(self, secret: Secret) -> None:
+        """Drop all subscriptions and dial them again with a new secret."""
         addresses = tuple(self._dialers)
         for address in addresses:
             self.unsubscribe(address)
@@ -347,11 +350,11 @@ class Subscriber:
         A connection attempt that is still pending restarts too: nng never times out a TLS handshake, and the kernel
         backs off for up to a minute between SYNs.
         """
-        unconnected = {dialer.id for dialer in self._dialers.values()}
-        unconnected -= {_get_dialer_id(pipe) for pipe in self._socket.pipes}
-        stalled = unconnected & self._unconnected_dialers
-        self._unconnected_dialers = unconnected
-        stalled_addresses = [address for address, dialer in self._dialers.items() if dialer.id in stalled]
+        dialer_ids = {dialer.id for dialer in self._dialers.values()}
+        unconnected_ids = dialer_ids - {_get_dialer_id(pipe) for pipe in self._socket.pipes}
+        stalled_ids = unconnected_ids & self._unconnected_dialers  # Unconnected in the previous call too.
+        self._unconnected_dialers = unconnected_ids
+        stalled_addresses = [address for address, dialer in self._dialers.items() if dialer.id in stalled_ids]
         for address in stalled_addresses:
             self._redial(address)
         self._received_counts = close_idle_pipes(self._socket, self._received_counts)
@@ -365,15 +368,15 @@ class Subscriber:
         messages: list[TopicMessage] = []
         with _translate_to_trio_errors(), contextlib.suppress(pynng.TryAgain):
             while len(messages) < _MAX_RECEIVE_BATCH:
-                messages.append(self._split_topic(self._socket.recv_msg(block=False)))
+                messages.append(self._to_topic_message(self._socket.recv_msg(block=False)))
         return messages
 
     async def receive_one(self) -> TopicMessage:
         """Wait for one message. Cancellation loses no messages."""
         with _translate_to_trio_errors():
-            return self._split_topic(await self._socket.arecv_msg())
+            return self._to_topic_message(await self._socket.arecv_msg())
 
-    def _split_topic(self, message: pynng.Message) -> TopicMessage:
+    def _to_topic_message(self, message: pynng.Message) -> TopicMessage:
         """Strip a message's `topic|` prefix, and look up the address that it came from."""
         dialer_id = _get_dialer_id(message.pipe) if message.pipe else None
         address = next((address for address, dialer in self._dialers.items() if dialer.id == dialer_id), "")

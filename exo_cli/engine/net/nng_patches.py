@@ -59,16 +59,19 @@ def _load_refcount_api(kind: str) -> tuple[Any, Any] | None:
 
 
 def close_endpoint(endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float, *, with_socket: bool = False) -> None:
-    """Close an endpoint now, but free it after a grace period. Until then, closing its socket blocks.
+    """Close a dialer or listener now, but hold a reference so that nng frees it only after `grace_seconds`.
+
+    Until then, closing its socket blocks. With `with_socket`, the socket is closed when the reference is released.
 
     nng 1.11 frees an endpoint without waiting for a connect or accept that is just completing. The completing thread
     then locks a freed mutex and aborts. nng 1.12 fixes the cause (`nni_task_abort`), but pynng 0.9 bundles 1.11.
     """
-    api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
-    acquire_reference, release_reference = api or (None, None)
+    refcount_api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
+    acquire_reference, release_reference = refcount_api or (None, None)
     reference = ctypes.c_void_p()
 
-    def release() -> None:  # the closure also keeps the socket alive, whose finalizer would block
+    # This closure also keeps the socket from being garbage-collected meanwhile, since its finalizer would block.
+    def release() -> None:
         if release_reference is not None and reference.value:
             release_reference(reference)
         if with_socket:
@@ -86,6 +89,7 @@ def close_endpoint(endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float
 
 
 def _call_later(seconds: float, callback: Callable[[], None]) -> None:
+    """Run `callback` on a timer thread after `seconds`, or at once if no thread can be started."""
     timer = threading.Timer(seconds, callback)
     timer.daemon = False  # must finish before pynng's exit handler shuts nng down
     try:
@@ -95,14 +99,15 @@ def _call_later(seconds: float, callback: Callable[[], None]) -> None:
 
 
 def close_socket(sock: pynng.Socket) -> None:
-    """Close a socket, with a grace period for TLS listeners and for dialers that may be connecting."""
+    """Close a socket, after giving its TLS listeners and connecting dialers the grace period of `close_endpoint`."""
     may_be_connecting = len(sock.pipes) < len(sock.dialers)
-    dialers = sock.dialers if may_be_connecting else ()
-    if dialers and isinstance(sock, pynng.Req0):  # routine while a peer is down, so it must not block
-        close_endpoint(dialers[0], GRACE_SECONDS, with_socket=True)
+    connecting_dialers = sock.dialers if may_be_connecting else ()
+    if connecting_dialers and isinstance(sock, pynng.Req0):
+        # A REQ socket has one dialer. This case is routine while a peer is down, so close it without blocking.
+        close_endpoint(connecting_dialers[0], GRACE_SECONDS, with_socket=True)
         return
     tls_listeners = [listener for listener in sock.listeners if listener.url.startswith("tls")]
-    for endpoint in (*dialers, *tls_listeners):
+    for endpoint in (*connecting_dialers, *tls_listeners):
         close_endpoint(endpoint, BLOCKING_GRACE_SECONDS)
     sock.close()
 

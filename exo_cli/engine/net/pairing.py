@@ -80,7 +80,7 @@ class PairingServer:
         return self._invitations.get_active(trio.current_time())
 
     async def invite(self, host: str, generate_code: Callable[[], JoinCode] = generate_join_code) -> Invitation:
-        """Create an invitation for one machine, listening on `host` and setting `port` if needed. Raises OSError."""
+        """Create a join code for one machine. If needed, first listen on `host` and set `port`. Raises OSError."""
         async with self._invite_lock:
             self._close_at = trio.current_time() + 2 * INVITATION_TTL_SECONDS
             if self.port is None:
@@ -91,6 +91,7 @@ class PairingServer:
             return self._invitations.invite(generate_code, trio.current_time())
 
     async def _serve(self, listener: trio.SocketListener) -> None:
+        """Accept connections until the `_close_at` deadline, then close the listener and all its connections."""
         async with listener, trio.open_nursery() as nursery:
             nursery.start_soon(
                 partial(trio.serve_listeners, self._handle_connection, [listener], handler_nursery=nursery)
@@ -101,7 +102,7 @@ class PairingServer:
             nursery.cancel_scope.cancel()
 
     async def _handle_connection(self, stream: trio.SocketStream) -> None:
-        """Handle one client under a timeout, without propagating its errors."""
+        """Serve one client under a timeout and swallow its errors. Count a rejection if it sends no valid request."""
         request = None
         async with stream:
             with trio.move_on_after(CONNECTION_TIMEOUT_SECONDS) as scope:
@@ -128,17 +129,21 @@ class PairingServer:
             self._idle_connections.pop(scope, None)
 
     async def _handle_request(self, stream: trio.SocketStream, request: PairingRequest, peer_host: str) -> None:
-        result = self._invitations.begin_attempt(request.invitation, trio.current_time())
-        if isinstance(result, Invitation):
-            response = await self._authenticate(stream, result, request, peer_host)
+        """Authenticate a join request if its invitation is still open, and send the credentials or a rejection."""
+        invitation_or_rejection = self._invitations.begin_attempt(request.invitation, trio.current_time())
+        if isinstance(invitation_or_rejection, Invitation):
+            response = await self._authenticate(stream, invitation_or_rejection, request, peer_host)
         else:
-            response = self._reject(result, peer_host)
+            response = self._reject(invitation_or_rejection, peer_host)
         await _send_message(stream, response)
 
     async def _authenticate(
         self, stream: trio.SocketStream, invitation: Invitation, request: PairingRequest, peer_host: str
     ) -> EncryptedCredentials | PairingRejection:
-        """Run one pairing attempt. An aborted attempt counts too, since the client may have tested a guess."""
+        """Run the key exchange. Return the encrypted credentials if the client knows the join code, else a rejection.
+
+        The attempt is recorded even if the exchange is aborted, since the client may already have tested a guess.
+        """
         key = None
         try:
             key = await _exchange_keys(stream, invitation.code, request)
@@ -149,7 +154,7 @@ class PairingServer:
         if rejection is not None:
             return rejection
         if key is None:
-            return PairingRejection(closed="wrong")
+            return PairingRejection(closed="wrong")  # `closed` is the reason: a wrong code
         _LOG.info("admitted the machine at %s to the cluster", peer_host)
         return EncryptedCredentials(sealed=key.encrypt(self._get_credentials().model_dump_json().encode()))
 
@@ -164,7 +169,7 @@ class PairingServer:
 
     def _count_rejection(self, reason: str) -> None:
         self.rejection_count += 1
-        self._on_reject(f"{reason} at the door")
+        self._on_reject(f"{reason} at the door")  # The journal's counter names call the pairing server "the door".
 
 
 async def _exchange_keys(stream: trio.SocketStream, code: JoinCode, request: PairingRequest) -> SessionKey | None:
@@ -172,7 +177,7 @@ async def _exchange_keys(stream: trio.SocketStream, code: JoinCode, request: Pai
 
     def derive_key() -> tuple[str, SessionKey]:
         exchange = KeyExchange(code, is_server=True)
-        return exchange.message, exchange.finish(request.half)
+        return exchange.message, exchange.finish(request.half)  # `half` is one side's SPAKE2 message.
 
     pake_message, key = await trio.to_thread.run_sync(derive_key)
     await _send_message(stream, KeyExchangeResponse(half=pake_message))

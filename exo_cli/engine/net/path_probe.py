@@ -1,8 +1,8 @@
-"""Blocking TCP probes of the path to a node's port, which the peer's kernel answers without its node.
+"""Blocking TCP probes of the path to a node's port. The peer's kernel answers them, so its node need not respond.
 
-A probe has its own connection, because one undeliverable segment blocks all that follows it. Its bytes are the start
-of a TLS record that never ends, so the listener waits instead of counting a rejection. Each time is that of the last
-poll before the event, so it is a lower bound however long this thread was descheduled.
+Each probe opens its own connection, because one undeliverable segment blocks all that follows it. The probe sends the
+start of a TLS record that never ends, so the listener waits instead of counting a rejection. An event is timed by the
+last poll before it, so every duration is a lower bound, however long this thread was descheduled.
 """
 
 import errno
@@ -37,7 +37,7 @@ _LOCAL_ERRORS = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.
 
 
 def probe_path(host: str, port: int, handshakes: int = 1) -> PathSample | None:
-    """Probe a path, with a packet train if there are several `handshakes`. Return None if it is inconclusive."""
+    """Measure loss and latency to a port, and with several `handshakes` also throughput. None if inconclusive."""
     try:
         with ExitStack() as stack:
             return _probe(stack, host, port, handshakes)
@@ -46,17 +46,25 @@ def probe_path(host: str, port: int, handshakes: int = 1) -> PathSample | None:
 
 
 def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSample:
-    """Time the handshakes, a small segment, a full-size one and any packet train. A timeout skips what follows it."""
+    """Time the TCP handshakes, then the acknowledgment of a small segment and of a full-size one.
+
+    A thorough probe also measures throughput with a packet train, and the traffic on the local interface. Once a send
+    times out, the later sends are skipped.
+    """
     is_thorough = handshakes > 1
     started_at = time.monotonic()
-    counters = _read_interface_counters() if is_thorough else {}
-    connection, times, error = _connect(stack, host, port, handshakes)
+    counters_before = _read_interface_counters() if is_thorough else {}
+    connection, handshake_times, error = _connect(stack, host, port, handshakes)
     if connection is None:
         return PathSample(handshakes, lost=handshakes, error=f"{error} ({join_address(host, port)})")
-    # A retransmitted handshake takes a second longer than the fast ones, but its lower bound may be well below that.
-    lower_quartile_seconds = sorted(times)[len(times) // 4] if is_thorough else 0.0
-    times = [seconds for seconds in times if seconds < lower_quartile_seconds + _SYN_RETRANSMIT_SECONDS / 2]
-    rtt_seconds = median_low(times or [0.0])
+
+    # Count handshakes with a retransmitted SYN as lost. They take a second longer than the fast ones, but the measured
+    # time is only a lower bound, so the cutoff is at half of that delay.
+    lower_quartile_seconds = sorted(handshake_times)[len(handshake_times) // 4] if is_thorough else 0.0
+    cutoff_seconds = lower_quartile_seconds + _SYN_RETRANSMIT_SECONDS / 2
+    rtts = [seconds for seconds in handshake_times if seconds < cutoff_seconds]
+    lost = handshakes - len(rtts)
+    rtt_seconds = median_low(rtts) if rtts else 0.0
     timeout_seconds = _ACK_SECONDS + 4 * rtt_seconds
 
     small_seconds, _ = _send(connection, _RECORD_HEADER + bytes(_SMALL_BYTES), timeout_seconds)
@@ -65,47 +73,55 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
     if small_seconds < inf:
         segment_seconds, _ = _send(connection, bytes(segment_bytes), timeout_seconds)
 
-    rate = None
+    train_rate = None
     if is_thorough and segment_seconds < inf:
         train = bytes(_RECORD_BYTES - _SMALL_BYTES - segment_bytes - 1)  # one byte short of ending the TLS record
         train_seconds, acked_bytes = _send(connection, train, timeout_seconds)
         transfer_seconds = min(train_seconds, timeout_seconds) - rtt_seconds
-        rate = round(acked_bytes / max(_MIN_POLL_SECONDS, transfer_seconds))
-    traffic = 0
-    if counters:
-        traffic = round(_count_traffic_bytes(connection, counters) / (time.monotonic() - started_at))
-    lost = handshakes - len(times)
-    return PathSample(handshakes, lost, "", rtt_seconds, small_seconds, segment_seconds, segment_bytes, rate, traffic)
+        train_rate = round(acked_bytes / max(_MIN_POLL_SECONDS, transfer_seconds))
+    traffic_rate = 0
+    if counters_before:
+        traffic_rate = round(_count_traffic_bytes(connection, counters_before) / (time.monotonic() - started_at))
+    return PathSample(
+        handshakes, lost, "", rtt_seconds, small_seconds, segment_seconds, segment_bytes, train_rate, traffic_rate
+    )
 
 
 def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket.socket | None, list[float], str]:
-    """Make `count` paced handshakes. Return the last connection, the times of those answered, and the last error."""
+    """Start `count` TCP handshakes at fixed intervals, and poll until each has completed, failed or timed out.
+
+    Return the last connection that was made (None if all failed), the duration of each completed handshake, and the
+    description of the last error.
+    """
     family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     selector = stack.enter_context(selectors.DefaultSelector())
     pending: dict[socket.socket, tuple[float, float]] = {}  # the time of the SYN, and of the last poll without a reply
     connection = None
-    times = list[float]()
+    handshake_times = list[float]()
     error = "connection timed out"
-    next_at = 0.0
-    while count or pending:
-        if count and time.monotonic() >= next_at:
+    next_syn_at = 0.0
+    n_unsent = count
+    while n_unsent or pending:
+        if n_unsent and time.monotonic() >= next_syn_at:
             sock = _open_socket(stack, family)
-            code = sock.connect_ex(target)
+            error_code = sock.connect_ex(target)
             now = time.monotonic()
-            count -= 1
-            next_at = now + _HANDSHAKE_SPACING_SECONDS
-            if code in {0, errno.EINPROGRESS}:
+            n_unsent -= 1
+            next_syn_at = now + _HANDSHAKE_SPACING_SECONDS
+            if error_code in {0, errno.EINPROGRESS}:
                 selector.register(sock, selectors.EVENT_WRITE)
                 pending[sock] = now, now
             else:
-                error = _describe_error(code)
+                error = _describe_error(error_code)
+
         polled_at = time.monotonic()
-        next_syn_seconds = next_at - polled_at if count else _LAST_POLL_SECONDS
+        next_syn_seconds = next_syn_at - polled_at if n_unsent else _LAST_POLL_SECONDS
         poll_seconds = _choose_poll_seconds([polled_at - sent_at for sent_at, _ in pending.values()], next_syn_seconds)
-        events = selector.select(poll_seconds) if count or pending else []
+        events = selector.select(poll_seconds) if n_unsent or pending else []
         ready = {key.fileobj for key, _ in events}
+
         for sock, (sent_at, unanswered_at) in list(pending.items()):
-            # Only the first connection is worth waiting for a retransmitted SYN.
+            # Wait for a retransmitted SYN only while there is no connection yet.
             timeout_seconds = _SYN_RETRANSMIT_SECONDS if connection else _CONNECT_SECONDS
             if sock not in ready and polled_at - sent_at < timeout_seconds:
                 pending[sock] = sent_at, polled_at
@@ -113,15 +129,15 @@ def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket
             selector.unregister(sock)
             del pending[sock]
             if sock not in ready:
-                sock.close()
-            elif code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                error = _describe_error(code)
+                sock.close()  # timed out
+            elif error_code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                error = _describe_error(error_code)
             else:
                 if connection:
                     connection.close()
                 connection = sock
-                times.append(unanswered_at - sent_at)
-    return connection, times, error
+                handshake_times.append(unanswered_at - sent_at)
+    return connection, handshake_times, error
 
 
 def _open_socket(stack: ExitStack, family: socket.AddressFamily) -> socket.socket:
@@ -155,7 +171,7 @@ def _send(connection: socket.socket, data: bytes, timeout_seconds: float) -> tup
     started_at = time.monotonic()
     last_unacked_seconds = 0.0
     while True:
-        elapsed = time.monotonic() - started_at
+        elapsed_seconds = time.monotonic() - started_at
         if code := connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(code, os.strerror(code))
         unacked_bytes = _count_unacked_bytes(connection)
@@ -164,10 +180,10 @@ def _send(connection: socket.socket, data: bytes, timeout_seconds: float) -> tup
                 return last_unacked_seconds, len(data)
             unsent = unsent[connection.send(unsent) :]
             continue
-        if elapsed >= timeout_seconds:
+        if elapsed_seconds >= timeout_seconds:
             return inf, len(data) - len(unsent) - unacked_bytes
-        last_unacked_seconds = elapsed
-        time.sleep(min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, elapsed / 4)))
+        last_unacked_seconds = elapsed_seconds
+        time.sleep(min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, elapsed_seconds / 4)))
 
 
 def _count_unacked_bytes(connection: socket.socket) -> int:
@@ -188,7 +204,8 @@ def _count_traffic_bytes(connection: socket.socket, before: dict[str, tuple[int,
     """Return the bytes that the connection's interface has carried since `before`, in its busier direction."""
     after = _read_interface_counters()
     local_ip = connection.getsockname()[0]
-    names = {interface.name for interface in list_interfaces([local_ip])} or after.keys()
+    matching_names = {interface.name for interface in list_interfaces([local_ip])}
+    names = matching_names or after.keys()  # If the interface is unknown, take the busiest of all.
     increases: list[int] = []
     for name in names:
         if name in before and name in after:

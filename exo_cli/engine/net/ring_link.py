@@ -46,32 +46,32 @@ class RingLink:
     ) -> None:
         """Listen and start dialing, with room for `receive_buffer` unread messages. Raises ExoError or OSError.
 
-        `keys` are those of the incoming and the outgoing hop. Each must be unique to its hop and group, or a redial
-        that reaches another rank would deliver its messages there. Every wait ends with ConnectionError once
-        `is_interrupted()`.
+        `own` is this rank's (host, port), and `following` is the next rank's. `keys` are the TLS keys of the incoming
+        and the outgoing hop. Each must be unique to its hop and group, or a redial that reaches another rank would
+        deliver its messages there. Every wait ends with ConnectionError once `is_interrupted()`.
         """
-        timeout = to_milliseconds(self._POLL_SECONDS)
+        timeout_ms = to_milliseconds(self._POLL_SECONDS)
         incoming_key, outgoing_key = keys
-        server = psk_tls_config(incoming_key, is_server=True)
-        client = psk_tls_config(outgoing_key, is_server=False)
-        self._own = join_address(*own)
-        self._following = join_address(*following)
+        server_tls = psk_tls_config(incoming_key, is_server=True)
+        client_tls = psk_tls_config(outgoing_key, is_server=False)
+        self._own_address = join_address(*own)
+        self._next_address = join_address(*following)
         self._is_interrupted = is_interrupted
-        self._url = build_url(self._following, 0, outgoing_key)
+        self._url = build_url(self._next_address, 0, outgoing_key)
         self._unacknowledged = deque[bytes]()
         # Each count is also the sequence number of the next message at that stage.
         self._acknowledged = self._sent = self._queued = self._received = 0
         self._outgoing_pipes: list[int] = []
         self._newest_incoming_pipe: int | None = None
-        self._heard_at = self._dialed_at = time.monotonic()
+        self._heard_at = self._dialed_at = time.monotonic()  # The last acknowledgment, and the last dial.
         self._send_lock = threading.Lock()
         self._closed = threading.Event()
         self._incoming = pynng.Pair0(
-            tls_config=server, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout
+            tls_config=server_tls, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout_ms
         )
         self._incoming.add_pre_pipe_connect_cb(self._on_incoming_pipe)
         start_listening(self._incoming, *own, incoming_key)
-        self._outgoing = pynng.Pair0(tls_config=client, send_timeout=timeout, **RECONNECT_OPTIONS)
+        self._outgoing = pynng.Pair0(tls_config=client_tls, send_timeout=timeout_ms, **RECONNECT_OPTIONS)
         with translate_to_os_errors():
             self._outgoing.dial(self._url, block=False)
         self._thread = threading.Thread(target=self._maintain, name="ring link", daemon=True)
@@ -87,12 +87,13 @@ class RingLink:
             if has_previous and has_next:
                 return
             if time.monotonic() > start + timeout_seconds:
-                neighbor, address = ("previous", self._own) if has_next else ("next", self._following)
+                neighbor = "previous" if has_next else "next"
+                address = self._own_address if has_next else self._next_address
                 raise TimeoutError(
                     f"no authenticated connection to the {neighbor} rank within {timeout_seconds:g} s;"
-                    f" a firewall may block TCP {address}, or the nodes have different secrets"  # nng does not say.
+                    f" a firewall may block TCP {address}, or the nodes have different secrets"  # nng hides which.
                 )
-            self._check_wait(start)
+            self._raise_if_interrupted_or_timed_out(start)
             time.sleep(0.01)
 
     def send(self, payload: bytes) -> None:
@@ -102,10 +103,10 @@ class RingLink:
             self._unacknowledged.append(self._queued.to_bytes(self._SEQUENCE_BYTES) + payload)
             self._queued += 1
             while not self._flush(block=True):
-                self._check_wait(start)
+                self._raise_if_interrupted_or_timed_out(start)
 
     def receive(self, spin_seconds: float = 0.0) -> memoryview:
-        """Wait for the previous rank's next message, without sleeping for the first `spin_seconds`."""
+        """Return the previous rank's next message in sequence. Busy-poll for the first `spin_seconds`, then block."""
         start = time.monotonic()
         while True:
             should_block = time.monotonic() >= start + spin_seconds
@@ -117,7 +118,7 @@ class RingLink:
                 self._received += 1
                 return message[self._SEQUENCE_BYTES :]
             if should_block:
-                self._check_wait(start)
+                self._raise_if_interrupted_or_timed_out(start)
             else:
                 os.sched_yield()
 
@@ -128,14 +129,17 @@ class RingLink:
         close_socket(self._outgoing)
         close_socket(self._incoming)
 
-    def _check_wait(self, start: float) -> None:
+    def _raise_if_interrupted_or_timed_out(self, start: float) -> None:
         if self._is_interrupted():
             raise ConnectionError("the runner was told to leave its group")
         if time.monotonic() - max(start, self._heard_at) > self._GIVE_UP_SECONDS:
-            raise ConnectionError(f"{self._following} has not answered for {self._GIVE_UP_SECONDS:g} s")
+            raise ConnectionError(f"{self._next_address} has not answered for {self._GIVE_UP_SECONDS:g} s")
 
     def _flush(self, *, block: bool) -> bool:
-        """Send what the current connection has not carried yet, and return whether that is done. Needs the lock."""
+        """Discard acknowledged messages, and send the queued ones that the current connection has not carried yet.
+
+        Return False if some remain unsent because the connection is busy or down. The caller must hold `_send_lock`.
+        """
         pipe_ids = [pipe.id for pipe in self._outgoing.pipes]
         if pipe_ids != self._outgoing_pipes:  # The connection has changed, so send all unacknowledged messages again.
             self._outgoing_pipes = pipe_ids
@@ -156,7 +160,7 @@ class RingLink:
 
     def _maintain(self) -> None:
         """Acknowledge, redial and resend in the background until the link is closed."""
-        previously_received = 0
+        n_received_before = 0
         poll_seconds = self._POLL_SECONDS
         while not self._closed.wait(poll_seconds):
             with contextlib.suppress(pynng.NNGException, ConnectionError):
@@ -169,9 +173,9 @@ class RingLink:
                         self._send_lock.release()
             # Each round wakes nng's threads a dozen times, so a quiet link that works sends only heartbeats.
             has_recent_ack = time.monotonic() - self._heard_at < self._REDIAL_SECONDS / 2
-            is_idle = has_recent_ack and not self._unacknowledged and previously_received == self._received
+            is_idle = has_recent_ack and not self._unacknowledged and n_received_before == self._received
             poll_seconds = self._IDLE_POLL_SECONDS if is_idle else self._POLL_SECONDS
-            previously_received = self._received
+            n_received_before = self._received
 
     def _exchange_acknowledgments(self) -> None:
         """Tell the previous rank how many messages have arrived, and read the same count from the next rank."""
@@ -183,7 +187,8 @@ class RingLink:
                 self._heard_at = time.monotonic()
 
     def _replace_dead_connections(self) -> None:
-        # A pair socket refuses a second connection, so one that the previous rank has given up must make room.
+        """Close all incoming connections but the newest, and redial the next rank if its acknowledgments stopped."""
+        # A pair socket allows one connection, so an abandoned one would block the previous rank's redial.
         for pipe in self._incoming.pipes:
             if pipe.id != self._newest_incoming_pipe:
                 pipe.close()

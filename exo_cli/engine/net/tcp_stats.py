@@ -18,10 +18,9 @@ _TCP_INFO = struct.Struct("=100xI16xQ16xI8xI8xQQ")
 
 
 def read_tcp_counters(hosts: Collection[str]) -> dict[str, dict[int, TcpCounters]]:
-    """Return the counters of the connections to each IP address, by socket. Other systems have none.
+    """Return the counters of all connections to `hosts`, by remote IP and then by socket cookie (the kernel's ID).
 
-    Raises:
-        OSError: the kernel does not offer the statistics.
+    Only Linux reports any connections. Raises OSError if its kernel does not offer the statistics.
     """
     counters: dict[str, dict[int, TcpCounters]] = {host: {} for host in hosts}
     for family, address_bytes in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
@@ -49,7 +48,7 @@ def _dump_sockets(family: int) -> Iterator[bytes]:
                 while offset < len(data):
                     length, kind, _ = _HEADER.unpack_from(data, offset)
                     if kind != _SOCK_DIAG_BY_FAMILY:
-                        return  # the end, or a family that the kernel lacks
+                        return  # NLMSG_DONE, or an error for an address family that the kernel lacks
                     yield data[offset + _HEADER.size : offset + length]
                     offset += _align(length)
     else:

@@ -78,6 +78,7 @@ class SubscriptionReader:
         self._descriptor = None
 
     async def receive(self) -> list[TopicMessage]:
+        """Wait until any source has messages, and return all that are ready."""
         await trio.lowlevel.checkpoint_if_cancelled()
         while True:
             for source in self._sources:
@@ -92,6 +93,7 @@ class SubscriptionReader:
         return messages
 
     async def _wait_for_messages(self) -> None:
+        """Wait until a source is readable. Without descriptor polling, receive the first message into the buffer."""
         if self._descriptor is not None:
             await self._wait_readable(self._descriptor)
             self._selector.select(0)  # a nested kqueue stays readable until it is polled
@@ -101,6 +103,7 @@ class SubscriptionReader:
                 nursery.start_soon(self._receive_one, source, nursery.cancel_scope)
 
     async def _receive_one(self, source: Subscriber, cancel_scope: trio.CancelScope) -> None:
+        """Buffer the next message of `source`, then cancel the receives on the other sources."""
         try:
             self._buffer.append(await source.receive_one())
         except trio.ClosedResourceError:
@@ -128,12 +131,12 @@ class PeerConnection:
         self._address = address
         self._port_offset = port_offset
         self._secret = secret
-        self._token = trio.lowlevel.current_trio_token()
-        self._connections: set[int] = set()
+        self._trio_token = trio.lowlevel.current_trio_token()
+        self._connected_pipe_ids: set[int] = set()
         self._connect_waiters = trio.lowlevel.ParkingLot()
         self._send_scopes: set[trio.CancelScope] = set()
         self._in_flight = 0
-        self._unanswered_since = float("inf")
+        self._unanswered_since = float("inf")  # The start of the first request after the last response.
         self._closed = False
         self._socket = open_request_socket(address, port_offset, limits, secret, self._forward_pipe_event)
 
@@ -157,18 +160,19 @@ class PeerConnection:
     @property
     def is_idle(self) -> bool:
         """Whether this connection is down and unused. Replacing it then skips nng's reconnect backoff."""
-        return not self._in_flight and not self._connections
+        return not self._in_flight and not self._connected_pipe_ids
 
     def _forward_pipe_event(self, pipe_id: int, connected: bool) -> None:
         with contextlib.suppress(trio.RunFinishedError):
-            self._token.run_sync_soon(self._on_pipe_event, pipe_id, connected)
+            self._trio_token.run_sync_soon(self._on_pipe_event, pipe_id, connected)
 
     def _on_pipe_event(self, pipe_id: int, connected: bool) -> None:
+        """Track a pipe (nng's term for a connection). A new pipe wakes waiting requests; a lost one cancels sends."""
         if connected:
-            self._connections.add(pipe_id)
+            self._connected_pipe_ids.add(pipe_id)
             self._connect_waiters.unpark_all()
         else:
-            self._connections.discard(pipe_id)
+            self._connected_pipe_ids.discard(pipe_id)
             for scope in self._send_scopes:
                 scope.cancel()
 
@@ -204,10 +208,10 @@ class PeerConnection:
     async def _wait_connected(self, deadline: float) -> None:
         """Wait for a connection before sending, since nng blocks alike on unreachable and busy peers."""
         with trio.move_on_at(deadline):
-            while not self._connections and not self._closed:
+            while not self._connected_pipe_ids and not self._closed:
                 await self._connect_waiters.park()
         self._check_open()
-        if not self._connections:
+        if not self._connected_pipe_ids:
             raise trio.BrokenResourceError(await self._diagnose_connect_failure())
 
     async def _diagnose_connect_failure(self) -> str:
@@ -259,8 +263,8 @@ class NngTransport:
         self._limits = limits
         self._secret = secret
         self._closed = False
-        self._peers: dict[tuple[str, int], PeerConnection] = {}
-        self._retired_peers: set[PeerConnection] = set()
+        self._peers: dict[tuple[str, int], PeerConnection] = {}  # By address and port offset.
+        self._draining_peers: set[PeerConnection] = set()  # Replaced, but open until their last request ends.
         self._rejections = Counter[str]()
         self._reaper = HandshakeReaper(range(port, port + PORTS_PER_NODE))
         with contextlib.ExitStack() as stack:
@@ -350,6 +354,7 @@ class NngTransport:
         *,
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
+        """Run the request workers and the connection maintenance until canceled or closed."""
         async with trio.open_nursery() as nursery:
             for _ in range(CONTROL_WORKERS):
                 nursery.start_soon(self._run_worker, self._control, handler, nursery.cancel_scope)
@@ -376,6 +381,7 @@ class NngTransport:
         workers_scope.cancel()
 
     async def _reap_stalled_handshakes(self) -> None:
+        """Periodically close inbound connections that do not finish the handshake, and count them as rejections."""
         while not self._closed:
             if self._reaper.is_due(trio.current_time()):
                 authenticated_ports = set[int]().union(*(sock.peer_ports for sock in self._listeners))
@@ -402,6 +408,7 @@ class NngTransport:
         return FAILED_RESPONSE
 
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
+        """Implement `Transport.request`; `data` selects the data port. Raises ValueError for an oversized payload."""
         if len(payload) > self._limits.message_bytes:
             raise ValueError(f"a request of {len(payload)} bytes exceeds the limit of {self._limits.message_bytes}")
         key = (address, DATA_PORT_OFFSET if data else CONTROL_PORT_OFFSET)
@@ -411,18 +418,19 @@ class NngTransport:
         except trio.TooSlowError:
             # The connection may be half-open, which TCP takes minutes to notice. Later requests get a new one.
             if peer.is_stalled and self._peers.get(key) is peer:
-                self._retired_peers.add(self._peers.pop(key))
+                self._draining_peers.add(self._peers.pop(key))
             raise
         finally:
             self._close_if_idle(key)
-            if peer in self._retired_peers and not peer.is_in_use:
-                self._retired_peers.remove(peer)
+            if peer in self._draining_peers and not peer.is_in_use:
+                self._draining_peers.remove(peer)
                 peer.close()
         if response == FAILED_RESPONSE:
             raise trio.BrokenResourceError(f"{address} failed to handle the request")
         return response
 
     def _get_connection(self, key: tuple[str, int]) -> PeerConnection:
+        """Return the connection for an (address, port offset), dialing if there is none or it is down and unused."""
         self._check_open()
         self._close_if_idle(key)
         if key not in self._peers:
@@ -440,7 +448,8 @@ class NngTransport:
     def publish(self, topic: str, payload: bytes) -> None:
         """Send a message to the subscribers of `topic`. Oversized messages are logged and dropped."""
         assert topic in self._subscribers, f"unknown topic {topic}"
-        if len(payload) >= self._limits.published_bytes - len(topic):
+        framed_bytes = len(topic) + len("|") + len(payload)
+        if framed_bytes > self._limits.published_bytes:
             # A subscriber would drop the connection, losing the messages queued after this one.
             _log.error("dropped a message of %d bytes on topic %s: size limit exceeded", len(payload), topic)
             return
@@ -450,7 +459,7 @@ class NngTransport:
         """Subscribe to a topic of the node at `address`. An invalid address is logged and ignored."""
         self._check_open()
         if address == self._loopback_alias:
-            return  # a peer without a network address yet; dialing it would reach this node
+            return  # A peer with no network address yet advertises loopback, and dialing that would reach this node.
         try:
             self._subscribers[topic].subscribe(address)
         except (ValueError, trio.BrokenResourceError) as error:  # a peer supplied the address
@@ -464,26 +473,28 @@ class NngTransport:
         return await self._reader.receive()
 
     def reconnect(self) -> None:
+        """Redial all subscriptions, and drop all request connections so that the next requests dial again."""
         self._check_open()
         for subscriber in self._subscribers.values():
             subscriber.reconnect()
-        for peer in (*self._peers.values(), *self._retired_peers):
+        for peer in (*self._peers.values(), *self._draining_peers):
             peer.disconnect()
         # A connection that is in use is closed when its last request ends.
         for key, peer in tuple(self._peers.items()):
             if peer.is_in_use:
                 del self._peers[key]
-                self._retired_peers.add(peer)
+                self._draining_peers.add(peer)
         while self._peers:
             _, peer = self._peers.popitem()
             peer.close()
 
     def rekey(self, secret: Secret) -> None:
+        """Switch every socket to a new cluster secret, which drops its connections."""
         self._check_open()
         self._rejections = Counter(self.rejection_counts)  # rekeying resets nng's counters
         self._secret = secret
         sockets: tuple[NngSocket | Subscriber | PeerConnection, ...]
-        sockets = (*self._listeners, *self._subscribers.values(), *self._peers.values(), *self._retired_peers)
+        sockets = (*self._listeners, *self._subscribers.values(), *self._peers.values(), *self._draining_peers)
         for sock in sockets:
             sock.rekey(secret)
 
@@ -495,9 +506,9 @@ class NngTransport:
     def _close(self) -> None:
         self._closed = True
         self._exit_stack.close()
-        for peer in (*self._peers.values(), *self._retired_peers):
+        for peer in (*self._peers.values(), *self._draining_peers):
             peer.close()
-        self._retired_peers.clear()
+        self._draining_peers.clear()
         self._peers.clear()
 
     def _check_open(self) -> None:

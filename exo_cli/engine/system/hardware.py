@@ -80,11 +80,13 @@ class Backends:
 
 
 def supports_architecture(architecture: str) -> bool:
-    """Return whether an architecture is listed, or the installed mlx-lm or mlx-vlm implements it."""
-    if architecture in ARCHITECTURES or find_family(architecture).vlm_reference:
+    """Return whether exo's own tables know an architecture, or the installed mlx-lm or mlx-vlm implements it."""
+    if architecture in ARCHITECTURES:
+        return True
+    if find_family(architecture).vlm_reference:  # Set for the families that only mlx-vlm implements.
         return True  # If mlx-vlm is missing, loading says how to install it.
     if not list_model_types("mlx_lm"):
-        return True  # Unknown without mlx-lm.
+        return True  # Without mlx-lm there is no way to tell, so assume support.
     return find_implementation(architecture) is not None
 
 
@@ -98,85 +100,90 @@ def probe_node(
     options: NodeOptions = _DEFAULT_OPTIONS,
     monitor: MemoryMonitor | None = None,
 ) -> NodeFacts:
-    """Collect this node's resources and capabilities. `addresses` (listen addresses) default to the interfaces'.
+    """Collect the resources and capabilities that this node reports to its cluster.
 
-    A node passes the same `monitor` each time. Without one, each call discovers the devices.
+    `addresses` are its listen addresses, and default to those of its interfaces. `cache` is the directory for the
+    result of the backend probe. A node passes the same `monitor` each time; without one, each call discovers the GPUs.
     """
     monitor = monitor or MemoryMonitor(discover_devices(options))
-    capabilities = Backends() if options.client else probe_backends(cache)
-    total, available = memory_bytes()
-    host = monitor.read_host(available, runners)
-    shared_bytes = capabilities.working_set_bytes or _default_gpu_limit_bytes(total)
-    has_mlx_gpu = capabilities.names[:1] in (("mlx_cuda",), ("mlx_metal",))
-    devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=shared_bytes)
-    model_bytes = _measure_model_memory(available + host.runner_bytes, capabilities, devices)
-    if capabilities.working_set_bytes:
-        available = min(available, capabilities.working_set_bytes)
-    uses_kernels = options.cpu_dtype is None and _has_cpu_kernels(capabilities)
+    backends = Backends() if options.client else probe_backends(cache)
+    total_bytes, available_bytes = memory_bytes()
+    host = monitor.read_host(available_bytes, runners)
+    gpu_ram_limit_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_bytes)
+    default_backend = backends.names[0] if backends.names else None
+    has_mlx_gpu = default_backend in ("mlx_cuda", "mlx_metal")
+    devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=gpu_ram_limit_bytes)
+    model_bytes = _measure_model_memory(available_bytes + host.runner_bytes, backends, devices)
+    if backends.working_set_bytes:
+        available_bytes = min(available_bytes, backends.working_set_bytes)
+    uses_cpu_kernels = options.cpu_dtype is None and _has_cpu_kernels(backends)
     rdma = None
     if options.rdma:
-        rdma = detect_rdma(has_jaccl=JACCL_BACKEND in capabilities.names, address=next(iter(addresses), "")).facts
+        advertised_address = addresses[0] if addresses else ""
+        rdma = detect_rdma(has_jaccl=JACCL_BACKEND in backends.names, address=advertised_address).facts
+    is_voter = options.votes and not options.client
+    # `NodeFacts` stores the default of its older flags as None: true for `votes`, and false for the others.
     return NodeFacts(
         name=name,
         version=__version__,
         addresses=tuple(addresses) or interface_addresses(),
-        memory_bytes=total,
-        memory_available_bytes=available,
+        memory_bytes=total_bytes,
+        memory_available_bytes=available_bytes,
         model_memory_bytes=0 if options.client else model_bytes,
-        gpu_limit_bytes=capabilities.working_set_bytes if "mlx_metal" in capabilities.names else None,
-        bytes_per_second=capabilities.bytes_per_second,
+        gpu_limit_bytes=backends.working_set_bytes if "mlx_metal" in backends.names else None,
+        bytes_per_second=backends.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
-        backends=_list_backends(capabilities, devices),
+        backends=_list_backends(backends, devices),
         cores=usable_cpu_count(),
         threads=options.threads or default_thread_count(),
         platform=f"{sys.platform}-{platform.machine()}"[:64],
-        engines=capabilities.engines,
-        plugin_capabilities=discover_plugin_capabilities(capabilities.engines),
+        engines=backends.engines,
+        plugin_capabilities=discover_plugin_capabilities(backends.engines),
         log_dir=log_dir,
         rdma=rdma,
         max_memory_bytes=options.max_memory_bytes,
         trusts_code=options.trust_remote_code or None,
         saves_prefixes=bool(options.prefix_cache_bytes),
-        votes=None if options.votes and not options.client else False,
+        votes=None if is_voter else False,
         is_client=options.client,
         founds_strict=options.strict or None,
         protocol=PROTOCOL_VERSION,
-        fast_kernels=uses_kernels or None,
-        gguf_kernels=uses_kernels and _has_int8_dot_products(),
+        fast_kernels=uses_cpu_kernels or None,
+        gguf_kernels=uses_cpu_kernels and _has_int8_dot_products(),
         widens=options.cpu_dtype == "float32" or None,
         host=host,
         devices=devices,
     )
 
 
-def _measure_model_memory(ram_bytes: int, capabilities: Backends, devices: Sequence[Device]) -> int:
+def _measure_model_memory(ram_bytes: int, backends: Backends, devices: Sequence[Device]) -> int:
     """Return the bytes that MLX can use for models. `ram_bytes` is the RAM that is free or held by runners."""
-    if capabilities.working_set_bytes:
-        ram_bytes = min(ram_bytes, capabilities.working_set_bytes)
-    gpu = next((device for device in devices if device.runs_mlx), None)
-    if gpu is None:
+    if backends.working_set_bytes:
+        ram_bytes = min(ram_bytes, backends.working_set_bytes)
+    mlx_gpu = next((device for device in devices if device.runs_mlx), None)
+    if mlx_gpu is None:
         return ram_bytes
-    gpu_bytes = ram_bytes if gpu.shares_ram else gpu.free_bytes + gpu.runner_bytes
-    if gpu.max_memory_bytes:
-        return min(gpu_bytes, gpu.max_memory_bytes)
+    gpu_bytes = ram_bytes if mlx_gpu.shares_ram else mlx_gpu.free_bytes + mlx_gpu.runner_bytes
+    if mlx_gpu.max_memory_bytes:
+        return min(gpu_bytes, mlx_gpu.max_memory_bytes)
     return gpu_bytes
 
 
-def _list_backends(capabilities: Backends, devices: Sequence[Device]) -> tuple[str, ...]:
+def _list_backends(backends: Backends, devices: Sequence[Device]) -> tuple[str, ...]:
     """Return MLX's backends, followed by that of llama.cpp if it is installed."""
-    if "llamacpp" not in capabilities.engines:
-        return capabilities.names
+    if "llamacpp" not in backends.engines:
+        return backends.names
     has_gpu = any(device.llamacpp_name for device in devices)
-    return (*capabilities.names, LLAMACPP_GPU if has_gpu else LLAMACPP_CPU)
+    return (*backends.names, LLAMACPP_GPU if has_gpu else LLAMACPP_CPU)
 
 
-def _has_cpu_kernels(capabilities: Backends) -> bool:
-    return sys.platform == "linux" and bool(find_spec("llvmlite")) and not capabilities.kernel_fault
+def _has_cpu_kernels(backends: Backends) -> bool:
+    return sys.platform == "linux" and bool(find_spec("llvmlite")) and not backends.kernel_fault
 
 
 @lru_cache
 def _has_int8_dot_products() -> bool:
-    """Return whether Linux lists the least of the instruction sets in `mlx.cpu.codegen.dot_products`."""
+    """Return whether /proc/cpuinfo lists AVX2 or Arm's dot product, the minimum for `mlx.cpu.codegen.dot_products`."""
     with suppress(OSError):
         cpu_flags = Path("/proc/cpuinfo").read_text().split()
         return "avx2" in cpu_flags or "asimddp" in cpu_flags
@@ -184,7 +191,7 @@ def _has_int8_dot_products() -> bool:
 
 
 def _default_gpu_limit_bytes(total_bytes: int) -> int:
-    """Return the RAM that a GPU may use if MLX does not say. macOS allows at least two thirds by default."""
+    """Return the RAM that a GPU may use, for when MLX reports no limit. macOS allows at least two thirds by default."""
     limit_mb = wired_limit_mb()
     if limit_mb is None:  # The system has no such setting.
         return total_bytes
@@ -195,13 +202,13 @@ def _default_gpu_limit_bytes(total_bytes: int) -> int:
 
 def interface_addresses() -> tuple[str, ...]:
     """Return this machine's addresses: IPv4, IPv6, then link-local with zone. Use loopback only as a last resort."""
-    up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
+    up_interfaces = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
     addresses = list[str]()
     for name, entries in psutil.net_if_addrs().items():
-        if name in up:
+        if name in up_interfaces:
             addresses += (entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6))
-    external = [address for address in addresses if not _is_loopback(address)]
-    by_priority = sorted(external or addresses, key=_address_priority)
+    non_loopback = [address for address in addresses if not _is_loopback(address)]
+    by_priority = sorted(non_loopback or addresses, key=_address_priority)
     return tuple(dict.fromkeys(by_priority))
 
 
@@ -228,7 +235,7 @@ def free_disk_bytes(folder: Path) -> int:
 def probe_backends(cache: Path | None = None) -> Backends:
     """Probe the available backends once per process, persisting a successful result in the `cache` directory."""
     fingerprint = install_fingerprint()
-    with suppress(UsageError):  # If the program was removed, its runners report that.
+    with suppress(UsageError):  # If the configured llama-server is missing, the runners that need it report that.
         if not find_spec("xllamacpp") and locate_program():
             fingerprint += " llama-server"
     return _probe_backends_cached(cache, fingerprint)
@@ -236,6 +243,7 @@ def probe_backends(cache: Path | None = None) -> Backends:
 
 @lru_cache(maxsize=8)
 def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
+    """Return the result stored for `fingerprint` in the `cache` directory, or probe and store a fault-free result."""
     file = cache / "backends.json" if cache else None
     if file and (cached := _read_probe_cache(file, fingerprint)):
         return cached
@@ -254,7 +262,7 @@ _PROBE_VERSION = "probe=4"
 
 
 def install_fingerprint() -> str:
-    """Return the probe cache key: platform, package versions, engine plugins, and MLX's GPU and its limit."""
+    """Return the probe cache key: the platform, the GPU that MLX sees and its limit, package versions and plugins."""
     parts = [_PROBE_VERSION, platform.machine(), platform.python_version(), f"nvidia={has_nvidia_driver()}"]
     if os.environ.get(CPU_ONLY_ENV):
         parts.append("gpu=excluded")
@@ -277,9 +285,9 @@ def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
     """Return the stored probe result if it is valid and was made for this `fingerprint`, else None."""
     with suppress(OSError, ValueError):
         match json.loads(file.read_bytes()):
-            case {"installed": installed, "found": {"names": list(names), "engines": list(engines)} as fields}:
+            case {"installed": cached_fingerprint, "found": {"names": list(names), "engines": list(engines)} as fields}:
                 limit = fields.get("working_set_bytes")
-                if installed == fingerprint and (limit is None or isinstance(limit, int)):
+                if cached_fingerprint == fingerprint and (limit is None or isinstance(limit, int)):
                     return Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(fields))
             case _:
                 pass
@@ -290,18 +298,18 @@ def _run_probe_process() -> Backends:
     """Run the probe subprocess and parse its result. A failure is returned as `fault`, not raised."""
     try:
         process = run_probe(PROBE_COMMAND, PROBE_TIMEOUT_SECONDS)
-        result: object = json.loads(process.stdout) if process.returncode == 0 else None
+        report: object = json.loads(process.stdout) if process.returncode == 0 else None
     except TimeoutError as error:
         return Backends(fault=f"mlx probe {error}")
     except (OSError, ValueError) as error:
         return Backends(fault=f"mlx probe failed ({error})")
-    match result:
+    match report:
         case {"backends": list(names), "engines": list(engines), "memory": dict(memory)}:
             limit = memory.get("working_set_bytes")
             limit = limit if isinstance(limit, int) else None
-            found = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(memory))
-            return replace(found, kernel_fault=cast("dict[str, str]", result).get("kernel_fault"))
-        case _:
+            backends = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(memory))
+            return replace(backends, kernel_fault=cast("dict[str, str]", report).get("kernel_fault"))
+        case _:  # The probe failed, so report the last line of its output.
             lines = (process.stdout or process.stderr).strip().splitlines()
             fault = lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}"
             return Backends(fault=fault)

@@ -35,11 +35,15 @@ def emulates_gpu() -> bool:
 
 
 def parse_device_option(values: Iterable[str]) -> list[tuple[str, int | None]]:
-    """Parse the values of `--device` into the name and the cap in bytes of each GPU. Raises UsageError."""
+    """Parse `--device NAME[=SIZE],...` values into each GPU's name and memory cap in bytes (None without a size).
+
+    `cpu` or `none` selects no GPU, and gives an empty list. Raises UsageError.
+    """
     entries = [entry.strip() for value in values for entry in value.split(",")]
     devices: list[tuple[str, int | None]] = []
     for entry in entries:
-        name, has_cap, size = entry.partition("=")
+        name, equals_sign, size = entry.partition("=")
+        has_cap = bool(equals_sign)
         cap = parse_bytes(size) if has_cap else None
         if not name:
             raise UsageError(

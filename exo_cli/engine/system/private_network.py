@@ -45,13 +45,13 @@ class PrivateNetwork(SharedNetwork):
     _helper: "subprocess.Popen[bytes]"
 
     def __init__(self) -> None:
-        """Raise OSError if the system has no network namespaces, or denies them to this user."""
+        """Start the helper and test it. Raises OSError if network namespaces are missing or denied to this user."""
         if os.uname().sysname != "Linux":
             raise OSError("only Linux has network namespaces")
-        self._control, remote = socket.socketpair()
+        self._control, helper_end = socket.socketpair()
         self._lock = threading.Lock()
-        with remote:
-            self._helper = subprocess.Popen(_HELPER, stdin=remote.fileno(), stdout=subprocess.DEVNULL)
+        with helper_end:
+            self._helper = subprocess.Popen(_HELPER, stdin=helper_end.fileno(), stdout=subprocess.DEVNULL)
         try:
             self.create_socket().close()
         except OSError:
@@ -100,7 +100,7 @@ def _create_namespace() -> None:
     gid = os.getegid()
     try:
         _call_libc("unshare", _CLONE_NEWNET)
-    except PermissionError:  # Only root may, unless a new user namespace owns it.
+    except PermissionError:  # Without root, a network namespace can only be created inside a new user namespace.
         _call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWNET)
         identity_mapping = {"setgroups": "deny", "uid_map": f"{uid} {uid} 1", "gid_map": f"{gid} {gid} 1"}
         for name, text in identity_mapping.items():
@@ -112,7 +112,10 @@ def _create_namespace() -> None:
 
 
 def _serve_sockets(control: socket.socket) -> None:
-    """Create a namespace and answer each request, one byte, with a socket in it. If that fails, reply why and end."""
+    """Run the helper: create a network namespace, then answer each one-byte request with a new socket in it.
+
+    If the namespace cannot be created, answer the first request with the error message and return.
+    """
     try:
         _create_namespace()
     except OSError as error:
@@ -120,12 +123,12 @@ def _serve_sockets(control: socket.socket) -> None:
         control.sendall(str(error.strerror).encode())
         return
     while control.recv(1):
-        with socket.socket() as created:
-            socket.send_fds(control, [b"!"], [created.fileno()])
+        with socket.socket() as new_socket:
+            socket.send_fds(control, [b"!"], [new_socket.fileno()])
 
 
 def _run_in_namespace(helper_pid: str, argv: list[str]) -> None:
-    """Join those of the helper's user and network namespaces that this process is not in, then exec `argv`."""
+    """Enter the helper's user and network namespaces, skipping any that this process is already in, and exec `argv`."""
     for namespace in ("user", "net"):
         descriptor = os.open(f"/proc/{helper_pid}/ns/{namespace}", os.O_RDONLY)
         if not os.path.samestat(os.fstat(descriptor), os.stat(f"/proc/self/ns/{namespace}")):  # noqa: PTH116

@@ -44,15 +44,15 @@ class ProcessSampler:
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self._processes: list[psutil.Process] = []
-        self._counters: dict[int, tuple[float, int]] = {}
+        self._counters: dict[int, tuple[float, int]] = {}  # CPU seconds and disk I/O count, by PID.
 
     def sample(self, *, find_children: bool) -> Activity:
-        """Return the activity since the last call. Finding new children reads the whole process table."""
+        """Return the activity since the last call. `find_children` rescans the whole process table for descendants."""
         if find_children or not self._processes:
             with suppress(psutil.Error, OSError):
                 root = psutil.Process(self._pid)
                 self._processes = [root, *root.children(recursive=True)]
-        previous = self._counters
+        previous_counters = self._counters
         self._counters = {}
         cpu_seconds = 0.0
         is_runnable = False
@@ -62,16 +62,16 @@ class ProcessSampler:
             with suppress(psutil.Error, OSError), process.oneshot():
                 status = process.status()
                 times = process.cpu_times()
-                cpu = times.user + times.system
-                io = _count_disk_io(process)
-                self._counters[process.pid] = cpu, io
-                previous_cpu, previous_io = previous.get(process.pid, (0.0, 0))
-                cpu_seconds += cpu - previous_cpu
-                has_disk_io |= io != previous_io
+                total_cpu_seconds = times.user + times.system
+                io_count = _count_disk_io(process)
+                self._counters[process.pid] = total_cpu_seconds, io_count
+                previous_cpu_seconds, previous_io_count = previous_counters.get(process.pid, (0.0, 0))
+                cpu_seconds += total_cpu_seconds - previous_cpu_seconds
+                has_disk_io |= io_count != previous_io_count
                 # macOS reports every live process as running.
                 is_runnable |= status == psutil.STATUS_RUNNING and not psutil.MACOS
-                # A tracer or a CPU limiter also stops a process, but lets it run in between.
-                if cpu == previous_cpu and not suspension:
+                # Only a process that used no CPU counts as suspended: tracers and CPU limiters stop one intermittently.
+                if total_cpu_seconds == previous_cpu_seconds and not suspension:
                     suspension = self._describe_suspension(process, status)
         is_unreadable = not self._counters
         return Activity(cpu_seconds, is_runnable or is_unreadable, has_disk_io, suspension)
@@ -98,36 +98,39 @@ def _count_disk_io(process: psutil.Process) -> int:
 
 
 def run_probe(argv: Sequence[str], timeout_seconds: float) -> subprocess.CompletedProcess[str]:
-    """Run a short command. While it makes progress, only its CPU time counts, so a busy machine is not a failure.
+    """Run a short command and capture its output, with a timeout that tolerates a busy machine.
+
+    While the command is working, only its CPU time counts toward `timeout_seconds`; while it is idle, wall time does.
+    In any case, it is killed after `_MAX_PROBE_SLOWDOWN` times the timeout.
 
     Raises:
         OSError: It cannot be started, or has timed out (TimeoutError).
     """
     pipe = subprocess.PIPE
-    used_seconds = 0.0
+    charged_seconds = 0.0
     with subprocess.Popen(
         argv, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True, errors="replace", start_new_session=True
     ) as process:
         sampler = ProcessSampler(process.pid)
         deadline = time.monotonic() + _MAX_PROBE_SLOWDOWN * timeout_seconds
         try:
-            while used_seconds < timeout_seconds and time.monotonic() < deadline:
+            while charged_seconds < timeout_seconds and time.monotonic() < deadline:
                 with suppress(subprocess.TimeoutExpired):
                     output, errors = process.communicate(timeout=_POLL_SECONDS)
                     return subprocess.CompletedProcess(argv, process.returncode, output, errors)
                 activity = sampler.sample(find_children=True)
                 is_working = activity.is_runnable or activity.has_disk_io or activity.cpu_seconds > 0
-                used_seconds += min(activity.cpu_seconds, _POLL_SECONDS) if is_working else _POLL_SECONDS
+                charged_seconds += min(activity.cpu_seconds, _POLL_SECONDS) if is_working else _POLL_SECONDS
         finally:
             process.kill()
     raise TimeoutError(f"timed out after {timeout_seconds:.0f} s")
 
 
 class ThreadUsage(NamedTuple):
-    """What threads have got and waited for.
+    """The resource use and scheduling delay of one thread, or the sum over several.
 
     Attributes:
-        queued_seconds: The waits for a CPU, of which there were `n_time_slices`.
+        queued_seconds: The time spent in the run queue, over `n_time_slices` waits.
         resident_bytes: The resident set of the process, for its main thread.
         is_blocked: A thread is in an uninterruptible wait, as for a disk.
     """
@@ -157,7 +160,7 @@ def _read_task_usage(task: Path, *, is_main_thread: bool) -> ThreadUsage:
     """Read the totals of one thread from its directory in /proc."""
     cpu_ns, queued_ns, n_time_slices = map(int, (task / "schedstat").read_text().split())
     io = dict(line.split(": ") for line in (task / "io").read_text().splitlines())
-    # A network file system may count only characters, and a mapped file only bytes.
+    # Reads from a network file system may show only in `rchar`, and those of a mapped file only in `read_bytes`.
     io_bytes = max(int(io["rchar"]), int(io["read_bytes"])) + int(io["wchar"])
     _, _, after_name = (task / "stat").read_bytes().rpartition(b")")  # The name may contain spaces.
     fields = after_name.split()
@@ -173,7 +176,7 @@ def _read_task_usage(task: Path, *, is_main_thread: bool) -> ThreadUsage:
 
 
 def sum_usage_since(before: Mapping[str, ThreadUsage], now: Mapping[str, ThreadUsage]) -> ThreadUsage:
-    """Return what all threads have used between two readings. Only long waits for a CPU count."""
+    """Sum the growth of all threads' counters between two samples. Only long waits for a CPU count as queued time."""
     pairs = [(before.get(thread_id, ThreadUsage()), usage) for thread_id, usage in now.items()]
     return ThreadUsage(
         cpu_seconds=sum(new.cpu_seconds - old.cpu_seconds for old, new in pairs),
@@ -186,6 +189,7 @@ def sum_usage_since(before: Mapping[str, ThreadUsage], now: Mapping[str, ThreadU
 
 
 def _count_starved_seconds(old: ThreadUsage, new: ThreadUsage) -> float:
+    """Return a thread's run queue time between two samples, or 0 if its average wait was too short to be starvation."""
     seconds = new.queued_seconds - old.queued_seconds
     n_waits = new.n_time_slices - old.n_time_slices
     return seconds if seconds >= n_waits * _MIN_STARVED_WAIT_SECONDS else 0.0

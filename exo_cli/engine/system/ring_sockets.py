@@ -43,14 +43,15 @@ def connect_neighbors(
     keys: tuple[Secret, Secret] | None,
     is_interrupted: Callable[[], bool] = lambda: False,
 ) -> tuple[Connection, Connection]:
-    """Return the connections from the previous rank and to the next. Raises OSError.
+    """Accept the previous rank of a ring of `size` ranks, dial the next at `following`, and return both connections.
 
-    `keys` are those of the two hops. A peer that lacks one is disconnected and does not end the wait.
+    `keys` authenticate the incoming and the outgoing hop; None disables authentication. A peer without the key is
+    disconnected, and the wait continues. Raises OSError.
     """
     incoming_key, outgoing_key = keys or (None, None)
     accept = partial(accept_peer, listener, "the previous rank", incoming_key, is_interrupted)
     dial = partial(dial_peer, following, "the next rank", outgoing_key, is_interrupted)
-    if size == 2:  # On a shared connection, the data carries the TCP acknowledgments.
+    if size == 2:  # Both neighbors are the same rank. Sharing one connection lets TCP piggyback its ACKs on the data.
         shared = accept() if rank == 1 else dial()
         return shared, shared
     with ThreadPoolExecutor(1) as pool:
@@ -63,17 +64,17 @@ def accept_peer(
 ) -> Connection:
     """Return the first connection from a holder of `key`. `peer` describes it in errors. Raises OSError."""
     listener.settimeout(_RETRY_SECONDS)
-    return _establish(listener, listener.getsockname()[:2], peer, key, is_interrupted)
+    return _connect_with_retries(listener, listener.getsockname()[:2], peer, key, is_interrupted)
 
 
 def dial_peer(
     address: tuple[str, int], peer: str, key: Secret | None, is_interrupted: Callable[[], bool]
 ) -> Connection:
     """Dial until a holder of `key` answers. `peer` describes it in errors. Raises OSError."""
-    return _establish(None, address, peer, key, is_interrupted)
+    return _connect_with_retries(None, address, peer, key, is_interrupted)
 
 
-def _establish(
+def _connect_with_retries(
     listener: socket.socket | None,
     address: tuple[str, int],
     peer: str,
@@ -86,16 +87,17 @@ def _establish(
     context = _create_context(key, is_server=is_server) if key else None
     handshake_error: OSError | None = None
     while time.monotonic() < deadline and not is_interrupted():
-        raw = None
+        tcp_socket = None
         try:
             if listener:
-                raw, _ = listener.accept()
+                tcp_socket, _ = listener.accept()
             else:
-                raw = socket.create_connection(address, _HANDSHAKE_SECONDS)
-            return _shake_hands(raw, context, is_server=is_server)
+                tcp_socket = socket.create_connection(address, _HANDSHAKE_SECONDS)
+            return _shake_hands(tcp_socket, context, is_server=is_server)
         except OSError as error:
-            # Remember the last failed handshake, but never in place of a key mismatch.
-            if raw is not None and not _is_key_mismatch(handshake_error):
+            # Keep the latest handshake error for the message, unless an earlier one was a key mismatch.
+            failed_in_handshake = tcp_socket is not None
+            if failed_in_handshake and not _is_key_mismatch(handshake_error):
                 handshake_error = error
             time.sleep(0 if is_server else _RETRY_SECONDS)
     cause = _explain_failure(handshake_error, f"TCP port {address[1]} on {address[0]}")
@@ -109,12 +111,13 @@ def _is_key_mismatch(error: OSError | None) -> bool:
     return isinstance(error, ssl.SSLError) and getattr(error, "reason", None) in _CERTIFICATE_ALERTS
 
 
-def _explain_failure(handshake_error: OSError | None, port: str) -> str:
+def _explain_failure(handshake_error: OSError | None, port_label: str) -> str:
+    """Name the likely cause of a failure to connect. `handshake_error` is None if no TCP connection was ever made."""
     if handshake_error is None:
-        return f"a firewall may block {port}"
+        return f"a firewall may block {port_label}"
     if _is_key_mismatch(handshake_error):
-        return f"{port} is open, but the two ends have different keys: check that both nodes have the same secret"
-    return f"a connection on {port} failed its handshake: {handshake_error}"
+        return f"{port_label} is open, but the two ends have different keys: check that both nodes have the same secret"
+    return f"a connection on {port_label} failed its handshake: {handshake_error}"
 
 
 def _shake_hands(connection: socket.socket, context: ssl.SSLContext | None, *, is_server: bool) -> Connection:
@@ -143,7 +146,10 @@ def _shake_hands(connection: socket.socket, context: ssl.SSLContext | None, *, i
 
 
 def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
-    """Return a context that presents and requires the certificate of `key`, whatever the machine's clock says."""
+    """Return a TLS context that presents a self-signed certificate derived from `key`, and trusts only that one.
+
+    The certificate is valid from 1970 to 9999, so a wrong clock cannot fail the handshake.
+    """
     from cryptography import x509  # Slow to import, and every CPU runner loads this module.
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
@@ -151,8 +157,10 @@ def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
     private_key = Ed25519PrivateKey.from_private_bytes(key.key)
     name = x509.Name.from_rfc4514_string("CN=exo")
     validity = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
-    builder = x509.CertificateBuilder(name, name, private_key.public_key(), 1, *validity)
+    serial_number = 1
+    builder = x509.CertificateBuilder(name, name, private_key.public_key(), serial_number, *validity)
     certificate = builder.sign(private_key, None).public_bytes(Encoding.PEM)
+
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -160,6 +168,7 @@ def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
     if is_server:
         context.num_tickets = 0
     context.load_verify_locations(cadata=certificate.decode())
+
     password = key.text.encode()
     with tempfile.NamedTemporaryFile() as file:  # Python loads keys only from files, so this one is encrypted.
         file.write(certificate)

@@ -1,7 +1,7 @@
-"""The runner processes of a home, as the operating system lists them.
+"""Find and kill the runner processes of a home (a node's set of directories), using the system's process table.
 
-A runner and its children carry their home and runner ID in an environment variable. Unlike a PID file, that needs no
-writable disk and cannot name an unrelated process.
+A runner and its children are marked: they carry their home ID and runner ID in environment variables. Unlike a PID
+file, that needs no writable disk and cannot name an unrelated process.
 """
 
 import os
@@ -34,10 +34,10 @@ class MarkedProcess:
 
 
 def read_home_id(paths: Paths) -> str | None:
-    """Return the ID that marks a home's runners, or None if no node has run in it.
+    """Return the ID that a node puts in its runners' environment, or None if no node has run in these directories.
 
-    It includes the lock's inode, so whoever holds the lock knows that no other live node uses the ID. A copy of the
-    home has another inode, and a new home that reuses the inode has another node ID.
+    The ID combines the node ID and the lock file's inode, so the lock's holder knows that no other live node uses it. A
+    copy of the home has another inode, and a new home that reuses the inode has another node ID.
     """
     try:
         node_id = paths.node_id.read_text("ascii").strip()
@@ -48,7 +48,7 @@ def read_home_id(paths: Paths) -> str | None:
 
 
 def list_marked_processes(home_id: str | None) -> list[MarkedProcess]:
-    """Return the live runners of a home and their descendants. This reads every process's environment."""
+    """Return the other processes whose environment carries `home_id`. This reads every process's environment."""
     if not home_id:
         return []
     marked: list[MarkedProcess] = []
@@ -64,12 +64,13 @@ def list_marked_processes(home_id: str | None) -> list[MarkedProcess]:
 
 
 def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int]) -> list[MarkedProcess]:
-    """Return the processes that belong to none of the live runners.
+    """Return the `marked` processes that belong to no live runner. `runner_pids` has those runners' PIDs by runner ID.
 
-    An engine may start a helper in a session of its own. One that is older than its runner is an earlier attempt's.
+    A process belongs to a runner if it is in the runner's session. An engine may also start a helper in a separate
+    session, which belongs to the runner with its ID unless it is older: then an earlier attempt left it behind.
     """
     runner_sessions = set(runner_pids.values())  # Each runner leads a session, whose ID is its PID.
-    runner_started_at = dict.fromkeys(runner_pids, -inf)
+    runner_started_at = dict.fromkeys(runner_pids, -inf)  # A runner that is not in `marked` keeps all its helpers.
     runners = [candidate for candidate in marked if candidate.process.pid in runner_sessions]
     for runner in runners:
         runner_started_at[runner.runner_id] = runner.started_at
@@ -85,7 +86,7 @@ def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int])
 
 
 def kill_processes(marked: Iterable[MarkedProcess], wait_seconds: float = 0.0) -> None:
-    """Send SIGKILL, which also ends a stopped process, and wait for the exits. psutil refuses to hit a reused PID."""
+    """Send SIGKILL, which also ends a stopped process, and wait up to `wait_seconds`. psutil skips a reused PID."""
     processes = [marked_process.process for marked_process in marked]
     for process in processes:
         with suppress(psutil.Error):

@@ -16,7 +16,10 @@ def set_wait_listener(listener: Callable[[str | None], None] | None) -> None:
 
 @contextmanager
 def waiting_for(subject: str) -> Iterator[None]:
-    """Mark a block or function as a wait. It must not read from the terminal. Of nested waits, the outermost counts."""
+    """Tell the wait listener that the main thread waits for `subject` while the block or decorated function runs.
+
+    Nested waits and those of other threads are not reported. The block must not read from the terminal.
+    """
     global _is_waiting
     listener = _listener
     if listener is None or _is_waiting or threading.current_thread() is not threading.main_thread():

@@ -97,9 +97,9 @@ def clean_up_partial(target: Path) -> None:
 
 @contextmanager
 def lock_target(target: Path, mode: str, flock_flags: int) -> Iterator[None]:
-    """Lock `target` with a lock file that is deleted on release.
+    """Hold a `flock` on the hidden lock file beside `target`, opened with `mode`. The file is deleted on release.
 
-    A waiter may acquire a file that was just unlinked, which excludes no one. It then retries with the current file.
+    A waiter may therefore lock a file that was just deleted, which excludes no one. It then retries with the new file.
     """
     path = target.parent / f".{target.name}.lock"
     while True:
@@ -156,7 +156,7 @@ def parse_json_object(text: bytes, name: str) -> dict[str, object]:
 
 
 def check_new_file(path: Path, hint: str, detail: str = "") -> None:
-    """Raise UsageError if `path` exists, or FailedError if its parent directory does not."""
+    """Check that `path` can be created: raise UsageError if it exists, or FailedError if its directory does not."""
     if os.path.lexists(path):
         raise UsageError(f"{quote_path(path)} already exists{detail}; not overwriting it", hint)
     if not os.path.isdir(path.absolute().parent):  # noqa: PTH112 - Path.is_dir raises PermissionError

@@ -40,7 +40,7 @@ def read_lines_after(
             stat = os.fstat(file.fileno())
             if cursor is None:
                 cursor = LogCursor(stat.st_ino, max(0, stat.st_size - MAX_READ_BYTES))
-            elif cursor.inode != stat.st_ino:  # The file was rotated.
+            elif cursor.inode != stat.st_ino:  # The file was rotated: finish the old one, and start the new one next.
                 return _read_rotated_tail(path, cursor), LogCursor(stat.st_ino, 0)
             elif cursor.offset > stat.st_size:  # The file was truncated.
                 cursor = LogCursor(stat.st_ino, 0)
@@ -50,7 +50,7 @@ def read_lines_after(
 
 
 def _read_rotated_tail(path: Path, cursor: LogCursor) -> list[str]:
-    """Return the lines after `cursor` in the rotated file, or none if that is not the cursor's file."""
+    """Return the lines after `cursor` in the rotated file. Return no lines if the cursor belongs to another file."""
     try:
         with rotated_path(path).open("rb") as file:
             if os.fstat(file.fileno()).st_ino != cursor.inode:
@@ -62,7 +62,10 @@ def _read_rotated_tail(path: Path, cursor: LogCursor) -> list[str]:
 
 
 def _read_lines(file: BinaryIO, cursor: LogCursor, *, include_partial: bool) -> tuple[list[str], LogCursor]:
-    """Return the lines after `cursor` and the next cursor. A very long unterminated line is never withheld."""
+    """Return the lines in up to `MAX_READ_BYTES` after `cursor`, and the next cursor.
+
+    An unterminated last line is left for the next read, unless `include_partial` is set or the line is very long.
+    """
     file.seek(cursor.offset)
     data = file.read(MAX_READ_BYTES)
     last_line_end = data.rfind(b"\n") + 1
@@ -110,6 +113,7 @@ class NodeLogFile:
         logging.getLogger().addHandler(self._handler)
 
     def rotate_if_full(self) -> None:
+        """Rotate the log if it exceeds its size limit, and point the existing descriptors at the new file."""
         with suppress(OSError):
             if self._descriptors and os.fstat(self._descriptors[0]).st_size > self._limit_bytes:
                 new_fd = _rotate(self.path, rotated_path(self.path))
@@ -140,7 +144,7 @@ class RotatingFile:
         self._size_bytes = 0
 
     def write(self, data: bytes) -> bool:
-        """Append `data` and return whether it was written. After an I/O error, the next write reopens the file."""
+        """Append `data`, rotating first if it would not fit. Return False on an I/O error; the next write reopens."""
         try:
             fd = self._open() if self._fd is None else self._fd
             if self._size_bytes and self._size_bytes + len(data) > self._limit_bytes:
@@ -168,8 +172,10 @@ class RotatingFile:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd = self._fd = _open_for_append(self._path)
         self._size_bytes = os.fstat(fd).st_size
-        if self._whole_lines and self._size_bytes and os.pread(fd, 1, self._size_bytes - 1) != b"\n":
-            self._size_bytes += os.write(fd, b"\n")
+        if self._whole_lines and self._size_bytes:
+            last_byte = os.pread(fd, 1, self._size_bytes - 1)
+            if last_byte != b"\n":
+                self._size_bytes += os.write(fd, b"\n")
         return fd
 
 

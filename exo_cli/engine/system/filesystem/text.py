@@ -63,13 +63,15 @@ class Utf8Reader(io.RawIOBase):
     def __init__(self, stream: io.BufferedReader) -> None:
         """Take ownership of `stream` and read enough of it to detect the encoding."""
         self._stream = stream
-        head = stream.readline(_HEAD_BYTES)  # a pipe may pause after a shorter first line
+        # Stop at a newline, because a pipe may pause after a short first line. In UTF-16 or UTF-32, that newline byte
+        # is only part of a character, so read the rest of the head.
+        head = stream.readline(_HEAD_BYTES)
         may_be_wide_encoding = head.startswith((codecs.BOM_UTF16_LE, b"\n")) or b"\0" in head
         if may_be_wide_encoding:
             head += stream.read(_HEAD_BYTES - len(head))
         codec = detect_encoding(head)
         self._decoder = None if codec.startswith("utf-8") else codecs.getincrementaldecoder(codec)("surrogatepass")
-        if codec != "utf-8":  # a caller that peeks at the first read needs more than the byte order mark
+        if codec != "utf-8":  # The head may be only a byte order mark, but a caller that peeks needs some text.
             head += stream.read1(_CHUNK_BYTES)
         self._output = memoryview(self._transcode(head.removeprefix(codecs.BOM_UTF8)))
 
@@ -93,7 +95,10 @@ class Utf8Reader(io.RawIOBase):
         return n
 
     def _transcode(self, chunk: bytes) -> bytes:
-        """Convert a chunk to UTF-8; an empty one ends the input. After invalid input, the rest passes unchanged."""
+        """Convert a chunk to UTF-8. An empty chunk marks the end of the input.
+
+        A chunk that cannot be decoded becomes one invalid byte, and all later chunks pass through unchanged.
+        """
         if self._decoder is None:
             return chunk
         try:

@@ -61,6 +61,7 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     if options.client:
         return DeviceInventory()
     build = choose_build(options.llama_server, root)
+    # A broken program is an error only if the user has named it. Otherwise subprocesses fall back on the wheel.
     if build and build.program and build.fault and resolve_setting(options.llama_server) != AUTO:
         raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
     environment = {LLAMA_SERVER_ENV: build.setting if build and not build.fault else WHEEL}
@@ -68,16 +69,18 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     gpus = [gpu for gpu in merge_devices(list_gpus(root), llama_devices) if not gpu.is_hidden]
     if not options.devices:
         return DeviceInventory(tuple(gpus[:MAX_DEVICES]), build, environment=environment)
-    caps = _select_gpus(gpus, options.devices)
-    selected = list(caps)
+
+    # Narrow the inventory to `--device`, and hide the other GPUs from subprocesses.
+    cap_by_gpu = _select_gpus(gpus, options.devices)
+    selected = list(cap_by_gpu)
     if any(gpu.cuda_index is not None for gpu in gpus):
         selected, visible_devices = _restrict_cuda_devices(selected)
         environment[VISIBLE_DEVICES_ENV] = visible_devices
     excludes_mlx_gpu = find_mlx_gpu(gpus) and not find_mlx_gpu(selected)
     if excludes_mlx_gpu:
         environment |= {CPU_ONLY_ENV: "1", EMULATE_GPU_ENV: ""}
-    limits = {gpu.device_id: cap for gpu, cap in caps.items() if cap is not None}
-    return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, limits, environment)
+    cap_by_device_id = {gpu.device_id: cap for gpu, cap in cap_by_gpu.items() if cap is not None}
+    return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, cap_by_device_id, environment)
 
 
 def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int | None]:
@@ -92,7 +95,7 @@ def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int |
 
 
 def _restrict_cuda_devices(gpus: Sequence[Gpu]) -> tuple[list[Gpu], str]:
-    """Return the GPUs as numbered in a process that sees no others, and the `CUDA_VISIBLE_DEVICES` of that process."""
+    """Return `gpus` with their CUDA indexes renumbered from 0, and the `CUDA_VISIBLE_DEVICES` that has that effect."""
     cards = [gpu for gpu in gpus if gpu.cuda_index is not None]
     renumbered = [_renumber(gpu, cards.index(gpu)) if gpu in cards else gpu for gpu in gpus]
     return renumbered, ",".join(gpu.uuid or str(gpu.cuda_index) for gpu in cards)
@@ -104,51 +107,65 @@ def find_mlx_gpu(gpus: Iterable[Gpu]) -> Gpu | None:
 
 
 def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[Gpu]:
-    """Give each card its names in llama.cpp. A device that matches no card is added under its own name."""
+    """Merge the devices that llama.cpp has `listed` into the `cards` that the operating system reports.
+
+    llama.cpp lists a card once per backend. A device that matches no card becomes a new GPU, named after the device.
+    """
     gpus = list(cards)
     backend_order = [*_BACKENDS.values(), "other"]
-    by_preference = sorted(listed, key=lambda device: backend_order.index(_backend_of(device.name)))
+    by_preference = sorted(listed, key=lambda device: backend_order.index(_parse_backend(device.name)))
     for device in by_preference:
         gpu = _match_card(gpus, device)
         if gpu is None:
-            backend = _backend_of(device.name)
+            backend = _parse_backend(device.name)
             is_unified = backend == "metal" or device.looks_integrated or device.is_software
-            gpu = Gpu(device.name.lower(), _vendor_of(device), device.description, backend, shares_ram=is_unified)
+            gpu = Gpu(device.name.lower(), _guess_vendor(device), device.description, backend, shares_ram=is_unified)
             gpus.append(gpu)
         gpus[gpus.index(gpu)] = _merge_device(gpu, device)
     return gpus
 
 
 def _merge_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
-    """Add a llama.cpp device to its card as an alias. The first one also sets the backend and fills in unknowns."""
+    """Return `gpu` with a llama.cpp device's name added to its aliases.
+
+    The first device that is merged also sets the GPU's llama.cpp name and backend, and the product name and memory size
+    where the operating system does not know them.
+    """
     merged = replace(gpu, aliases=(*gpu.aliases, device.name))
-    if gpu.cuda_index is None and not gpu.uuid:
-        merged = replace(merged, cuda_index=_cuda_index(device))
-    if gpu.llamacpp_name is not None:
+    is_from_nvidia_smi = bool(gpu.uuid)
+    if gpu.cuda_index is None and not is_from_nvidia_smi:
+        merged = replace(merged, cuda_index=_parse_cuda_index(device))
+    is_first_device = gpu.llamacpp_name is None
+    if not is_first_device:
         return merged
-    backend = _backend_of(device.name)
+    backend = _parse_backend(device.name)
     merged = replace(merged, llamacpp_name=device.name, backend=backend)
-    if not gpu.uuid:  # sysfs has no product name.
+    if not is_from_nvidia_smi:  # sysfs has no product name.
         merged = replace(merged, name=device.description)
-    # A Mac's limit may change while the node runs.
-    if (gpu.shares_ram or not gpu.memory_bytes) and backend != "metal":
+    lacks_vram_size = gpu.shares_ram or not gpu.memory_bytes
+    if lacks_vram_size and backend != "metal":  # A Mac's limit is not stored, as it may change while the node runs.
         merged = replace(merged, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
     return merged
 
 
 def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
-    """Return the card that a device is: by PCI address or CUDA index if known, else the most similar of its vendor."""
-    backend = _backend_of(device.name)
-    vendor = _vendor_of(device)
-    cuda_index = _cuda_index(device)
-    # A backend lists each card once.
-    candidates = [gpu for gpu in gpus if backend not in map(_backend_of, gpu.aliases)]
+    """Return the GPU that a llama.cpp device refers to, or None if there is no candidate.
+
+    An equal CUDA index or PCI address decides. Otherwise the most similar GPU of the same vendor is taken.
+    """
+    backend = _parse_backend(device.name)
+    vendor = _guess_vendor(device)
+    cuda_index = _parse_cuda_index(device)
+    # A backend lists each card once, so skip the cards that already have a device of this backend.
+    candidates = [gpu for gpu in gpus if backend not in map(_parse_backend, gpu.aliases)]
     for gpu in candidates:
         is_same_index = cuda_index is not None and gpu.cuda_index == cuda_index
         is_same_address = bool(device.pci_address) and gpu.pci_address == device.pci_address.lower()
         if is_same_index or is_same_address:
             return gpu
-    if cuda_index is not None:  # nvidia-smi is missing, or this is a MIG instance.
+    if cuda_index is not None:
+        # No card has this CUDA index: nvidia-smi is missing, or this is a MIG instance. Keep only the visible cards
+        # that nvidia-smi has not listed (no UUID).
         candidates = [gpu for gpu in candidates if not gpu.uuid and not gpu.is_hidden]
     same_vendor = [gpu for gpu in candidates if vendor and gpu.vendor == vendor]
     return min(same_vendor, key=lambda gpu: _measure_mismatch(gpu, device), default=None)
@@ -166,32 +183,36 @@ class _Mismatch(NamedTuple):
 
 
 def _measure_mismatch(gpu: Gpu, device: LlamaDevice) -> _Mismatch:
+    """Return a sort key for how badly `gpu` fits a llama.cpp device. Earlier fields weigh more, and lower is better."""
     memory_gap_gib = abs(gpu.memory_bytes - device.memory_bytes) / (1 << 30)
+    has_generic_name = _description_matches(_GENERIC_PATTERN, device)
+    is_card_of_same_size = not gpu.shares_ram and memory_gap_gib <= 1
     return _Mismatch(
-        # Only `CUDA_VISIBLE_DEVICES` hides a card from us but not from Vulkan.
+        # A hidden card with a UUID is hidden only by `CUDA_VISIBLE_DEVICES`, which Vulkan ignores.
         is_unreachable=gpu.is_hidden and not gpu.uuid,
         has_other_name=gpu.name != device.description,
-        contradicts_generic_name=_matches(_GENERIC_PATTERN, device) and (gpu.shares_ram or memory_gap_gib > 1),
+        # A generic name looks integrated, but a discrete card of the same size is the better match.
+        contradicts_generic_name=has_generic_name and not is_card_of_same_size,
         differs_in_integration=gpu.shares_ram != device.looks_integrated,
         memory_gap_gib=round(memory_gap_gib),
         free_gap_gib=round(abs(gpu.free_bytes - device.free_bytes) / (1 << 30)),
     )
 
 
-def _backend_of(name: str) -> Backend:
+def _parse_backend(name: str) -> Backend:
     return _BACKENDS.get(name.rstrip("0123456789"), "other")
 
 
-def _cuda_index(device: LlamaDevice) -> int | None:
+def _parse_cuda_index(device: LlamaDevice) -> int | None:
     return int(match[1]) if (match := re.fullmatch(r"CUDA(\d+)", device.name)) else None
 
 
-def _vendor_of(device: LlamaDevice) -> str:
-    by_name = (vendor for vendor, pattern in _VENDOR_PATTERNS.items() if _matches(pattern, device))
-    return _BACKEND_VENDORS.get(_backend_of(device.name)) or next(by_name, "")
+def _guess_vendor(device: LlamaDevice) -> str:
+    by_name = (vendor for vendor, pattern in _VENDOR_PATTERNS.items() if _description_matches(pattern, device))
+    return _BACKEND_VENDORS.get(_parse_backend(device.name)) or next(by_name, "")
 
 
-def _matches(pattern: str, device: LlamaDevice) -> bool:
+def _description_matches(pattern: str, device: LlamaDevice) -> bool:
     return re.search(pattern, device.description, re.IGNORECASE) is not None
 
 
@@ -208,6 +229,6 @@ def _find_gpu(gpus: Sequence[Gpu], name: str) -> Gpu:
 
 
 def _renumber(gpu: Gpu, cuda_index: int) -> Gpu:
-    """Return the card as a process sees it whose `CUDA_VISIBLE_DEVICES` has it at `cuda_index`."""
+    """Return `gpu` with a new CUDA index, and with the matching llama.cpp name if llama.cpp drives it through CUDA."""
     name = f"CUDA{cuda_index}" if gpu.llamacpp_name and gpu.backend == "cuda" else gpu.llamacpp_name
     return replace(gpu, cuda_index=cuda_index, llamacpp_name=name)

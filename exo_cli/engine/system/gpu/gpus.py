@@ -45,16 +45,19 @@ class Gpu:
 
 
 def list_gpus(root: Path = ROOT) -> list[Gpu]:
-    """List the GPUs. An ID is the vendor and the position among its cards in PCI order, such as `nvidia0`."""
+    """List the GPUs in sysfs and nvidia-smi, or a Mac's one GPU.
+
+    Each ID is the vendor plus the position among that vendor's cards in PCI order, such as `nvidia0`.
+    """
     if emulates_gpu() or (sys.platform == "darwin" and platform.machine() == "arm64"):
         name = "emulated GPU" if emulates_gpu() else "Apple GPU"
         return [Gpu("metal", "Apple", name, "metal", shares_ram=True)]
     by_address = {gpu.pci_address: gpu for gpu in _scan_pci_bus(root)}
-    cards = list_nvidia_cards(root)
-    if cards:  # An NVIDIA card on the bus stays hidden unless nvidia-smi lists it too, which replaces it below.
+    nvidia_cards = list_nvidia_cards(root)
+    if nvidia_cards:  # Mark all NVIDIA cards from sysfs as hidden. The loop below replaces those that nvidia-smi lists.
         by_address |= {key: replace(gpu, is_hidden=True) for key, gpu in by_address.items() if gpu.vendor == "NVIDIA"}
-    visible = list_visible_uuids(cards)
-    for card in cards:
+    visible_uuids = list_visible_uuids(nvidia_cards)
+    for card in nvidia_cards:
         by_address[card.pci_address] = Gpu(
             device_id="",
             vendor="NVIDIA",
@@ -62,16 +65,17 @@ def list_gpus(root: Path = ROOT) -> list[Gpu]:
             backend="cuda",
             memory_bytes=card.memory_bytes or 0,
             free_bytes=card.free_bytes or 0,
-            shares_ram=card.memory_bytes is None,
+            shares_ram=card.memory_bytes is None,  # nvidia-smi reports no size for unified memory.
             pci_address=card.pci_address,
             uuid=card.uuid,
-            cuda_index=visible.index(card.uuid) if card.uuid in visible else None,
-            is_hidden=card.uuid not in visible,
+            cuda_index=visible_uuids.index(card.uuid) if card.uuid in visible_uuids else None,
+            is_hidden=card.uuid not in visible_uuids,
         )
+
     gpus: list[Gpu] = []
     for _, gpu in sorted(by_address.items()):
-        index = sum(other.vendor == gpu.vendor for other in gpus)
-        gpus.append(replace(gpu, device_id=f"{gpu.vendor.lower()}{index}"))
+        index_within_vendor = sum(other.vendor == gpu.vendor for other in gpus)
+        gpus.append(replace(gpu, device_id=f"{gpu.vendor.lower()}{index_within_vendor}"))
     return gpus
 
 
@@ -103,12 +107,15 @@ def _scan_pci_bus(root: Path) -> Iterator[Gpu]:
             continue
         vram_bytes = _read_size(folder / "mem_info_vram_total")
         gtt_bytes = _read_size(folder / "mem_info_gtt_total")  # The host RAM that an AMD GPU may map.
-        # Only AMD's APUs have a northbridge voltage. RAM that the firmware reserves for one is not the host's.
+
+        # An AMD APU, recognized by its northbridge voltage sensor, has as "VRAM" the RAM that the firmware took from
+        # the host. It counts as sharing RAM only if it can map more host RAM than that. The GTT limit alone does not
+        # tell, because it may be set above the RAM that the host has left.
         is_apu = any(read_text(label) == "vddnb" for label in folder.glob("hwmon/*/in1_label"))
-        # The GTT limit may be set above the RAM that is left. Then the reserved part can still be the larger one.
         uses_gtt = is_apu and vram_bytes < min(gtt_bytes, host_memory_bytes(root)[0])
         is_intel_integrated = vendor == "Intel" and folder.name == _INTEL_INTEGRATED_ADDRESS
         shares_ram = uses_gtt or is_intel_integrated
+
         render_nodes = [root / "dev/dri" / node.name for node in folder.glob("drm/renderD*")]
         lacks_device_file = bool(render_nodes) and not any(node.exists() for node in render_nodes)
         is_passed_through = (folder / "driver").resolve().name == "vfio-pci"

@@ -21,10 +21,11 @@ class Advice(NamedTuple):
 
 
 def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Advice]:
-    """Return advice by device ID for the GPUs that no engine can use, and for those that `engine` cannot.
+    """Return advice, by device ID, on how to put idle GPUs to use.
 
-    `engine` is `mlx` or `llamacpp`. It needs no advice if it has a GPU, and an integrated GPU needs none if there is a
-    discrete one, or if it is slower than the CPU. MLX is emulated on a system that has no Metal.
+    A GPU is idle if no engine can use it. If `engine` (`mlx` or `llamacpp`) is given and has no GPU, all count as idle.
+    There is no advice for an integrated GPU beside a discrete one, for a "basic" one that is slower than the CPU, or
+    for the emulated Metal GPU of a system other than macOS.
     """
     has_discrete = any(not device.shares_ram for device in devices)
     relevant = list[Device]()
@@ -33,8 +34,8 @@ def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Ad
         is_emulated = device.backend == "metal" and sys.platform != "darwin"
         if not is_superseded and not is_emulated:
             relevant.append(device)
-    has_gpu = any(device.runs_mlx if engine == "mlx" else device.llamacpp_name for device in relevant)
-    engine_lacks_gpu = engine is not None and not has_gpu
+    engine_has_gpu = any(device.runs_mlx if engine == "mlx" else device.llamacpp_name for device in relevant)
+    engine_lacks_gpu = engine is not None and not engine_has_gpu
     is_mlx_taken = any(device.runs_mlx for device in devices)
     return {
         device.device_id: _advise_device(device, engine, is_mlx_taken=is_mlx_taken)
@@ -52,7 +53,8 @@ def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) ->
     """Explain why a GPU is idle and how to use it. `is_mlx_taken` means that MLX already runs on a GPU."""
     subject = f"{device.device_id} ({device.name})"
     is_nvidia = device.backend == "cuda" or device.device_id.startswith("nvidia")
-    if is_nvidia and device.is_idle and not device.memory_bytes:
+    lacks_nvidia_driver = is_nvidia and device.is_idle and not device.memory_bytes  # sysfs has no size for the card.
+    if lacks_nvidia_driver:
         command = Hint("sudo ubuntu-drivers install", "or your distribution's package of NVIDIA's driver, then reboot")
         return Advice(f"{subject} is idle: nvidia-smi does not list it", (command,))
     if device.backend == "metal":
@@ -61,21 +63,22 @@ def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) ->
         backend = "cuda"
     else:
         backend = "vulkan"
-    install_llamacpp = llamacpp_install_command(backend)
-    use_gguf = _GGUF_COMMAND if device.llamacpp_name else install_llamacpp
+    install_command = llamacpp_install_command(backend)
+    gguf_command = _GGUF_COMMAND if device.llamacpp_name else install_command
+
     if may_be_slow(device):
         message = f"{subject} is idle: GGUF models could use it, but an integrated GPU may not beat the CPU"
-        return Advice(message, (use_gguf,))
+        return Advice(message, (gguf_command,))
     if engine == "llamacpp":
         message = f"{subject} is idle for GGUF models: no installed llama.cpp build drives it"
-        return Advice(message, (install_llamacpp,))
+        return Advice(message, (install_command,))
     if backend == "vulkan":
         alternative = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
-        return Advice(f"{subject} is idle: MLX cannot use it, but {alternative} can", (use_gguf,))
+        return Advice(f"{subject} is idle: MLX cannot use it, but {alternative} can", (gguf_command,))
     if is_mlx_taken:
-        start_node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"
-        return Advice(f"{subject} is idle: MLX uses one card per node, and llama.cpp all", (use_gguf, start_node))
-    return Advice(f"{subject} is idle: MLX has no GPU backend installed", (_mlx_install_command(), use_gguf))
+        second_node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"
+        return Advice(f"{subject} is idle: MLX uses one card per node, and llama.cpp all", (gguf_command, second_node))
+    return Advice(f"{subject} is idle: MLX has no GPU backend installed", (_mlx_install_command(), gguf_command))
 
 
 def llamacpp_install_command(backend: str) -> str:
@@ -87,6 +90,6 @@ def llamacpp_install_command(backend: str) -> str:
 def _mlx_install_command() -> str:
     """Return the command that installs MLX's GPU backend. In a checkout, `make` would undo what pip installs."""
     checkout = Path(sys.prefix).parent
-    is_managed = sys.platform == "linux" and Path(sys.prefix, "key").is_file() and (checkout / "Makefile").is_file()
-    make = shlex.join(["make", "-C", str(checkout), "chat", "BACKEND=cuda"])
-    return Hint(make if is_managed else backend_install_command(), "then restart the node")
+    is_make_venv = sys.platform == "linux" and Path(sys.prefix, "key").is_file() and (checkout / "Makefile").is_file()
+    make_command = shlex.join(["make", "-C", str(checkout), "chat", "BACKEND=cuda"])
+    return Hint(make_command if is_make_venv else backend_install_command(), "then restart the node")

@@ -65,20 +65,22 @@ def read_process_bytes(root: Path = ROOT) -> dict[tuple[str, int], int]:
 
 
 def list_visible_uuids(cards: Sequence[NvidiaCard]) -> list[str]:
-    """Return the UUIDs of the cards that `CUDA_VISIBLE_DEVICES` leaves, in CUDA's order.
+    """Return the UUIDs of the cards that CUDA can see under `CUDA_VISIBLE_DEVICES`, in CUDA's order.
 
-    CUDA puts the fastest card first, so only its driver can resolve an index. If that fails, PCI order is assumed.
+    CUDA numbers the fastest card first, so with several cards a subprocess asks its driver. With one card, or if that
+    fails, the variable is parsed here, assuming PCI order.
     """
     uuids = [card.uuid for card in cards]
     if len(cards) > 1:
         in_cuda_order = [uuid for uuid in _run(CUDA_ORDER_COMMAND).split() if uuid in uuids]
         if in_cuda_order:
             return in_cuda_order
-    variable = os.environ.get(VISIBLE_DEVICES_ENV)
-    if variable is None:
+
+    visible_devices = os.environ.get(VISIBLE_DEVICES_ENV)
+    if visible_devices is None:
         return uuids
     visible: list[str] = []
-    for entry in map(str.strip, variable.split(",")):
+    for entry in map(str.strip, visible_devices.split(",")):
         # An entry is an index or the start of a UUID.
         matches = [
             uuid for index, uuid in enumerate(uuids) if entry and (entry == str(index) or uuid.startswith(entry))
@@ -97,7 +99,7 @@ def _query(root: Path, query: str) -> list[list[str]]:
 
 
 def _run(argv: Sequence[str]) -> str:
-    """Return a command's output. nvidia-smi still lists the other cards when it fails for one."""
+    """Return a command's stdout whatever its exit code: nvidia-smi still lists the other cards when one fails."""
     try:
         return subprocess.run(
             argv,

@@ -21,17 +21,17 @@ def archive_cluster_files(paths: Paths, name: str) -> Path | None:
     Returns the archived log directory, or None if there is no log. The caller must hold the `HomeLock`. Safe to retry
     after an interruption. Raises ExoError.
     """
-    target = paths.data / "left" / name
+    archive_dir = paths.data / "left" / name
     try:
         for filename in _CLUSTER_FILES:
             source = paths.data / filename
             if source.exists():
-                shutil.move(source, ensure_dir(target) / filename)
+                shutil.move(source, ensure_dir(archive_dir) / filename)
         paths.next_secret.unlink(missing_ok=True)
         paths.secret.unlink(missing_ok=True)
     except OSError as error:
-        raise path_error(target, error, "cannot move the log to") from None
-    return target / "log" if (target / "log").exists() else None
+        raise path_error(archive_dir, error, "cannot move the log to") from None
+    return archive_dir / "log" if (archive_dir / "log").exists() else None
 
 
 _MAX_SECRET_FILE_BYTES = 1024

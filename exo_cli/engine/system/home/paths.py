@@ -204,7 +204,7 @@ class Paths:
 
     @property
     def runner_sockets(self) -> Path:
-        """The directory of llama.cpp's sockets. Cleaners empty the temporary, runtime and cache directories."""
+        """The directory of llama.cpp's sockets. Cleanup tools would empty a temporary, runtime or cache one."""
         return self.state / "sockets"
 
     @property
@@ -223,19 +223,20 @@ class Paths:
 
     @property
     def control_socket(self) -> Path:
-        """The node's control socket. Create its directory with `ensure_private_dir`.
+        """The path of the node's control socket. Create its directory with `ensure_private_dir`.
 
-        With a non-default data directory (e.g. another HOME) and a shared runtime directory, the name is a hash of the
-        data path. A path over the kernel's limit is replaced by a hashed name in a per-user temporary directory.
+        If nodes with different data directories (e.g. another HOME) may share the runtime directory, the socket is
+        named by a hash of the data path. If the path exceeds the kernel's limit, the socket moves to a per-user
+        directory in TMPDIR, or else in /tmp, and is named by a hash of that long path.
         """
         preferred = self.runtime / (_hashed_socket_name(self.data) if self.shares_runtime else "control.sock")
         if len(os.fsencode(preferred)) <= _MAX_SOCKET_PATH_BYTES:
             return preferred
-        name = _hashed_socket_name(preferred)
-        short = self.temporary / f"{APP_NAME}-{os.getuid()}" / name
-        if len(os.fsencode(short)) <= _MAX_SOCKET_PATH_BYTES:
-            return short
-        return Path("/tmp") / short.parent.name / name
+        hashed_name = _hashed_socket_name(preferred)
+        in_tmpdir = self.temporary / f"{APP_NAME}-{os.getuid()}" / hashed_name
+        if len(os.fsencode(in_tmpdir)) <= _MAX_SOCKET_PATH_BYTES:
+            return in_tmpdir
+        return Path("/tmp") / in_tmpdir.parent.name / hashed_name
 
 
 def find_paths(environment: Mapping[str, str] | None = None) -> Paths:
@@ -302,17 +303,17 @@ def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
             base = f"{home}/{default}"
         return Path(base) / APP_NAME
 
-    session = environment.get("XDG_RUNTIME_DIR", "")
-    if not session.startswith("/"):
-        session = f"/run/user/{os.getuid()}"
-    has_session = os.access(session, os.W_OK)
+    session_dir = environment.get("XDG_RUNTIME_DIR", "")
+    if not session_dir.startswith("/"):
+        session_dir = f"/run/user/{os.getuid()}"
+    has_session_dir = os.access(session_dir, os.W_OK)
     data = xdg_dir("XDG_DATA_HOME", ".local/share")
     return Paths(
         data=data,
         cache=xdg_dir("XDG_CACHE_HOME", ".cache"),
         config=xdg_dir("XDG_CONFIG_HOME", ".config"),
         state=xdg_dir("XDG_STATE_HOME", ".local/state"),
-        runtime=Path(session) / APP_NAME if has_session else temporary / f"{APP_NAME}-{os.getuid()}",
+        runtime=Path(session_dir) / APP_NAME if has_session_dir else temporary / f"{APP_NAME}-{os.getuid()}",
         models=data / "models",
         home=None,
         temporary=temporary,
@@ -321,6 +322,7 @@ def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
 
 
 def _platform_paths(temporary: Path) -> Paths:
+    """Resolve the standard directories of a system other than Linux, using platformdirs."""
     from platformdirs import PlatformDirs
 
     dirs = PlatformDirs(APP_NAME, appauthor=False)
@@ -328,7 +330,7 @@ def _platform_paths(temporary: Path) -> Paths:
         warnings.simplefilter("ignore")
         runtime = dirs.user_runtime_path
     if runtime.parent.name.startswith("runtime-"):
-        # No session directory exists, and any user could own the parent of platformdirs' fallback.
+        # Without a session directory, platformdirs falls back on a `runtime-UID` folder that any user could own.
         runtime = temporary / f"{APP_NAME}-{os.getuid()}"
     return Paths(
         data=dirs.user_data_path,
@@ -347,7 +349,10 @@ class PidLock:
     """An exclusive lock file that contains the holder's PID. The kernel releases it when the process exits."""
 
     def __init__(self, path: Path, subject: str, *hints: str) -> None:
-        """Acquire the lock. The file is never deleted, since that could let two processes hold the lock.
+        """Lock `path` without waiting, and write this process's PID to it.
+
+        `subject` names what the lock protects, and `hints` are shown if it is taken. The file is never deleted, since
+        that could let two processes hold the lock.
 
         Raises:
             ConflictError: another process is using `subject`.
@@ -365,10 +370,10 @@ class PidLock:
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
         except BlockingIOError:
-            holder = os.pread(self._fd, 32, 0).decode(errors="replace").strip()
+            holder_pid = os.pread(self._fd, 32, 0).decode(errors="replace").strip()
             self.release()
-            details: dict[str, object] = {"path": str(path), "pid": int(holder) if holder.isdecimal() else None}
-            holder_label = f"pid {holder}" if holder.isdecimal() else "another process"
+            details: dict[str, object] = {"path": str(path), "pid": int(holder_pid) if holder_pid.isdecimal() else None}
+            holder_label = f"pid {holder_pid}" if holder_pid.isdecimal() else "another process"
             raise ConflictError(f"{subject} is in use by {holder_label}", *hints, details=details) from None
         except OSError as error:
             self.release()

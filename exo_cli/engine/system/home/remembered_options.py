@@ -31,7 +31,7 @@ def options_file(paths: Paths) -> Path:
 
 
 def read_options(paths: Paths) -> JsonObject:
-    """Return the remembered options, if any. Raises ExoError."""
+    """Return the options saved by the last `exo node start`, or {} if there are none. Raises ExoError."""
     from exo_cli.engine.system.filesystem.files import read_json
 
     file = options_file(paths)
@@ -43,22 +43,23 @@ def read_options(paths: Paths) -> JsonObject:
     except OSError as error:
         raise path_error(file, error, "cannot read") from None
     except ValueError as error:
-        raise BadDataError(f"{file.parent}/{error}", hint) from None
+        raise BadDataError(f"{file.parent}/{error}", hint) from None  # The error starts with the file's name.
     for name, value in options.items():
         has_non_string_item = isinstance(value, list) and not all(isinstance(item, str) for item in value)
-        if type(value) is not REMEMBERED_TYPES.get(name) or has_non_string_item:
+        expected_type = REMEMBERED_TYPES.get(name)  # None for an unknown option, which no value matches.
+        if type(value) is not expected_type or has_non_string_item:
             raise BadDataError(f"{file}: unknown or invalid option {name!a:.40}", hint)
     return options
 
 
 def write_options(paths: Paths, options: JsonObject) -> None:
-    """Replace the remembered options, leaving out one-off ones. Raises OSError."""
+    """Save the options for later starts, except `ONE_OFF_OPTIONS`. If none remain, delete the file. Raises OSError."""
     from exo_cli.engine.system.filesystem.files import atomic_write
 
     file = options_file(paths)
-    lasting = without_one_offs(options)
-    content = json.dumps(lasting, indent=2, sort_keys=True).encode() + b"\n"
-    if not lasting:
+    remembered = without_one_offs(options)
+    content = json.dumps(remembered, indent=2, sort_keys=True).encode() + b"\n"
+    if not remembered:
         file.unlink(missing_ok=True)
     elif not file.exists() or file.read_bytes() != content:
         atomic_write(file, content, mode=0o600, fsync=True)
@@ -70,7 +71,7 @@ def without_one_offs(options: JsonObject) -> JsonObject:
 
 
 def merge_options(options: JsonObject, changes: JsonObject) -> JsonObject:
-    """Apply changes to options. A memory limit for a client makes it a full member again."""
+    """Return `options` updated with `changes`. Setting `max_memory` drops `client`, making the node a full member."""
     if "max_memory" in changes:
         options = {name: value for name, value in options.items() if name != "client"}
     return options | changes

@@ -34,16 +34,17 @@ def default_thread_count(root: Path = ROOT) -> int:
 
 
 def rank_thread_count(threads: int, local_ranks: int, root: Path = ROOT) -> int:
-    """Limit a rank's threads to its part of a machine or container on which several nodes hold ranks of one model.
+    """Cap `threads` at an equal share of the machine or container, on which `local_ranks` ranks of one model run.
 
-    The affinity mask does not count, because nodes that are pinned have already divided the machine.
+    The share is of the cgroup's cpuset, or else of all online CPUs. The affinity mask is ignored, because pinned nodes
+    have already divided the machine.
     """
     if local_ranks == 1:
         return threads
     cpuset_names = "cpuset.cpus.effective", "cpuset.effective_cpus"  # cgroup v2 and v1
     cpuset_files = [cgroup / name for cgroup in cgroup_dirs(root, "cpuset") for name in cpuset_names]
-    cpu_lists = map(read_id_list, [*cpuset_files, root / _CPU_DIR / "online"])
-    cpus = next(filter(None, cpu_lists), None)
+    cpu_sets = map(read_id_list, [*cpuset_files, root / _CPU_DIR / "online"])
+    cpus = next((cpu_set for cpu_set in cpu_sets if cpu_set), None)
     machine_threads = _count_threads(cpus, root) if cpus else default_thread_count(root)
     return max(1, min(threads, machine_threads // local_ranks))
 
@@ -76,10 +77,10 @@ def _count_threads(cpus: frozenset[int], root: Path) -> int:
 def _count_cores(cpus: frozenset[int], root: Path) -> tuple[int, int]:
     """Return how many physical cores the logical CPUs belong to, and how many of those are performance cores."""
     # A physical core is identified by the set of its logical CPUs.
-    cores = {cpu: read_id_list(root / _CPU_DIR / f"cpu{cpu}/topology/thread_siblings_list") | {cpu} for cpu in cpus}
+    core_of = {cpu: read_id_list(root / _CPU_DIR / f"cpu{cpu}/topology/thread_siblings_list") | {cpu} for cpu in cpus}
     capacities = {cpu: read_int(root / _CPU_DIR / f"cpu{cpu}/cpu_capacity") or 0 for cpu in cpus}
-    threshold = _MAX_EFFICIENCY_CAPACITY * max(capacities.values())
+    min_performance_capacity = _MAX_EFFICIENCY_CAPACITY * max(capacities.values())
     intel_efficiency_cpus = read_id_list(root / "sys/devices/cpu_atom/cpus")
-    performance_cpus = {cpu for cpu in cpus if capacities[cpu] >= threshold} - intel_efficiency_cpus
-    performance_cores = {cores[cpu] for cpu in performance_cpus}
-    return len(set(cores.values())), len(performance_cores)
+    performance_cpus = {cpu for cpu in cpus if capacities[cpu] >= min_performance_capacity} - intel_efficiency_cpus
+    performance_cores = {core_of[cpu] for cpu in performance_cpus}
+    return len(set(core_of.values())), len(performance_cores)

@@ -12,11 +12,11 @@ from exo_cli.engine.system.machine.resources import ROOT, memory_cgroup_id
 def read_host_id(root: Path = ROOT) -> str:
     """Return an ID that two processes share if they draw on the same RAM. It changes with every boot.
 
-    It derives from the running kernel's random ID. Unlike the machine ID, that differs between clones of an image and
-    is the same in all containers. A cgroup with its own memory limit is a host of its own.
+    It hashes the kernel's random boot ID, which unlike the machine ID differs between clones of an image and is the
+    same in all containers. It also hashes the cgroup that limits memory, so such a cgroup counts as a separate host.
     """
-    kernel = read_text(root / "proc/sys/kernel/random/boot_id") or boot_session_id()
-    identity = f"exo host {kernel or (platform.node(), uuid.getnode())} {memory_cgroup_id(root)}"
+    boot_id = read_text(root / "proc/sys/kernel/random/boot_id") or boot_session_id()
+    identity = f"exo host {boot_id or (platform.node(), uuid.getnode())} {memory_cgroup_id(root)}"
     return hashlib.sha256(identity.encode()).hexdigest()[:16]
 
 

@@ -35,10 +35,14 @@ def available_bytes() -> int | None:
     statistics = ctypes.create_string_buffer(_VM_PAGE_COUNTS.size)
     n_words = ctypes.pointer(ctypes.c_uint32(_VM_PAGE_COUNTS.size // 4))
     library = _libsystem()
-    if library is None or library.host_statistics64(_host_port(library), _HOST_VM_INFO64, statistics, n_words):
+    if library is None:
+        return None
+    error_code = library.host_statistics64(_host_port(library), _HOST_VM_INFO64, statistics, n_words)
+    if error_code:
         return None
     free, purgeable, speculative, file_backed = _VM_PAGE_COUNTS.unpack(statistics.raw)
-    return int(free + file_backed - speculative + purgeable) * mmap.PAGESIZE  # Speculative pages are in both counts.
+    # Speculative pages are counted both as free and as file-backed.
+    return int(free + file_backed - speculative + purgeable) * mmap.PAGESIZE
 
 
 def wired_limit_mb() -> int | None:
@@ -83,6 +87,7 @@ def physical_footprint_bytes(pid: int) -> int | None:
     """Return the memory charged to a process. Unlike RSS, it includes Metal buffers."""
     usage = ctypes.create_string_buffer(_RUSAGE_FOOTPRINT.size)
     library = _libsystem()
-    if library is None or library.proc_pid_rusage(pid, _RUSAGE_INFO_V0, usage):
+    if library is None:
         return None
-    return int(_RUSAGE_FOOTPRINT.unpack(usage.raw)[0])
+    error_code = library.proc_pid_rusage(pid, _RUSAGE_INFO_V0, usage)
+    return None if error_code else int(_RUSAGE_FOOTPRINT.unpack(usage.raw)[0])

@@ -35,16 +35,17 @@ class RunnerProcess:
 
 
 @dataclass(slots=True)
-class _NvidiaReading:
-    at: float
+class _NvidiaSample:
+    queried_at: float
     free_bytes: Mapping[str, int | None] = field(default_factory=dict[str, int | None])
     process_bytes: Mapping[tuple[str, int], int] = field(default_factory=dict[tuple[str, int], int])
 
 
 class MemoryMonitor:
-    """Reports memory so that a loaded model is not counted twice, as foreign use and as a reservation.
+    """Reports memory so that a loaded model is not counted twice, as other programs' use and as a reservation.
 
-    Where a driver cannot attribute memory to processes, it keeps the figure from before the runner started.
+    Where a driver cannot attribute memory to processes, the monitor falls back on a baseline: the memory that was free
+    without this node's runners, when that was last known.
     """
 
     def __init__(
@@ -54,32 +55,31 @@ class MemoryMonitor:
         self._root = root
         self._clock = clock
         self._host_id = read_host_id(root)
-        self._unloaded_bytes = {gpu.device_id: gpu.free_bytes for gpu in inventory.gpus}
-        """What each GPU has free without this node's runners."""
-        self._unloaded_ram_bytes = 0
-        self._busy_ids: set[str] = set()
-        self._nvidia = _NvidiaReading(clock())
+        self._baseline_free_vram = {gpu.device_id: gpu.free_bytes for gpu in inventory.gpus}
+        self._baseline_free_ram = 0
+        self._busy_gpu_ids: set[str] = set()
+        self._last_query = _NvidiaSample(clock())
 
     def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
-        """Return the host, given its available RAM.
+        """Return the host's free RAM, together with the RAM that this node's runners use.
 
-        The runners are charged their RSS. If they may also hold RAM that it omits, they are charged the rest of the
-        drop in free RAM since the last reading without such runners, up to what they may hold.
+        That use is the sum of their RSS. GPU runners may also hold RAM that RSS omits. They are then charged the drop
+        in free RAM below the baseline that RSS does not explain, up to the most that they may hold.
         """
-        resident = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
-        runner_bytes = sum(resident)
-        max_hidden_bytes = sum(map(self._bound_hidden_bytes, runners, resident))
-        if max_hidden_bytes:
-            unexplained_bytes = max(0, self._unloaded_ram_bytes - free_bytes - runner_bytes)
-            runner_bytes += min(max_hidden_bytes, unexplained_bytes)
+        rss_per_runner = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
+        runner_bytes = sum(rss_per_runner)
+        max_outside_rss = sum(map(self._max_bytes_outside_rss, runners, rss_per_runner))
+        if max_outside_rss:
+            unexplained_bytes = max(0, self._baseline_free_ram - free_bytes - runner_bytes)
+            runner_bytes += min(max_outside_rss, unexplained_bytes)
         else:
-            self._unloaded_ram_bytes = free_bytes + runner_bytes
+            self._baseline_free_ram = free_bytes + runner_bytes
         return Host(host_id=self._host_id, free_bytes=free_bytes, runner_bytes=runner_bytes)
 
-    def _bound_hidden_bytes(self, runner: RunnerProcess, resident_bytes: int) -> int:
-        """Return how much of a drop in free RAM may be a runner's, although its RSS does not show it.
+    def _max_bytes_outside_rss(self, runner: RunnerProcess, resident_bytes: int) -> int:
+        """Return the most RAM that a runner's reservation lets it hold without its RSS showing it.
 
-        Except on macOS, RSS omits the buffers of an integrated GPU, and the RAM that a driver pins for a card.
+        Except on macOS, RSS omits the buffers of an integrated GPU, and the RAM that a driver pins for a discrete one.
         """
         device_bytes = runner.device_bytes or {}
         gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in device_bytes and gpu.vendor not in ("", "Apple")]
@@ -92,17 +92,21 @@ class MemoryMonitor:
     def read_devices(
         self, runners: Sequence[RunnerProcess], *, has_mlx_gpu: bool, shared_bytes: int
     ) -> tuple[Device, ...]:
-        """Return the devices. `shared_bytes` is the most RAM that one of them may use, unless it knows better."""
+        """Return each GPU with its free memory and the memory that `runners` use on it.
+
+        `has_mlx_gpu` says whether MLX has a GPU backend. `shared_bytes` caps the size of a GPU that shares host RAM.
+        """
         gpus = self.inventory.gpus
         mlx_gpu = find_mlx_gpu(gpus) if has_mlx_gpu else None
         usable_cards = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
-        previous_busy_ids = self._busy_ids
-        self._busy_ids = {gpu.device_id for gpu in usable_cards if any(runner.uses(gpu) for runner in runners)}
-        nvidia_cards = [gpu for gpu in usable_cards if gpu.uuid]
+        previous_busy_ids = self._busy_gpu_ids
+        self._busy_gpu_ids = {gpu.device_id for gpu in usable_cards if any(runner.uses(gpu) for runner in runners)}
+        nvidia_cards = [gpu for gpu in usable_cards if gpu.uuid]  # Only NVIDIA cards have a UUID.
         self._query_nvidia(nvidia_cards, previous_busy_ids)
+
         devices = []
         for gpu in gpus:
-            if gpu.shares_ram:  # The host reports the use.
+            if gpu.shares_ram:  # `read_host` accounts for its use. A size of 0 is unknown.
                 memory_bytes = free_bytes = min(gpu.memory_bytes or shared_bytes, shared_bytes)
                 runner_bytes = 0
             else:
@@ -126,37 +130,44 @@ class MemoryMonitor:
             )
         return tuple(devices)
 
-    def _query_nvidia(self, cards: Sequence[Gpu], was_busy: set[str]) -> None:
-        """Run nvidia-smi if a card is busy or an idle query is due. Otherwise clear the figures of the last query."""
+    def _query_nvidia(self, cards: Sequence[Gpu], previous_busy_ids: set[str]) -> None:
+        """Store nvidia-smi's figures in `_last_query` if a runner uses one of `cards`. Otherwise clear the figures.
+
+        Unused cards are queried only every `IDLE_QUERY_SECONDS`, because a query keeps them awake. That query is
+        skipped while all are suspended, and right after a GPU was busy, when its memory may not be freed yet.
+        """
         now = self._clock()
-        self._nvidia = _NvidiaReading(self._nvidia.at)
-        is_busy = any(card.device_id in self._busy_ids for card in cards)
+        self._last_query = _NvidiaSample(self._last_query.queried_at)
+        is_busy = any(card.device_id in self._busy_gpu_ids for card in cards)
         is_awake = any(not is_suspended(card.pci_address, self._root) for card in cards)
-        is_idle_query_due = is_awake and not was_busy and now - self._nvidia.at >= IDLE_QUERY_SECONDS
+        seconds_since_query = now - self._last_query.queried_at
+        is_idle_query_due = is_awake and not previous_busy_ids and seconds_since_query >= IDLE_QUERY_SECONDS
         if is_busy or is_idle_query_due:
             free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
             process_bytes = read_process_bytes(self._root) if is_busy else {}
-            self._nvidia = _NvidiaReading(now, free_bytes, process_bytes)
+            self._last_query = _NvidiaSample(now, free_bytes, process_bytes)
 
     def _read_usage(self, gpu: Gpu, runners: Sequence[RunnerProcess], *, was_busy: bool) -> tuple[int, int]:
         """Return the free bytes of a discrete GPU, and the bytes that `runners` use on it.
 
-        If their use is unknown, return what was free without them, and 0.
+        If either is unknown, return the baseline and 0, as if no runner were loaded. Otherwise update the baseline.
         """
-        if gpu.uuid:
-            free_bytes = self._nvidia.free_bytes.get(gpu.uuid)
+        if gpu.uuid:  # An NVIDIA card.
+            free_bytes = self._last_query.free_bytes.get(gpu.uuid)
         else:
             free_bytes = read_free_vram_bytes(gpu.pci_address, self._root)
+        process_bytes = self._last_query.process_bytes
         bytes_per_runner = [
-            sum(self._nvidia.process_bytes.get((gpu.uuid, process.pid), 0) for process in _process_tree(runner.pid))
+            sum(process_bytes.get((gpu.uuid, process.pid), 0) for process in _process_tree(runner.pid))
             for runner in runners
         ]
         # A driver may take a moment to free the memory of a runner that has just exited.
         has_just_exited = was_busy and not runners
-        if free_bytes is None or not all(bytes_per_runner) or has_just_exited:
-            return self._unloaded_bytes[gpu.device_id], 0
+        has_unmeasured_runner = 0 in bytes_per_runner
+        if free_bytes is None or has_unmeasured_runner or has_just_exited:
+            return self._baseline_free_vram[gpu.device_id], 0
         runner_bytes = sum(bytes_per_runner)
-        self._unloaded_bytes[gpu.device_id] = free_bytes + runner_bytes
+        self._baseline_free_vram[gpu.device_id] = free_bytes + runner_bytes
         return free_bytes, runner_bytes
 
 
@@ -178,4 +189,6 @@ def _resident_bytes(process: psutil.Process) -> int:
     except psutil.Error:
         return 0
     # On macOS, RSS omits Metal buffers, and the footprint omits the mapped file that holds llama.cpp's weights.
-    return max(physical_footprint_bytes(process.pid) or 0, int(memory.rss) - int(getattr(memory, "shared", 0)))
+    footprint_bytes = physical_footprint_bytes(process.pid) or 0
+    private_rss_bytes = int(memory.rss) - int(getattr(memory, "shared", 0))
+    return max(footprint_bytes, private_rss_bytes)

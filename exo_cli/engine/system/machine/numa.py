@@ -31,7 +31,10 @@ def list_numa_nodes(root: Path = ROOT) -> list[int]:
 
 
 def interleave_memory(root: Path = ROOT) -> None:
-    """Interleave what this thread and its later threads and children allocate, unless it already has a policy."""
+    """Interleave the future allocations of this thread, and of threads and children it starts, across NUMA nodes.
+
+    Do nothing if there is only one node, or if the thread already has a memory policy.
+    """
     nodes = list_numa_nodes(root)
     if len(nodes) < 2:
         return
@@ -45,19 +48,19 @@ def interleave_memory(root: Path = ROOT) -> None:
 
 
 def spread_pages(addresses: Sequence[int]) -> None:
-    """Move the pages at these addresses to each node in turn, if this thread interleaves its memory."""
+    """Move the pages at `addresses` to the NUMA nodes round-robin, if this thread's memory policy is to interleave."""
     try:
         mode, nodes = _read_policy()
     except OSError:
-        return  # `interleave_memory` has said so, if it matters.
+        return  # On a machine with several nodes, `interleave_memory` has already reported this error.
     if mode != _MPOL_INTERLEAVE:
         return
     count = len(addresses)
     pages = (ctypes.c_void_p * count)(*addresses)
     statuses = (ctypes.c_int * count)()
-    targets = (ctypes.c_int * count)(*(nodes[index % len(nodes)] for index in range(count)))
+    target_nodes = (ctypes.c_int * count)(*(nodes[index % len(nodes)] for index in range(count)))
     try:
-        _call("move_pages", 0, count, pages, targets, statuses, _MPOL_MF_MOVE)
+        _call("move_pages", 0, count, pages, target_nodes, statuses, _MPOL_MF_MOVE)  # PID 0 is this process.
     except OSError as error:
         sys.stderr.write(f"note: huge pages are not interleaved across NUMA nodes: {error.strerror}\n")
 
@@ -76,7 +79,7 @@ def _call(name: str, *arguments: object) -> None:
     numbers = _SYSCALLS.get(platform.machine())
     if platform.system() != "Linux" or numbers is None:
         raise OSError(0, "unsupported platform")
-    words = [ctypes.c_long(value) if isinstance(value, int) else value for value in (numbers[name], *arguments)]
-    if ctypes.CDLL(None, use_errno=True).syscall(*words) < 0:
+    c_arguments = [ctypes.c_long(value) if isinstance(value, int) else value for value in (numbers[name], *arguments)]
+    if ctypes.CDLL(None, use_errno=True).syscall(*c_arguments) < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

@@ -44,7 +44,7 @@ class CpuQuota:
 
 
 def read_paging(pids: Iterable[int], root: Path = ROOT) -> dict[str, PagingCounters]:
-    """Return the counters of `MACHINE` and, by path, of each cgroup of the processes that has reached its limit."""
+    """Return paging counters by scope: `MACHINE`, and the path of each cgroup of `pids` that has reached its limit."""
     counters = dict[str, PagingCounters]()
     if machine := _read_machine_paging(root):
         counters[MACHINE] = machine
@@ -93,22 +93,26 @@ def read_oom_kills(pids: Iterable[int], root: Path = ROOT) -> dict[str, int]:
 
 
 def describe_oom_kill(samples: Iterable[Mapping[str, int]], root: Path = ROOT) -> str | None:
-    """Describe the shortage if the kernel has killed a process since any of the samples of `read_oom_kills`."""
+    """Return an out-of-memory message if the kernel's OOM killer has run since `samples` were taken, else None.
+
+    `samples` are results of `read_oom_kills`, oldest first. The message names the tightest memory limit of the affected
+    cgroups, if they have one.
+    """
     earliest_counts = dict[str, int]()
     for sample in samples:
         for scope, count in sample.items():
             earliest_counts.setdefault(scope, count)
-    scopes = [scope for scope, count in earliest_counts.items() if _read_oom_kills(scope, root) > count]
-    if not scopes:
+    scopes_with_kills = [scope for scope, count in earliest_counts.items() if _read_oom_kills(scope, root) > count]
+    if not scopes_with_kills:
         return None
-    cgroups = [Path(scope) for scope in scopes if scope != MACHINE]
+    cgroups = [Path(scope) for scope in scopes_with_kills if scope != MACHINE]
     # cgroup v1 counts a kill only in the victim's own cgroup, although the limit may be an ancestor's.
     directories = {directory for cgroup in cgroups for directory in (cgroup, *cgroup.parents)}
-    files = (directory / name for directory in directories for name in ("memory.max", "memory.limit_in_bytes"))
-    limit = min(filter(None, map(read_int, files)), default=_NO_LIMIT_BYTES)
-    if limit >= _NO_LIMIT_BYTES:
+    limit_files = (directory / name for directory in directories for name in ("memory.max", "memory.limit_in_bytes"))
+    tightest_limit = min(filter(None, map(read_int, limit_files)), default=_NO_LIMIT_BYTES)
+    if tightest_limit >= _NO_LIMIT_BYTES:
         return "out of memory"
-    return f"out of memory under a cgroup limit of {format_bytes(limit)}"
+    return f"out of memory under a cgroup limit of {format_bytes(tightest_limit)}"
 
 
 def _read_oom_kills(scope: str, root: Path) -> int:
@@ -132,7 +136,7 @@ def _read_machine_paging(root: Path) -> PagingCounters | None:
     for name, value in _VMSTAT_COUNTER.findall(text):
         totals[name] += int(value)
     return PagingCounters(
-        reclaims=totals["pageoutrun"] + totals["allocstall"],
+        reclaims=totals["pageoutrun"] + totals["allocstall"],  # By kswapd, and direct.
         major_faults=totals["pgmajfault"],
         refaulted_bytes=totals["workingset_refault"] * mmap.PAGESIZE,
         swapped_in_bytes=totals["pswpin"] * mmap.PAGESIZE,

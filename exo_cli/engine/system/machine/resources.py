@@ -32,13 +32,13 @@ def memory_cgroup_id(root: Path = ROOT) -> int | None:
     Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
     """
     host_bytes, _ = host_memory_bytes(root)
-    tightest = host_bytes - 1
+    tightest_limit = host_bytes - 1  # Only a limit below the host's RAM counts.
     inode = None
     for directory in cgroup_dirs(root, "memory"):  # From the innermost outward.
         for limit_name, _, _ in _CGROUP_MEMORY_FILES:
             limit = read_int(directory / limit_name)
-            if limit is not None and limit <= tightest:
-                tightest = limit
+            if limit is not None and limit <= tightest_limit:
+                tightest_limit = limit
                 inode = directory.stat().st_ino
     return inode
 
@@ -85,14 +85,14 @@ def host_memory_bytes(root: Path) -> tuple[int, int]:
 
 
 def _cgroup_memory_limits(root: Path) -> Iterator[tuple[int, int]]:
-    """Yield (limit, used) bytes for each cgroup that has a memory limit."""
+    """Yield (limit, used) bytes for each cgroup that has a memory limit. Reclaimable caches do not count as used."""
     for directory in cgroup_dirs(root, "memory"):
-        for limit_name, used_name, cached_names in _CGROUP_MEMORY_FILES:
+        for limit_name, used_name, reclaimable_names in _CGROUP_MEMORY_FILES:
             limit = read_int(directory / limit_name)
             used = read_int(directory / used_name)
             if limit is not None:
                 counters = read_stat_file(directory / "memory.stat")
-                reclaimable = sum(counters.get(name, 0) for name in cached_names)
+                reclaimable = sum(counters.get(name, 0) for name in reclaimable_names)
                 yield limit, max(0, (used or 0) - reclaimable)
 
 
@@ -102,7 +102,7 @@ def _cgroup_cpu_quotas(root: Path) -> Iterator[float]:
 
 def read_cpu_quota(directory: Path) -> float | None:
     """Return the number of CPUs that a cgroup may use, or None if it has no quota."""
-    with suppress(OSError, ValueError, ZeroDivisionError):  # cgroup v2 has "max" for no quota.
+    with suppress(OSError, ValueError, ZeroDivisionError):  # cgroup v2, where "max" (no quota) raises ValueError
         quota, period = (directory / "cpu.max").read_text().split()
         return int(quota) / int(period)
     quota_us = read_int(directory / "cpu.cfs_quota_us")  # cgroup v1
@@ -113,7 +113,7 @@ def read_cpu_quota(directory: Path) -> float | None:
 
 
 def is_frozen(pid: int, root: Path = ROOT) -> bool:
-    """Return whether the cgroup freezer holds a process."""
+    """Return whether a process is suspended by the cgroup freezer, of either v1 or v2."""
     with suppress(OSError):
         if (root / f"proc/{pid}/cgroup").read_bytes() == (root / "proc/self/cgroup").read_bytes():
             return False  # It shares the cgroups of this process, which is running.
@@ -127,7 +127,10 @@ def is_frozen(pid: int, root: Path = ROOT) -> bool:
 
 
 def cgroup_dirs(root: Path, controller: str, pid: int | None = None) -> Iterator[Path]:
-    """Yield the directories of a process's v1 and v2 cgroups and their visible ancestors, by default for this one."""
+    """Yield the cgroup directories of process `pid` (default: this one), from its own cgroup up to the mount's root.
+
+    This covers the v1 hierarchy that has `controller`, and the v2 hierarchy, whose line lists no controllers.
+    """
     try:
         lines = (root / f"proc/{pid or 'self'}/cgroup").read_text().splitlines()
     except OSError:
@@ -138,7 +141,7 @@ def cgroup_dirs(root: Path, controller: str, pid: int | None = None) -> Iterator
             continue
         mount = root / "sys/fs/cgroup" / controllers if controllers else root / "sys/fs/cgroup"
         # A container often sees the host's path, although only the root directory exists in its mount.
-        directory = (mount / path.lstrip("/")) if ".." not in path else mount
+        directory = mount if ".." in path else mount / path.lstrip("/")
         while directory != mount:
             yield directory
             directory = directory.parent

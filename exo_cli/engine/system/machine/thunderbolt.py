@@ -57,7 +57,10 @@ def run_tool(command: str) -> str:
 
 
 def detect_rdma(*, has_jaccl: bool, address: str = "", run: Callable[[str], str] = run_tool) -> RdmaStatus:
-    """Inspect this machine. `has_jaccl` describes its MLX build, and `address` is the node's advertised one."""
+    """Return the Thunderbolt ports that are ready for RDMA, and the problems that rule out the others or all of them.
+
+    `has_jaccl` says whether MLX has jaccl, its RDMA backend. `address` is the node's advertised address.
+    """
     os_version = platform.mac_ver()[0]
     version_numbers = tuple(map(int, re.findall("[0-9]+", os_version)))
     is_ipv6 = address.startswith("[")
@@ -81,32 +84,35 @@ def detect_rdma(*, has_jaccl: bool, address: str = "", run: Callable[[str], str]
 def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | Diagnostic]:
     """Yield, for each cable to another host, its RDMA port or the reason why it has none."""
     hardware_ports = run("networksetup -listallhardwareports")
-    devices = run("ibv_devices").split()
-    interfaces = dict(re.findall(r"Hardware Port: Thunderbolt (\d+)\s+Device: (\w{1,16})", hardware_ports))
+    rdma_devices = run("ibv_devices").split()
+    interface_by_receptacle = dict(re.findall(r"Hardware Port: Thunderbolt (\d+)\s+Device: (\w{1,16})", hardware_ports))
     # ifconfig prints each interface's name at the start of a line, and indents its other lines.
-    configs: dict[str, str] = dict(re.findall(r"(?m)^(\w+):(.*(?:\n[ \t].*)*)", run("ifconfig -a")))
-    bridges = dict[str, str]()  # By member interface.
-    for name, config in configs.items():
+    ifconfig_by_interface: dict[str, str] = dict(re.findall(r"(?m)^(\w+):(.*(?:\n[ \t].*)*)", run("ifconfig -a")))
+    bridge_by_member = dict[str, str]()
+    for name, config in ifconfig_by_interface.items():
         if "<UP," in config:
-            bridges |= dict.fromkeys(re.findall(r"member: (\w+)", config), name)
+            bridge_by_member |= dict.fromkeys(re.findall(r"member: (\w+)", config), name)
+
     cables = _parse_cables(run(f"{_LIST_PORTS} -json"))
     for cable in sorted(cables, key=lambda cable: cable.receptacle):
-        interface = interfaces.get(cable.receptacle)
+        interface = interface_by_receptacle.get(cable.receptacle)
         port = f"Thunderbolt port {cable.receptacle}"
         if cable.gigabits is not None and cable.gigabits < _THUNDERBOLT_5_GIGABITS:
             yield Diagnostic(f"{port} runs at {cable.gigabits} Gb/s; RDMA requires Thunderbolt 5", _LIST_PORTS)
-        elif interface is None or f"rdma_{interface}" not in devices:
+        elif interface is None or f"rdma_{interface}" not in rdma_devices:
             yield Diagnostic(f"{port} has no RDMA device", "ibv_devices")
-        elif interface in bridges:
-            yield Diagnostic(f"{port} is part of Thunderbolt Bridge", f"sudo ifconfig {bridges[interface]} down")
-        elif not re.search(r"\sinet \d", configs.get(interface, "")):
+        elif interface in bridge_by_member:
+            yield Diagnostic(
+                f"{port} is part of Thunderbolt Bridge", f"sudo ifconfig {bridge_by_member[interface]} down"
+            )
+        elif not re.search(r"\sinet \d", ifconfig_by_interface.get(interface, "")):
             yield Diagnostic(f"{port} has no IPv4 address", f"sudo ipconfig set {interface} DHCP")
         else:
             yield RdmaPort(device=f"rdma_{interface}", uuid=cable.uuid[:64], peer_uuid=cable.peer_uuid[:64])
 
 
 def _parse_cables(report: str) -> Iterator[_Cable]:
-    """Yield the ports that lead to another host. Docks and drives have no domain UUID."""
+    """Yield the cables to other hosts in system_profiler's JSON report. Docks and drives have no domain UUID."""
     try:
         buses = list(json.loads(report)["SPThunderboltDataType"])
     except (ValueError, LookupError, TypeError):
@@ -114,9 +120,10 @@ def _parse_cables(report: str) -> Iterator[_Cable]:
     for bus in buses:
         match bus:
             case {"domain_uuid_key": str(uuid), "receptacle_1_tag": dict(tag), "_items": list(items)}:
-                peers = (item.get("domain_uuid_key") for item in items if isinstance(item, dict))
-                if peer := next(filter(None, peers), None):
+                peer_uuids = (item.get("domain_uuid_key") for item in items if isinstance(item, dict))
+                if peer_uuid := next(filter(None, peer_uuids), None):
                     speeds = map(int, re.findall(r"\d+", str(tag.get("current_speed_key"))))
-                    yield _Cable(str(tag.get("receptacle_id_key")), uuid, str(peer), max(speeds, default=None))
+                    receptacle = str(tag.get("receptacle_id_key"))
+                    yield _Cable(receptacle, uuid, str(peer_uuid), gigabits=max(speeds, default=None))
             case _:
                 continue

@@ -34,23 +34,23 @@ class Package:
     def read_build(self) -> str | None:
         """Return the current build ID, or None if the source is unreadable. Unchanged files are not read again."""
         try:
-            files = sorted(_stat_sources(str(self._root)))
-            signature = hash(tuple(files))
+            file_stats = sorted(_stat_sources(str(self._root)))
+            signature = hash(tuple(file_stats))
             cached = self._cached
             if cached is None or cached.signature != signature:
-                cached = _CachedBuild(signature, self._hash_sources([path for path, *_ in files]))
+                cached = _CachedBuild(signature, self._hash_sources([path for path, *_ in file_stats]))
                 self._cached = cached
         except OSError:
             return None
         return cached.build
 
     def describe_change(self) -> str | None:
-        """Describe how the installed build differs from the running one, or return None if it does not."""
+        """Describe how the installed build differs from the running one. Return None if it is the same or unknown."""
         current = self.read_build()
         if self.build is None or current == self.build:
             return None
         if current is None and self._root.exists():
-            return None  # an error such as EMFILE says nothing about the files
+            return None  # The source is unreadable, e.g. because of EMFILE, which does not mean that it has changed.
         installed = f"build {current} is installed" if current else "the package was removed"
         return f"the node runs build {self.build}, but {installed}"
 

@@ -25,7 +25,10 @@ def discover_engine_plugins() -> dict[str, EntryPoint]:
 
 
 def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
-    """Return `engine:capability` for each plugin among `engines` that is also in `exo.engines.v1.<capability>`."""
+    """Return `engine:capability` for each capability that a plugin among `engines` declares.
+
+    A plugin declares one with an entry point of its own name in the group `exo.engines.v1.<capability>`.
+    """
     plugins = set(engines) - ENGINES.keys()
     if not plugins:
         return ()
@@ -37,9 +40,10 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 
 
 def validate_engine(engine: str) -> str | None:
-    """Return an error message if `engine` is unknown on this machine, else None."""
+    """Return an error message if the spec `engine` (`name[:argument]`) is unknown on this machine, else None."""
     name, _, argument = engine.partition(":")
-    if (argument and not reads_model_files(name)) or engine in (AUTO, "llamacpp", "mlx"):
+    is_test_engine = bool(argument) and not reads_model_files(name)  # `scripted:ARGUMENT`, which loads no model
+    if is_test_engine or engine in (AUTO, "llamacpp", "mlx"):
         return None
     if name not in ENGINES and name in discover_engine_plugins():
         return None

@@ -70,21 +70,26 @@ def resolve_install_hint(hint: str) -> str:
 
 
 def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
-    """Return the command that installs exo-cli from its source with `extras`, keeping a uv tool's other packages."""
+    """Return the command that installs exo-cli with `extras` from the path or URL that it originally came from.
+
+    For a uv tool, the command also repeats the installed extras and plugins, since `uv tool install` removes the rest.
+    If the source is unknown, the command has a placeholder for the path of a checkout.
+    """
     options: list[str] = []
     if reinstall:
         options += ["--reinstall-package", PACKAGE] if _installed_by_uv() else ["--force-reinstall"]
-    # `uv tool install` removes every extra and plugin that the command does not repeat.
-    tool_requirements = _uv_tool_requirements()
+
+    tool_requirements = _uv_tool_requirements()  # Empty unless exo-cli is installed as a uv tool.
     for requirement in [*tool_requirements, *_list_added_plugins(tool_requirements)]:
         name = requirement["name"]
         installed_extras = set(requirement.get("extras", ()))
         if name != PACKAGE:
             options += _plugin_options(name, installed_extras, requirement.get("specifier", ""))
             continue
-        if extras & _BACKEND_EXTRAS:  # Both backends ship the same library file, so one replaces the other.
+        if extras & _BACKEND_EXTRAS:  # MLX's backends ship the same library file, so a new one replaces the old.
             installed_extras -= _BACKEND_EXTRAS
         extras = extras | installed_extras
+
     source = _source_arguments(PACKAGE, extras)
     options += source or [f".{_format_extras(extras)}"]
     command = shlex.join(["uv", "tool", "install", *options]) if tool_requirements else pip_command("install", *options)
@@ -97,11 +102,15 @@ def _plugin_options(name: str, extras: Collection[str], specifier: str) -> list[
     if not source:
         return ["--with", name + _format_extras(extras) + specifier]
     flag = "--with-editable" if source[0] == "--editable" else "--with"
-    return [flag, source[-1]]
+    requirement = source[-1]
+    return [flag, requirement]
 
 
 def _source_arguments(package: str, extras: Collection[str]) -> list[str] | None:
-    """Return installer arguments for the path or URL a package came from, or None if it is unknown or deleted."""
+    """Return the pip arguments that install `package` with `extras` from the path or URL in its `direct_url.json`.
+
+    The result is `[REQUIREMENT]` or `["--editable", PATH]`, or None if the origin is unknown or has been deleted.
+    """
     from urllib.parse import unquote, urlsplit
 
     try:
@@ -128,6 +137,7 @@ def _format_extras(extras: Collection[str]) -> str:
 
 
 def _uv_tool_requirements() -> list[dict[str, Any]]:
+    """Return the requirements in the receipt of `uv tool install`, or [] if this environment is not a uv tool."""
     import tomllib
 
     try:

@@ -1,4 +1,4 @@
-"""Say whether a node can take part in a split with its llama.cpp build."""
+"""Detect whether a node's llama.cpp build can serve a part of a model that is split over llama.cpp's RPC."""
 
 import os
 import re
@@ -14,7 +14,7 @@ _VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit
 
 
 def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users: bool) -> LlamaRpcFacts | None:
-    """Return a node's RPC facts, or None if its build has no RPC server."""
+    """Return the version and exposure of the RPC server beside `llama_server`, or None if there is no such server."""
     if llama_server is None or find_rpc_server(llama_server) is None:
         return None
     build, commit = _read_build(llama_server, file_stamp(llama_server))
@@ -28,7 +28,10 @@ def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users
 
 @lru_cache(maxsize=2)
 def _read_build(llama_server: Path, _stamp: tuple[int, ...]) -> tuple[str, str | None]:
-    """Return the name of a build, and its commit unless that is the name."""
+    """Run `--version` and return the build's name and commit. `_stamp` only keys the cache.
+
+    The commit is None if it is unknown, or if it already serves as the name because the build has no number.
+    """
     try:
         version_text = run_listing(build_command(llama_server, "--version"), with_stderr=True)
     except OSError:
@@ -41,10 +44,10 @@ def _read_build(llama_server: Path, _stamp: tuple[int, ...]) -> tuple[str, str |
 
 
 def parse_build(version_text: str) -> str:
-    """Return a name such as `b9222`. A build from an archive or a shallow clone has at most a commit."""
+    """Return the build's name in `--version` output: its number, as in `b9222`, else its commit or `UNKNOWN_BUILD`."""
     if (match := _VERSION.search(version_text)) is None:
         return UNKNOWN_BUILD
-    has_build_number = int(match["number"]) > 1
+    has_build_number = int(match["number"]) > 1  # A build from an archive or a shallow clone reports 0 or 1.
     return f"b{match['number']}" if has_build_number else match["commit"]
 
 

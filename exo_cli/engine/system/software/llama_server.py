@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -87,14 +88,15 @@ def find_llama_server() -> Path | None:
     program = locate_program(setting)
     if program is None or setting != AUTO:
         return program
-    build = choose_build(setting)
+    build = choose_build(setting)  # With `auto`, the wheel may still beat the program that was found.
     return build.program if build else None
 
 
 def locate_program(setting: str | None = None) -> Path | None:
-    """Return the program that `setting` (by default `EXO_LLAMA_SERVER`) names, or for `auto` the first there is.
+    """Return the path of the llama.cpp program that `setting` (by default `EXO_LLAMA_SERVER`) names.
 
-    That is the build that exo has installed, else `llama-server` or `llama` on PATH.
+    `auto` takes the build that exo has installed, else `llama-server` or `llama` on PATH. The result is None for
+    `wheel`, and for `auto` if there is no program.
 
     Raises:
         UsageError: The named program is missing.
@@ -142,7 +144,8 @@ def build_command(program: Path, *arguments: str) -> list[str]:
 def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | None:
     """Return the build for a value of `--llama-server`, or None if none is installed. Raises UsageError.
 
-    A configured or installed program always wins. One on PATH replaces the wheel only if it is recent and ranks higher.
+    A program that the setting names, or that exo has installed, always wins. One that was merely found on PATH replaces
+    a working wheel only if it is recent enough and ranks higher, mainly by the GPUs that it drives.
     """
     setting = resolve_setting(setting)
     program = locate_program(setting)
@@ -152,15 +155,16 @@ def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | 
     wheel = None if always_wins else _inspect_wheel()
     if wheel is None:
         return _inspect_program(program, file_stamp(program))
-    if sys.platform == "darwin" and find_rpc_server(program) is None:  # The wheel drives a Mac's only GPU.
+    # The wheel already drives a Mac's only GPU, so there a program can win only by having an RPC server.
+    if sys.platform == "darwin" and find_rpc_server(program) is None:
         return wheel
-    server = _inspect_program(program, file_stamp(program))
-    if server.fault:
+    program_build = _inspect_program(program, file_stamp(program))
+    if program_build.fault:
         return wheel
     if wheel.fault:
-        return server
-    is_better = _rank(server, root) > _rank(wheel, root) and _is_supported(program, file_stamp(program))
-    return server if is_better else wheel
+        return program_build
+    is_better = _rank(program_build, root) > _rank(wheel, root) and _is_recent_enough(program, file_stamp(program))
+    return program_build if is_better else wheel
 
 
 class _Rank(NamedTuple):
@@ -171,14 +175,17 @@ class _Rank(NamedTuple):
 
 
 def _rank(build: LlamaBuild, root: Path) -> _Rank:
-    """Return the sort key of a build. Its cards are those of the backend with the most, since several may list one.
+    """Return a sort key that is higher for the better build, first by the number of discrete GPUs that it drives.
 
-    The name of an integrated GPU may look like that of a card, so sysfs limits the count if it knows of any card.
+    Several backends may list the same card, so only the backend with the most cards counts. An integrated GPU's name
+    may look like a card's, so the count is capped at the number of cards in sysfs, if that lists any.
     """
-    backends = [device.name.rstrip("0123456789") for device in build.devices if not device.looks_integrated]
-    n_cards = max(map(backends.count, backends), default=0)
+    backends = (device.name.rstrip("0123456789") for device in build.devices if not device.looks_integrated)
+    n_cards_by_backend = Counter(backends)
+    n_cards = max(n_cards_by_backend.values(), default=0)
+    n_sysfs_cards = count_pci_cards(root)
     return _Rank(
-        n_cards=min(n_cards, count_pci_cards(root) or n_cards),
+        n_cards=min(n_cards, n_sysfs_cards) if n_sysfs_cards else n_cards,
         has_gpu=bool(build.devices),
         has_native_backend=any(not device.name.startswith("Vulkan") for device in build.devices),
         has_rpc=build.program is not None and find_rpc_server(build.program) is not None,
@@ -186,7 +193,8 @@ def _rank(build: LlamaBuild, root: Path) -> _Rank:
 
 
 @lru_cache(maxsize=8)
-def _is_supported(program: Path, _stamp: tuple[int, ...]) -> bool:
+def _is_recent_enough(program: Path, _stamp: tuple[int, ...]) -> bool:
+    """Return whether the program's `--help` lists one of `VERSION_MARKERS`. `_stamp` only keys the cache."""
     try:
         help_text = run_listing(build_command(program, "--help"))
     except OSError:
@@ -205,7 +213,10 @@ def file_stamp(file: Path) -> tuple[int, ...]:
 
 @lru_cache(maxsize=8)
 def _inspect_program(program: Path, _stamp: tuple[int, ...]) -> LlamaBuild:
-    """Run the program once per process and version of its file. Cards and drivers may change between processes."""
+    """Run `--list-devices` and return the program's build with its GPUs, or with a `fault` if that fails.
+
+    The result is cached by the file's `_stamp`, but only in memory: cards and drivers may change between processes.
+    """
     try:
         output = run_listing(build_command(program, "--list-devices"))
     except OSError as error:
@@ -221,15 +232,17 @@ def _inspect_program(program: Path, _stamp: tuple[int, ...]) -> LlamaBuild:
 
 
 def _inspect_wheel() -> LlamaBuild | None:
+    """Return the xllamacpp wheel's build with its GPUs, or None if the wheel is not installed."""
     if (spec := find_spec("xllamacpp")) is None:
         return None
     if sys.platform == "darwin":  # Listing a Metal device may compile its shaders, which can outlast the timeout.
-        return LlamaBuild(None, (LlamaDevice("MTL0", "Apple GPU", 0, 0),))
+        return LlamaBuild(program=None, devices=(LlamaDevice("MTL0", "Apple GPU", memory_bytes=0, free_bytes=0),))
     return _list_wheel_devices(file_stamp(Path(spec.origin or "")))
 
 
 @lru_cache(maxsize=2)
 def _list_wheel_devices(_stamp: tuple[int, ...]) -> LlamaBuild:
+    """List the wheel's GPUs in a subprocess, whose last line of output is JSON. `_stamp` only keys the cache."""
     try:
         last_line = run_listing(WHEEL_LIST_COMMAND).strip().rpartition("\n")[2]
         rows = json.loads(last_line)

@@ -17,9 +17,10 @@ class Implementation(NamedTuple):
 
 
 def find_implementation(model_type: str) -> Implementation | None:
-    """Return the implementation of a type, preferring mlx-lm. `TYPE_text` falls back on the language model of `TYPE`.
+    """Return the installed library that implements `model_type`, preferring mlx-lm, or None if neither does.
 
-    mlx-vlm also has encoders and diffusion models, which only building them tells apart.
+    A type `NAME_text` falls back on the language model of the multimodal type `NAME`. A match in mlx-vlm may also be an
+    encoder or a diffusion model, which cannot be told without building it.
     """
     libraries: tuple[Library, ...] = ("mlx_lm", "mlx_vlm")
     for library in libraries:
@@ -37,9 +38,10 @@ def runs_on_mlx_vlm(model_type: str) -> bool:
 
 
 def list_model_types(library: Library) -> frozenset[str]:
-    """Return a library's model modules and the names that it maps to them, or nothing if it is not installed.
+    """Return the model types that a library implements, or an empty set if it is not installed.
 
-    The result is not cached, so that a running node sees a library that has been installed or upgraded.
+    They are its model modules plus the aliases in its `MODEL_REMAPPING`, read from the source without importing it. The
+    result is not cached, so that a running node sees a library that has been installed or upgraded.
     """
     spec = find_spec(library)
     if spec is None or not spec.submodule_search_locations:
