@@ -26,9 +26,9 @@ class AnswerFormat(StrEnum):
 
 
 class AnswerWriter:
-    """Writes one streamed model response to the console.
+    """Writes one streamed model response to the console, in the output format `form`.
 
-    In text format, reasoning goes to stderr (dimmed on a terminal). `about` holds the request's `started` event.
+    In text format, reasoning goes to stderr (dimmed on a terminal). `metadata` holds the request's `started` event.
     """
 
     def __init__(
@@ -36,15 +36,17 @@ class AnswerWriter:
     ) -> None:
         """Start an empty response in the output format `form`.
 
-        `markdown` renders the text on a color terminal. Without styles, the source is the more readable form.
+        `markdown` renders Markdown, but only on a color terminal: without styles, its source is easier to read.
         """
         self.console = console
         self.form = form
-        self.text = self.reasoning = ""
+        self.text = ""
+        self.reasoning = ""
         self.calls = list[JsonObject]()
         self.logprobs = list[rpc.Logprob]()
         self.metadata = cast("rpc.GenerationEvent", {})
-        self._in_reasoning = self._has_partial_line = False
+        self._in_reasoning = False
+        self._has_partial_line = False
         self._renders_markdown = (
             markdown
             and console.on_terminal
@@ -86,7 +88,7 @@ class AnswerWriter:
             self._write_chunk({"role": "assistant", "content": piece}, {"finish_reason": None}, logprobs)
 
     def write_reasoning(self, piece: str, logprobs: list[rpc.Logprob] | None = None) -> None:
-        """Write a reasoning delta, with the logprobs (if requested) of the tokens that end in it."""
+        """Write a reasoning delta (if hidden, only "thinking"), with any logprobs of the tokens that end in it."""
         self.reasoning += piece
         self.logprobs += logprobs or ()
         if self.form is AnswerFormat.TEXT and not self._shows_reasoning:
@@ -114,7 +116,7 @@ class AnswerWriter:
         self.calls.append({"id": event["id"], "name": event["name"], "arguments": arguments})
 
     def pause(self) -> None:
-        """Start a new line on a terminal, so that a progress line does not overwrite the response."""
+        """Prepare for a progress line in mid-response: on a terminal, start a new line so that no text is lost."""
         self._end_reasoning()
         if self._markdown is not None:
             self._markdown.flush()  # stays open, because the response may resume inside a block
@@ -135,11 +137,12 @@ class AnswerWriter:
             content = {"text": self.text, **{name: value for name, value in optional_fields.items() if value}}
             self.console.document(views.item_document("Chat", None, {**item, **content}))
         elif self.form is AnswerFormat.JSONL:
-            has_tool_calls = self.calls and item.get("finish_reason") == "stop"
-            final_item = {**item, "finish_reason": "tool_calls"} if has_tool_calls else item
+            stopped_to_call_tools = self.calls and item.get("finish_reason") == "stop"
+            final_item = {**item, "finish_reason": "tool_calls"} if stopped_to_call_tools else item
             self._write_chunk({}, final_item)
 
     def _write_markdown(self, piece: str) -> None:
+        """Pass text to the Markdown renderer, which is started (and rich imported) on first use."""
         self.console.end_progress()
         if self._markdown is None:
             from exo_cli.ui.markdown_stream import MarkdownStream

@@ -32,6 +32,10 @@ _UNSAFE_CHARS = re.compile(
     "[\x00-\x1f\x7f-\x9f\u00ad\u061c\u115f\u1160\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f\u3164\ufeff\uffa0"
     "\ufff9-\ufffb\ud800-\udfff\U000e0000-\U000e0fff]"
 )
+_COMMAND_OR_ESCAPE_CODE = re.compile(r"(^ *|: +)exo |\x1b")
+# The start of an indented line: its leading columns, which end in two spaces, or else its indent and any `label:`.
+_HANGING_PREFIX = re.compile(r" +\S.*  (?=\S)| +(\w+: +)?")
+_RED, _GREEN, _CYAN = 31, 32, 36  # ANSI color codes
 SLOW_STDIN_SECONDS = 2.0
 PIPED_PROGRESS_SECONDS = 10.0
 CANCELED_LINE = "\x03"
@@ -77,12 +81,11 @@ def wrap_prose(line: str, columns: int) -> list[str]:
     A line that suggests a command to copy, or has escape codes, is not wrapped.
     """
     is_too_long = 0 < columns < len(line)
-    if not is_too_long or re.search(r"(^ *|: +)exo |\x1b", line):
+    if not is_too_long or _COMMAND_OR_ESCAPE_CODE.search(line):
         return [line]
     from textwrap import wrap
 
-    # In the first half of an indented line, find its leading columns, or else its indent and any `label:`.
-    match = re.match(r" +\S.*  (?=\S)| +(\w+: +)?", line[: columns // 2 + 1])
+    match = _HANGING_PREFIX.match(line[: columns // 2 + 1])  # The indent may take at most half of the width.
     prefix = match[0] if match else ""
     text_width = max(1, columns - len(prefix))
     parts = wrap(line.removeprefix(prefix), text_width, break_long_words=False, break_on_hyphens=False)
@@ -129,8 +132,8 @@ class Console:
         self.verbose = False
         self.json_output = False
         self.names = DisplayNames()
-        self._progress = ""
-        self._printed_phases: dict[str, tuple[str, float]] = {}
+        self._progress_line = ""
+        self._last_printed_by_phase: dict[str, tuple[str, float]] = {}
         self._progress_display: ProgressDisplay | None = None
         self.is_mid_line = False
         self.wait_notice = WaitNotice(self.err, self._get_free_width)
@@ -176,7 +179,8 @@ class Console:
     def table(self, table: Table, *, headers: bool = True, plain: bool = False) -> None:
         """Print an aligned table.
 
-        A terminal shows the table's labels. Unless `plain` is set, it also shows names for IDs and fits its width.
+        On a terminal, the table's display labels replace its raw headers and values. Unless `plain` is set, host and
+        model names also replace IDs there, and the table is fitted to the terminal's width.
         """
         if self.on_terminal:
             table = table.with_labels()
@@ -190,6 +194,7 @@ class Console:
             self.data(f"\x1b[1m{line}\x1b[0m" if bold and index == 0 else line)
 
     def _print_fitted_table(self, table: Table, *, headers: bool) -> None:
+        """Print a table with rich, fitted to the terminal's width and with names in place of IDs."""
         from exo_cli.ui.rich_console import RichConsole
         from exo_cli.ui.rich_table import render_table
 
@@ -283,7 +288,7 @@ class Console:
         """Print the outcome of a long operation to stderr, after a check mark."""
         self._clear_progress()
         mark = "✓" if (self.err.encoding or "utf").lower().startswith("utf") else "+"
-        print(self._colorize(mark, 32), sanitize(line), file=self.err, flush=True)
+        print(self._colorize(mark, _GREEN), sanitize(line), file=self.err, flush=True)
 
     def progress(self, line: str, *, completed: float = 0, total: float | None = None, unit: str = "") -> None:
         """Show progress on stderr: updated in place on a terminal, otherwise one line per phase and interval.
@@ -294,9 +299,9 @@ class Console:
             self.progress_rows([ProgressRow(self.names.substitute(line), "", completed, total, unit)])
             return
         line = sanitize(self.names.substitute(line))
-        if line == self._progress:
+        if line == self._progress_line:
             return
-        if not self.can_redraw and not self._claim_progress_line(line):
+        if not self.can_redraw and not self._pass_progress_rate_limit(line):
             return
         self._clear_progress()
         if self.can_redraw:
@@ -304,20 +309,20 @@ class Console:
         else:
             self.err.write(f"{line}\n")
         self.err.flush()
-        self._progress = line
+        self._progress_line = line
 
-    def _claim_progress_line(self, line: str) -> bool:
-        """Decide whether to print a progress line that cannot be redrawn, and record it if so.
+    def _pass_progress_rate_limit(self, line: str) -> bool:
+        """Return whether a progress line may go to a stream that cannot redraw, and if so record it as printed.
 
-        Each phase, which is the text before the first number, prints at most one line per interval.
+        Each phase, which is the text before the first number, prints at most one line per interval and no duplicates.
         """
         phase = re.split(r" \d", line, maxsplit=1)[0]
         now = time.monotonic()
-        last_line, printed_at = self._printed_phases.get(phase, ("", now))
-        is_too_soon = last_line and now - printed_at < PIPED_PROGRESS_SECONDS
+        last_line, printed_at = self._last_printed_by_phase.get(phase, ("", now))
+        is_too_soon = last_line != "" and now - printed_at < PIPED_PROGRESS_SECONDS
         if line == last_line or is_too_soon:
             return False
-        self._printed_phases[phase] = line, now
+        self._last_printed_by_phase[phase] = line, now
         return True
 
     def progress_rows(self, rows: Sequence[ProgressRow]) -> None:
@@ -340,8 +345,8 @@ class Console:
     def end_progress(self) -> None:
         """Erase the progress line and reset the progress state."""
         self._clear_progress()
-        self._progress = ""
-        self._printed_phases.clear()
+        self._progress_line = ""
+        self._last_printed_by_phase.clear()
 
     def error(self, error: ExoError, *, as_json: bool = False) -> None:
         """Print an error and its hints to stderr, as one line of JSON if `as_json` is set."""
@@ -358,8 +363,9 @@ class Console:
         if self.can_redraw:
             width = self._terminal_width()
             lines = [part for line in lines for part in wrap_prose(line, width)]
-        lines[0] = self._colorize("error:", 31) + lines[0].removeprefix("error:")
-        lines += [f"{self._colorize('caused by:', 31)} {sanitize(cause)}" for cause in causes]
+        # Color the label only after wrapping, which skips lines with escape codes.
+        lines[0] = self._colorize("error:", _RED) + lines[0].removeprefix("error:")
+        lines += [f"{self._colorize('caused by:', _RED)} {sanitize(cause)}" for cause in causes]
         lines += [line for hint in error.hints[:2] for line in self._format_hint(hint)]
         print("\n".join(lines), file=self.err, flush=True)
 
@@ -373,9 +379,9 @@ class Console:
         lines = [sanitize(line) for line in format_hint(hint)]
         command, explanation = split_hint(hint)
         if explanation and self.can_redraw:
-            command_lines = lines[:1] if command else []
+            command_lines = lines[:1] if command else []  # The command is the first line, and the explanation the last.
             lines = command_lines + wrap_prose(lines[-1], self._terminal_width())
-        return [self._colorize("hint:", 36) + lines[0].removeprefix("hint:"), *lines[1:]]
+        return [self._colorize("hint:", _CYAN) + lines[0].removeprefix("hint:"), *lines[1:]]
 
     def _colorize(self, word: str, color: int) -> str:
         return f"\x1b[{color}m{word}\x1b[0m" if should_use_color(self.err, self.color, os.environ) else word
@@ -391,19 +397,20 @@ class Console:
         return self.can_redraw and not self.json_output
 
     def _get_free_width(self) -> int:
-        is_taken = self.is_mid_line or self._progress or self._progress_display is not None
+        is_taken = self.is_mid_line or self._progress_line or self._progress_display is not None
         return 0 if is_taken else self._terminal_width()
 
     def _clear_progress(self) -> None:
+        """Erase the wait notice, progress bars and progress line, to make way for other output."""
         self.wait_notice.erase()
         display = self._progress_display
         if display is not None:
             self._progress_display = None
             display.stop()
-        if self._progress and self.can_redraw:
+        if self._progress_line and self.can_redraw:
             self.err.write("\r\x1b[K")
             self.err.flush()
-            self._progress = ""
+            self._progress_line = ""
 
     def _terminal_width(self) -> int:
         try:

@@ -14,15 +14,18 @@ _REPOSITORY = re.compile(r"(?<![\w./@:~-])[\w.-]+/[\w.-]*\w(?![\w/-]|[.:]\w)")  
 
 
 def shorten_model_name(model: str) -> str:
-    """Return a model's catalog name, or else its name without the owner, unless the catalog uses that."""
+    """Return a model's catalog name if it has one, or else drop the owner from `OWNER/NAME`.
+
+    The owner is kept if the bare name would be mistaken for a model in the catalog.
+    """
     from exo_cli.engine.store import catalogue
 
     short_name = catalogue.shorten_model_name(model)
     owner, _, name = short_name.partition("/")
     base_name = name.lower().partition("@")[0].removesuffix(":latest")
-    is_taken = base_name in catalogue.load_catalog()
+    is_catalog_name = base_name in catalogue.load_catalog()
     is_repository = owner and name and "/" not in name
-    return name if is_repository and not is_taken else short_name
+    return name if is_repository and not is_catalog_name else short_name
 
 
 def _find_catalog_name(repository: str) -> str:
@@ -46,12 +49,12 @@ class DisplayNames:
 
     def substitute(self, text: str) -> str:
         """Replace the node IDs in a text with host names. `ID (NAME)` becomes `NAME`."""
-        unknown = set(_NODE_ID.findall(text)) - self._hosts.keys()
-        if unknown:
+        unknown_ids = set(_NODE_ID.findall(text)) - self._hosts.keys()
+        if unknown_ids:  # Refresh the cache of names.
             names = {str(node.get("node_id")): str(node["name"]) for node in self._list_nodes() if node.get("name")}
             # A node without a unique name maps to its own ID, so that it is not looked up again.
-            unnamed = {node_id: node_id for node_id in (*self._hosts, *unknown, *names)}
-            self._hosts = unnamed | _drop_ambiguous(names)
+            ids_as_names = {node_id: node_id for node_id in (*self._hosts, *unknown_ids, *names)}
+            self._hosts = ids_as_names | _drop_ambiguous(names)
         return _LABELED_NODE_ID.sub(self._format_host, text)
 
     def _format_host(self, match: re.Match[str]) -> str:
@@ -71,6 +74,7 @@ class DisplayNames:
         return replace(table, rows=tuple(zip(*columns, strict=True)))
 
     def _rename(self, role: Role | None, cells: Sequence[str]) -> Sequence[str]:
+        """Return a column's cells with names in place of the IDs that a column of this role holds."""
         if role is Role.MODEL:
             names = _drop_ambiguous({cell: shorten_model_name(cell) for cell in cells})
             return [names.get(cell, cell) for cell in cells]

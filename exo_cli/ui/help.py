@@ -169,7 +169,7 @@ def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
     """Write the sections of a command's help: subcommands, arguments, options and examples."""
     if hasattr(command, "list_commands"):
         _write_subcommands(command, path, ctx, formatter)
-    if not path:
+    if not path:  # The top-level `exo --help`.
         from exo_cli.completion.command_table import ALIASES
 
         with formatter.section("Ollama's commands"):
@@ -181,6 +181,7 @@ def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
 
 
 def _write_subcommands(command: Any, path: str, ctx: Any, formatter: Any) -> None:
+    """Write the visible subcommands by group. At the top level, those in no group come from plugins."""
     children = {name: command.get_command(ctx, name) for name in command.list_commands(ctx)}
     rows = {name: (name, child.get_short_help_str(200)) for name, child in children.items() if not child.hidden}
     groups, others = _group_rows(rows, COMMAND_GROUPS.get(path, {}))
@@ -190,9 +191,10 @@ def _write_subcommands(command: Any, path: str, ctx: Any, formatter: Any) -> Non
 
 
 def _write_parameters(command: Any, path: str, ctx: Any, formatter: Any) -> None:
+    """Write the arguments, then the options that are in no group, then each group of options."""
     arguments = list[tuple[str, str]]()
     options = dict[str, tuple[str, str]]()
-    panels: dict[str, str] = {}  # Generated flags name their own group.
+    declared_groups: dict[str, str] = {}  # Generated flags name their own group. Same form as in OPTION_GROUPS.
     for parameter in command.get_params(ctx):
         row = parameter.get_help_record(ctx)
         if not row:
@@ -203,15 +205,18 @@ def _write_parameters(command: Any, path: str, ctx: Any, formatter: Any) -> None
         long_flag = max(parameter.opts, key=len)
         options[long_flag] = row
         if title := getattr(parameter, "rich_help_panel", None):
-            panels[title] = f"{panels.get(title, '')} {long_flag}"
-    groups, others = _group_rows(options, panels | OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS)
-    _write_groups(formatter, {"Arguments": arguments, "Options": others, **groups})
+            declared_groups[title] = f"{declared_groups.get(title, '')} {long_flag}"
+    groups, ungrouped = _group_rows(options, declared_groups | OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS)
+    _write_groups(formatter, {"Arguments": arguments, "Options": ungrouped, **groups})
 
 
 def _group_rows(
     rows: Mapping[str, tuple[str, str]], groups: Mapping[str, str]
 ) -> tuple[dict[str, list[tuple[str, str]]], list[tuple[str, str]]]:
-    """Return the rows of each group, and the rows that are in none."""
+    """Distribute help rows among `groups`, which maps each title to the space-separated keys of its rows.
+
+    Return the rows by title, and the rows that are in no group.
+    """
     remaining = dict(rows)
     grouped = dict[str, list[tuple[str, str]]]()
     for title, keys in groups.items():

@@ -62,7 +62,7 @@ class CommandCompleter(Completer):
         self._path_commands = path_commands
 
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterator[Completion]:
-        """Yield the candidates for the word before the cursor."""
+        """Yield file names after a path command, and otherwise the commands that complete the current word."""
         text = document.text_before_cursor
         name, space, argument = text.partition(" ")
         if space and name in self._path_commands:
@@ -70,9 +70,9 @@ class CommandCompleter(Completer):
             return
         word_start = text.rfind(" ") + 1
         for command, description in self._commands.items():
-            rest = command[word_start:]
-            if command.startswith(text) and " " not in rest:
-                yield Completion(rest, word_start - len(text), display_meta=description)
+            completion = command[word_start:]
+            if command.startswith(text) and " " not in completion:  # A subcommand is offered only after its parent.
+                yield Completion(completion, start_position=word_start - len(text), display_meta=description)
 
 
 @contextmanager
@@ -86,7 +86,7 @@ def open_editor(
     """
     output = create_output(terminal)
     bindings = KeyBindings()
-    bindings.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
+    bindings.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))  # Alt-Enter adds a line.
     saved_attributes = termios.tcgetattr(sys.stdin)
     with create_app_session(output=output):
         session = PromptSession[str](
@@ -100,13 +100,14 @@ def open_editor(
             enable_open_in_editor=True,
             color_depth=None if color else ColorDepth.MONOCHROME,
         )
+        # Do not warn about a terminal that ignores cursor position requests (CPR).
         session.app.renderer.cpr_not_supported_callback = None
 
         def read_entry(prompt: str) -> str:
             try:
                 return session.prompt(prompt, handle_sigint=False)  # In raw mode, Ctrl-C arrives as a key.
             finally:
-                output.enable_bracketed_paste()
+                output.enable_bracketed_paste()  # prompt_toolkit turns it off after each prompt.
                 output.flush()
 
         try:

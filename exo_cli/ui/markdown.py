@@ -42,7 +42,7 @@ def parse_blocks(source: str) -> list[Block]:
     lines = source.split("\n")
     blocks = list[Block]()
     for token in _PARSER.parse(source):
-        if token.level == 0 and token.map is not None:
+        if token.level == 0 and token.map is not None:  # This token opens a top-level block; `map` is its line range.
             start, end = token.map
             blocks.append(Block(start, "\n".join(lines[start:end]), []))
         _restore_literals(token.children or ())
@@ -51,8 +51,11 @@ def parse_blocks(source: str) -> list[Block]:
 
 
 def _restore_literals(tokens: Sequence[Token]) -> None:
-    """Keep line breaks, and the emphasis markers in code, arithmetic and globs: `__init__`, `2*3*4`, `a/*/*.o`."""
-    open_markers: list[bool] = []  # Whether each one is literal. Its closing marker must be treated alike.
+    """Edit inline tokens in place, so that line breaks are kept and false emphasis markers are shown as text.
+
+    A marker is false if it belongs to code, arithmetic or a glob: `__init__`, `2*3*4`, `a/*/*.o`.
+    """
+    is_literal_stack: list[bool] = []  # One entry per open marker, whose closing marker must be treated alike.
     previous_char = ""
     for index, token in enumerate(tokens):
         if token.type == "softbreak":
@@ -63,9 +66,9 @@ def _restore_literals(tokens: Sequence[Token]) -> None:
                 follows_operand = re.match(r"[A-Za-z0-9)/\\]", previous_char) is not None
                 starts_glob = token.markup == "*" and tokens[index + 1].content.startswith((".", "/"))
                 is_literal = token.markup == "__" or follows_operand or starts_glob
-                open_markers.append(is_literal)
+                is_literal_stack.append(is_literal)
             else:
-                is_literal = open_markers.pop()
+                is_literal = is_literal_stack.pop()
             if is_literal:
                 token.type = "text"
                 token.content = token.markup
@@ -73,17 +76,19 @@ def _restore_literals(tokens: Sequence[Token]) -> None:
 
 
 def render_block(console: RichConsole, block: Block) -> list[Text]:
-    """Render a block. Only lines of code may be wider than the console."""
+    """Render a block, or show its source if rendering would lose text. Only code may be wider than the console."""
     document = _Document("")
     document.parsed = block.tokens
     lines = console.to_lines(document)
-    languages = [re.sub(r"[^\w+#.-].*", "", token.info.strip()) for token in block.tokens if token.type == "fence"]
+
     # Markdown discards some text, such as surplus table cells, deep nesting, and the number in the answer "42.".
+    # The language of a code fence is not shown either, but does not count as lost.
+    languages = [re.sub(r"[^\w+#.-].*", "", token.info.strip()) for token in block.tokens if token.type == "fence"]
     rendered_texts = [*languages, *(line.plain for line in lines)]
     lost_characters = _count_alphanumerics([block.source]) - _count_alphanumerics(rendered_texts)
     if lost_characters:
         lines = []
-    # Fall back to the source: wrapped if it is prose, and line by line if it has code.
+    # If nothing is left, fall back to the source: wrapped if it is prose, and line by line if it has code.
     has_code = bool(languages)
     if not any(lines) and not has_code:
         lines = console.to_lines(Text(block.source))
@@ -133,6 +138,7 @@ class _ListItem(markdown.ListItem):
         return item
 
     def render_number(self, console: Console, options: ConsoleOptions, number: int, last_number: int) -> RenderResult:
+        """Render a numbered item with its own number, ignoring the `number` and `last_number` that rich computes."""
         grid = Table.grid()
         grid.add_column(no_wrap=True)
         grid.add_column(overflow="fold", ratio=1)

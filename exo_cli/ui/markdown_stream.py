@@ -30,45 +30,56 @@ class MarkdownPainter:
         self._has_earlier_block = False
 
     def append(self, text: str, *, is_final: bool = False) -> None:
-        """Add sanitized text to the document and redraw its end."""
+        """Add sanitized text to the document and redraw its end.
+
+        Earlier lines are committed: printed for good. The last few stay live, and the next call erases and redraws
+        them. `is_final` commits everything.
+        """
         console = self._console
         self._source += text
         blocks = parse_blocks(self._source)
-        lines, n_complete = self._render_blocks(blocks)
+        lines, n_complete_lines = self._render_blocks(blocks)
 
-        # This update commits `lines[start:end]`, and draws the later lines so that they can be redrawn.
-        # If committed lines were reflowed, as after a resize, repeat them instead of skipping text.
-        start = 0
-        while start < min(len(lines), len(self._committed)) and lines[start].plain == self._committed[start]:
-            start += 1
+        # Skip the lines that are already committed. If they were reflowed, as after a resize, print them again.
+        commit_start = 0
+        for line, committed_text in zip(lines, self._committed, strict=False):
+            if line.plain != committed_text:
+                break
+            commit_start += 1
+
+        # Commit the complete blocks, and all but the last few lines, unless a growing table may still reflow them.
         max_height = max(1, console.height - 2)
-        end = len(lines) if is_final else max(start, n_complete)
+        commit_end = len(lines) if is_final else max(commit_start, n_complete_lines)
         may_reflow = any(block.has_table for block in blocks[-2:])
         if not may_reflow:
-            end = max(end, len(lines) - min(_LIVE_LINES, max_height))
-        live_rows = [row for line in lines[end:] for row in line.wrap(console, console.width)]
+            commit_end = max(commit_end, len(lines) - min(_LIVE_LINES, max_height))
+        live_rows = [row for line in lines[commit_end:] for row in line.wrap(console, console.width)]
         live_rows = live_rows[-max_height:]
 
         erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._live_height
-        self._committed = [line.plain for line in lines[n_complete:end]]
+        self._committed = [line.plain for line in lines[n_complete_lines:commit_end]]
         self._live_height = len(live_rows)
-        output = "".join(f"{console.to_ansi(line)}\n" for line in (*lines[start:end], *live_rows))
+        output = "".join(f"{console.to_ansi(line)}\n" for line in (*lines[commit_start:commit_end], *live_rows))
         console.file.write(erase + output)
         console.file.flush()
 
     def _render_blocks(self, blocks: list[Block]) -> tuple[list[Text], int]:
-        """Return the blocks' lines and how many belong to complete blocks. Drop those blocks from the source."""
+        """Render the blocks, and return their lines and the number of leading lines that belong to complete blocks.
+
+        Complete blocks are removed from `_source`, so that they are not parsed again.
+        """
         source_lines = self._source.split("\n")
         lines: list[Text] = []
         n_complete = 0
         for block in blocks:
-            # A block ends the one before it only once its first line is whole: "#" may yet become "#1".
-            if block.start < len(source_lines) - 1:
+            # The earlier blocks are complete once this block's first line is: until then, "#" may yet become "#1".
+            has_whole_first_line = block.start < len(source_lines) - 1
+            if has_whole_first_line:
                 n_complete = len(lines)
                 self._source = "\n".join(source_lines[block.start :])
             rendered = render_block(self._console, block)
             if rendered and (lines or self._has_earlier_block):
-                lines.append(Text())
+                lines.append(Text())  # A blank line separates blocks.
             lines += rendered
         self._has_earlier_block |= n_complete > 0
         return lines, n_complete

@@ -19,7 +19,7 @@ _DEADLINE_SECONDS = 60
 
 
 class ModelChoice(NamedTuple):
-    """A model, what to say about it, and the context and cache with which it fits, unless those are the default."""
+    """A model on offer. `options` has the context and cache limits that make it fit, or is None if the defaults do."""
 
     name: str
     description: str = ""
@@ -32,8 +32,8 @@ _TRIAL_MODEL = ModelChoice("smollm2", "257 MiB, only good for trying exo")
 def offer_model(console: Console, client: Client, purpose: str, default: str | None = None) -> ModelChoice | None:
     """Ask which recommended or downloaded model to use for `purpose`, which is chat, vision or agent.
 
-    Return None without asking if there is no terminal, a language model is placed, `default` needs no new download,
-    or the node has nothing to offer.
+    Return None without asking if there is no terminal, the cluster already has a language model, the `default` model is
+    at least partly on disk, or the node has nothing to offer.
 
     Raises:
         typer.Exit: the user chose nothing.
@@ -92,7 +92,8 @@ def _ask(console: Console, choices: Sequence[ModelChoice]) -> ModelChoice:
     while True:
         line = console.ask("Number, model name or q to quit:")
         answer = line.strip()
-        if not line or answer.lower() in {"q", "quit"}:
+        is_end_of_input = line == ""
+        if is_end_of_input or answer.lower() in {"q", "quit"}:
             console.info("no model was chosen")
             raise typer.Exit(1)
         if answer in by_number:

@@ -98,9 +98,9 @@ class OutputPrinter:
         return self.format is Format.TABLE
 
     def resolve_format(self, own: FormatT, *, is_given: bool) -> FormatT:
-        """Resolve the output format of a command that has its own format enum.
+        """Choose the output format of a command whose `--output` option has its own enum, with the value `own`.
 
-        Use the global format if the enum supports it, unless `own` was set explicitly (`is_given`).
+        Return the global format if that enum has it, unless the user set `own` explicitly (`is_given`).
         """
         format_type = type(own)
         if is_given or self.output not in set(format_type):
@@ -136,8 +136,8 @@ class OutputPrinter:
         else:
             if not self.fields:
                 item = kind.hide_aliases(item, keep_values=not self.console.on_terminal)
-            rows = views.build_item_table(self.select_fields(item))
-            self.console.table(rows, headers=False, plain=not self.truncates_lines)
+            table = views.build_item_table(self.select_fields(item))
+            self.console.table(table, headers=False, plain=not self.truncates_lines)
 
     def show_field(self, kind: views.Kind, reply: views.Item, name: str) -> None:
         """Print only the field `name`, for `$(exo ...)`, unless `--fields` or a non-table format is selected."""

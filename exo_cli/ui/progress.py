@@ -19,7 +19,7 @@ class ProgressRow(NamedTuple):
 
 
 def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[ProgressRow]:
-    """Return one row per node, or a single row if the event has no `nodes`, as in 0.1.0."""
+    """Return one row per node, or one row for the whole job if the event lists no nodes, as release 0.1.0 sends it."""
     item = event.get("item") or {}
     model = item.get("model")
     subject = shorten_model_name(str(model)) if model else format_cell(item.get("instance_id") or item.get("target"))
@@ -40,6 +40,7 @@ def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[P
 
 
 def _build_row(label: str, phase: str, counts: rpc.ProgressCounts) -> ProgressRow:
+    """Build a row with a bar if `counts` has an amount, a total and a unit, and otherwise a row with only the phase."""
     match counts:
         case {"completed": int(completed), "total": int(total), "unit": str(unit)}:
             return ProgressRow(label, phase, completed, total, unit)

@@ -45,31 +45,29 @@ def describe_recommendation(item: rpc.Recommendation) -> str:
 
 
 def find_purpose(words: Sequence[str]) -> str | None:
-    """Return the purpose that the search keywords name as a whole, or None if it has no recommendation."""
+    """Return the purpose (a key of PURPOSE_LABELS) that the whole search phrase names, or None if it names none."""
     query = " ".join(words).lower()
     purpose = rpc.PURPOSE_SYNONYMS.get(query, query)
-    if purpose == "code":
+    if purpose == "code":  # Coding models are recommended under "Coding agent".
         return "agent"
     return purpose if purpose in PURPOSE_LABELS else None
 
 
 def select_best_fits(items: Sequence[rpc.ModelFit]) -> list[rpc.ModelFit]:
-    """Select a screenful of models.
+    """Select a screenful of models, best first. `why_not` is the reason that a model does not fit, if any.
 
     The largest that are fast enough come first, then the other ones that fit, by speed, then the smallest that do not.
     """
 
-    def rank(item: rpc.ModelFit) -> tuple[bool, float, int]:
-        if item["why_not"]:
-            return True, 0, item["total_bytes"]
-        speed = min(item["tokens_per_second"] or _USABLE_TOKENS_PER_SECOND, _USABLE_TOKENS_PER_SECOND)
-        return False, -speed, -item["total_bytes"]
+    def fastest_then_largest(item: rpc.ModelFit) -> tuple[float, int]:
+        # All usable speeds tie, and an unknown speed counts as usable.
+        capped_speed = min(item["tokens_per_second"] or _USABLE_TOKENS_PER_SECOND, _USABLE_TOKENS_PER_SECOND)
+        return -capped_speed, -item["total_bytes"]
 
-    ranked = sorted(items, key=rank)
-    fitting = [item for item in ranked if not item["why_not"]]
-    too_large = [item for item in ranked if item["why_not"]]
+    fitting = sorted((item for item in items if not item["why_not"]), key=fastest_then_largest)
+    too_large = sorted((item for item in items if item["why_not"]), key=lambda item: item["total_bytes"])
     free_rows = max(0, _MAX_ROWS - len(fitting))
-    # The reason that a model does not fit takes several lines.
+    # A model that does not fit counts as three rows, because its reason takes several lines.
     return fitting[:_MAX_ROWS] + too_large[: free_rows // 3]
 
 
@@ -80,19 +78,22 @@ def format_recommendation(item: rpc.Recommendation) -> Iterator[str]:
 
 
 def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]:
-    """Yield a paragraph for each purpose, then one on what another machine would add."""
-    current = {item["purpose"]: item for item in items if not item["with_node_like"]}
+    """Yield a paragraph for each purpose, then one on the models that another machine would make possible.
+
+    Those have `with_node_like` set to the name of the node of which a second one would be needed.
+    """
+    fitting_by_purpose = {item["purpose"]: item for item in items if not item["with_node_like"]}
     for purpose, label in PURPOSE_LABELS.items():
-        item = current.get(purpose)
+        item = fitting_by_purpose.get(purpose)
         if item is None:
             extra = ", or the multimodal extra is missing" if purpose in {"vision", "embedding"} else ""
             yield f"{label}: no recommended model fits{extra}"
         else:
             yield from format_recommendation(item)
         yield ""
-    if gains := [item for item in items if item["with_node_like"]]:
-        yield sanitize(f"With one more node like {gains[0]['with_node_like']}:")
-        for item in gains:
+    if upgrades := [item for item in items if item["with_node_like"]]:
+        yield sanitize(f"With one more node like {upgrades[0]['with_node_like']}:")
+        for item in upgrades:
             figures = describe_recommendation({**item, "n_nodes": 1})
             yield sanitize(f"  {PURPOSE_LABELS.get(item['purpose'])}: {item['name']} ({figures})")
         yield ""

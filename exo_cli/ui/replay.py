@@ -1,4 +1,7 @@
-"""Format the results of `exo replay` as tables and lines of text."""
+"""Format the results of `exo replay` as tables and lines of text.
+
+A finding is a violated invariant. A journal is a node's local diagnostic file, with what never reached the log.
+"""
 
 from __future__ import annotations
 
@@ -39,10 +42,10 @@ LOG_ALIGNMENT = RenamedKind(
 
 def format_alignment(item: reports.LogComparison) -> Iterator[str]:
     """Describe where several nodes' logs diverge, which suffixes were discarded, and which log is authoritative."""
-    history = sanitize(item["authoritative_log"])
+    authoritative_path = sanitize(item["authoritative_log"])
     index = item["last_common_index"]
     overlap = f"logs match up to record {index}" if index >= 0 else "logs have no record in common"
-    yield f"{overlap}; the authoritative log is {history}"
+    yield f"{overlap}; the authoritative log is {authoritative_path}"
     difference = item["first_difference"]
     if difference is not None:
         yield f"first difference: record {difference['index']}"
@@ -56,16 +59,17 @@ def format_alignment(item: reports.LogComparison) -> Iterator[str]:
 def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
     """Yield a line for each way in which a log is unusual: divergence, a snapshot, missing records or a torn write."""
     if log["divergence_index"] is not None:
-        if log["divergence"] != "abandoned":
+        diverged_within_term = log["divergence"] != "abandoned"
+        if diverged_within_term:
             outcome = "conflict with another log of the same term"
-        elif log["current"]:
+        elif log["current"]:  # The node still uses this log.
             outcome = "are of another term, as during a partition"
         else:
             outcome = "were discarded"
         yield f"{log['path']}: records {log['divergence_index']} to {log['last_index']} {outcome}"
-    previous = log["adopted_from"]
-    if previous is not None and previous.get("index", -1) >= 0:
-        extent = f"up to record {previous.get('index')} of term {previous.get('term')}"
+    replaced_log = log["adopted_from"]
+    if replaced_log is not None and replaced_log.get("index", -1) >= 0:
+        extent = f"up to record {replaced_log.get('index')} of term {replaced_log.get('term')}"
         yield f"{log['path']}: snapshot installed at record {log['base_index']}, replacing the previous log ({extent})"
     if log["missing"]:
         yield f"{log['path']}: {format_count(log['missing'], 'record')} missing"
@@ -85,11 +89,11 @@ def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
     state = item["state"]
     findings = item["findings"]
     differences = item.get("upstream_differences")
-    sizes = [format_count(len(state[f"{noun}s"]), noun) for noun in ("node", "instance", "runner", "task")]
+    entity_counts = [format_count(len(state[f"{noun}s"]), noun) for noun in ("node", "instance", "runner", "task")]
     rows = [
         ("format", format_cell(item["format"])),
         ("events", f"{item['events']} ({format_cell(item['first_index'])} to {item['last_index']})"),
-        ("state", ", ".join(sizes)),
+        ("state", ", ".join(entity_counts)),
         ("state hash", item["state_hash"]),
         ("torn tail", format_cell(item["torn_tail"])),
     ]
@@ -101,7 +105,7 @@ def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
 
 
 def format_suggestions(item: reports.Replay, logs: Sequence[str]) -> Iterator[str]:
-    """Suggest follow-up commands for the object that dominates the log and for instances that are not ready."""
+    """Suggest commands for the entity that dominates the log, and for unready instances not reported otherwise."""
     dominant = item["notes"].get("dominant_entity")
     if dominant is not None:
         yield sanitize(
@@ -146,7 +150,7 @@ def _format_state_differences(differences: Sequence[reports.StateDifference]) ->
 def format_findings(findings: Sequence[FindingJson], logs: Sequence[str], history: str | None = None) -> Iterator[str]:
     """Describe each finding with its record range, cause, trace command and remedy.
 
-    `history` is the log, among `logs`, that the findings come from.
+    `logs` are the paths to put in the trace commands. If there are several, `history` is the one that was replayed.
     """
     for finding in findings:
         since_index, until_index = finding["since_index"], finding["until_index"]
@@ -212,17 +216,18 @@ def format_finding(finding: FindingJson) -> str:
 def format_event_trace(trace: reports.History) -> list[str]:
     """Format an object's event trace, followed by its final state, findings and process output."""
     records = trace["records"]
-    resumes_at = trace["resume_index"]
-    after_gap = [] if resumes_at is None else [row for row in records if row["index"] >= resumes_at]
+    resume_index = trace["resume_index"]
+    # A long trace omits events in its middle, and continues at `resume_index`.
+    after_gap = [] if resume_index is None else [row for row in records if row["index"] >= resume_index]
     before_gap = records[: len(records) - len(after_gap)]
     lines = list(_format_trace_events(before_gap))
     if trace["records_omitted"]:
         lines += [f"          ... {trace['records_omitted']} events omitted", *_format_trace_events(after_gap)]
     lines += map(_format_journal_entry, trace["journal"])
     lines += ["", sanitize(f"{trace['name']}: {trace['final_state']}")]
-    for entry in trace["findings"]:
-        lines.append(sanitize(f"finding: {entry['kind']}, {_format_onset(entry)}: {entry['why']}"))
-        lines += [sanitize(line) for line in format_remedy(entry)]
+    for finding in trace["findings"]:
+        lines.append(sanitize(f"finding: {finding['kind']}, {_format_onset(finding)}: {finding['why']}"))
+        lines += [sanitize(line) for line in format_remedy(finding)]
     if trace["output"]:
         lines += ["", "last lines of process output:", *(sanitize(f"  {line}") for line in trace["output"])]
     return lines
@@ -283,7 +288,7 @@ PLANNER_REASON = Kind(
 
 
 def format_planner_reasons(reasons: Sequence[Reason]) -> list[str]:
-    """List each runner's planner rules in order, followed by the runner's next action or blocker."""
+    """List the planner's rules for each runner, starring those that fire, then its next action or blocker."""
     lines: list[str] = []
     for reason in reasons:
         if lines:
@@ -300,8 +305,9 @@ def format_planner_reasons(reasons: Sequence[Reason]) -> list[str]:
 
 
 def _describe_next_action(rules: Sequence[Rule]) -> str:
-    """Return the reason of the first rule that fires, or else of the first rule that is blocked."""
+    """Say what a runner does next: the reason of the first rule that fires, or else of the first that is blocked."""
     actions = (rule["why"] for rule in rules if rule["acts"])
+    # No field marks a blocked rule, so recognize the planner's wording.
     blockers = (rule["why"] for rule in rules if re.search("waits for|to clear the failure", rule["why"]))
     return next(actions, None) or next(blockers, "nothing to do")
 
@@ -311,23 +317,25 @@ def build_statistics_tables(statistics: reports.Statistics, labels: Mapping[str,
 
     On a terminal, `labels` replace IDs.
     """
-    types = [
+    type_rows = [
         (format_cell(entry["type"]), format_cell(entry["events"]), format_bytes(entry["bytes"]))
         for entry in statistics["types"]
     ]
-    keys: Final = ("entity_type", "id", "type", "events", "peak_per_minute", "first_index", "last_index")
-    busiest = [
-        ("flood" if entry["flood"] else "", *(format_cell(entry[key]) for key in keys))
-        for entry in statistics["busiest"]
-    ]
-    tables = [Table(("TYPE", "EVENTS", "BYTES"), tuple(types))]
+    tables = [Table(("TYPE", "EVENTS", "BYTES"), tuple(type_rows))]
     for header, counts in (("NODE", statistics["nodes"]), ("HOUR", statistics["hours"])):
         if counts:
             rows = tuple((name, format_cell(count)) for name, count in counts.items())
             tables.append(Table((header, "EVENTS"), rows, value_labels={0: labels}))
+
+    # The busiest objects. The first column marks those that flood the log.
+    keys: Final = ("entity_type", "id", "type", "events", "peak_per_minute", "first_index", "last_index")
+    busiest_rows = [
+        ("flood" if entry["flood"] else "", *(format_cell(entry[key]) for key in keys))
+        for entry in statistics["busiest"]
+    ]
     headers = ("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST")
     roles = {headers.index(header): Role.OPTIONAL for header in ("KIND", "FIRST", "LAST")}
-    tables.append(Table(headers, tuple(busiest), value_labels={headers.index("ID"): labels}, roles=roles))
+    tables.append(Table(headers, tuple(busiest_rows), value_labels={headers.index("ID"): labels}, roles=roles))
     return tables
 
 
@@ -352,6 +360,7 @@ def format_rerun(item: reports.Rerun) -> Iterator[str]:
 
 
 def _format_input_difference(difference: reports.InputDifference, version: str) -> Iterator[str]:
+    """Describe the input at which a rerun departs from its recording, with the recorded and actual effects."""
     location = f"input {difference['input']} (line {difference['line']}) at {difference['at']}"
     yield f"{location} differs from the recording made by version {version}: {difference['type']}"
     yield from (f"  {name}: {_format_truncated(value)}" for name, value in difference["fields"].items())

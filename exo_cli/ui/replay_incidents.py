@@ -21,9 +21,9 @@ def format_incident_list(incidents: Sequence[Incident], n_omitted: int = 0, limi
         heading += f" ({limit} shown; -o json lists {len(incidents)})"
     yield heading
     yield ""
-    # The sort is stable, so the end of this list has the ongoing incidents, preceded by the latest others.
-    ongoing_last = sorted(range(len(incidents)), key=lambda index: incidents[index]["status"] == "ongoing")
-    shown_indexes = sorted(ongoing_last[-limit:])
+    # Keep the ongoing incidents and then the latest others (the sort is stable), and show them in their original order.
+    indexes_ongoing_last = sorted(range(len(incidents)), key=lambda index: incidents[index]["status"] == "ongoing")
+    shown_indexes = sorted(indexes_ongoing_last[-limit:])
     for index in shown_indexes:
         yield from map(sanitize, _format_incident(incidents[index]))
         yield ""
@@ -102,16 +102,16 @@ def _format_position(at: str | None, index: int | None) -> str:
 def format_title(incident: Incident) -> str:
     """Format an incident's kind, hosts and models, e.g. `node lost: studio (qwen3-4b)`."""
     if incident["kind"] == "master_changed":
-        comma = "," if incident["count"] > 1 else ""  # It closes ", N times".
+        comma = "," if incident["count"] > 1 else ""  # as in "master changed, 3 times, from HOST"
         return f"{_format_kind(incident)}{comma} from {incident['host']}"
-    name = None
+    kind_label = None
     host = incident["host"]
     models = ", ".join(incident["models"])
     if incident["root_cause"] in {"partition", "link"} and incident["peer"]:  # Either end may be at fault.
         host = f"{host} and {incident['peer']}"
-    if incident["kind"] == "node_lost":
-        name = {"partition": "partition", "address": "address changed"}.get(incident["root_cause"])
-    title = _format_kind(incident, name)
+    if incident["kind"] == "node_lost":  # Name the root cause instead, if it was the network.
+        kind_label = {"partition": "partition", "address": "address changed"}.get(incident["root_cause"])
+    title = _format_kind(incident, kind_label)
     if host and models:
         return f"{title}: {host} ({models})"
     if host or models:
@@ -120,12 +120,12 @@ def format_title(incident: Incident) -> str:
 
 
 def format_outcome(incident: Incident, template: str = "{}") -> str:
-    """Format `ongoing` or the time to recovery. Return an empty string if the incident has neither."""
+    """Insert `ongoing` or how the incident recovered into `template`. Return "" if it ended without a recovery."""
     if incident["status"] == "ongoing":
         return template.format("ongoing")
     if incident["status"] != "recovered":
         return ""
-    if incident["pattern"]:
+    if incident["pattern"]:  # The fault occurred more than once.
         return template.format("recovered each time")
     if incident["recovery_seconds"] is None:
         return template.format(f"recovered at record {incident['until_index']}")
@@ -133,7 +133,7 @@ def format_outcome(incident: Incident, template: str = "{}") -> str:
 
 
 def format_causes(causes: Sequence[Cause]) -> Iterator[str]:
-    """State each cause in one line, followed by the latest related incidents."""
+    """Yield the answer to `--why`: a line with each instance's or host's status and cause, then related incidents."""
     incidents: list[Incident] = []
     for cause in causes:
         hosts = ", ".join(cause["hosts"])

@@ -28,7 +28,8 @@ def render_stepper(
 ) -> list[str]:
     """Render one screen: title, nearby records, findings, state, and the key help or search prompt.
 
-    `display` replaces the IDs in a line with names.
+    `columns` and `lines` are the screen's size. `prompt` is the search text being typed, if any. `display` replaces the
+    IDs in a line with names.
     """
 
     def fit(line: str) -> str:
@@ -38,9 +39,10 @@ def render_stepper(
     for index, row in enumerate(frame.rows):
         style = _REVERSED if index == frame.selected_row else ""
         output.append(style + fit(display(format_event_row(row))))
-    alert = _RED if color else _BOLD
-    output += [alert + fit(display(format_finding(finding.to_dict()))) for finding in frame.findings]
+    finding_style = _RED if color else _BOLD
+    output += [finding_style + fit(display(format_finding(finding.to_dict()))) for finding in frame.findings]
     output.append("")
+    # The state lines that the record affects are starred. Put them first, because the end may be cut off.
     starred_first = sorted(format_state(frame, display), key=lambda line: not line.startswith("*"))
     output += [truncate(line, columns) for line in starred_first]
     body_height = lines - 1
@@ -56,9 +58,9 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
     """List nodes, instances, runners, and unfinished downloads and tasks, starring those the record affects."""
     state = frame.state
 
-    def format_line(name: str, text: str) -> str:
-        star = "*" if name in frame.related_ids else " "
-        if name not in state.nodes:  # A node's own line has both its name and its ID.
+    def format_line(entity_id: str, text: str) -> str:
+        star = "*" if entity_id in frame.related_ids else " "
+        if entity_id not in state.nodes:  # A node's own line has both its name and its ID.
             text = display(text)
         return sanitize(f"{star} {text}")
 
@@ -67,20 +69,22 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
         yield format_line(node_id, f"node {node.facts.name} ({node_id}){master}")
         for device in device_items(state, node_id):
             yield format_line(node_id, f"  device {device['device_id']}: {describe_device(device)}")
-    listed_instances: set[str] = set()
-    for entry in runner_items(state):
-        instance_id = str(entry["instance_id"])
+
+    listed_instances: set[str] = set()  # Each instance's line precedes that of its first runner.
+    for runner in runner_items(state):
+        instance_id = str(runner["instance_id"])
         if instance_id not in listed_instances and instance_id in state.instances:
             listed_instances.add(instance_id)
-            yield format_line(instance_id, f"instance {instance_id} of {entry['model']}")
-        runner_id = str(entry["runner_id"])
+            yield format_line(instance_id, f"instance {instance_id} of {runner['model']}")
+        runner_id = str(runner["runner_id"])
         since = f" since record {state.runners[runner_id].since_index}" if runner_id in state.runners else ""
-        error = f": {entry['error']}" if entry["error"] else ""
-        location = f" on {entry['node_id']}" if entry["node_id"] else " (orphaned)"
-        status = entry["status"] or "not started"
+        error = f": {runner['error']}" if runner["error"] else ""
+        location = f" on {runner['node_id']}" if runner["node_id"] else " (orphaned)"
+        status = runner["status"] or "not started"
         yield format_line(runner_id, f"  runner {runner_id}{location}: {status}{since}{error}")
-        if reservations := entry.get("reservations"):
+        if reservations := runner.get("reservations"):
             yield format_line(runner_id, f"    {describe_reservations(reservations)}")
+
     downloads = [progress for by_model in state.downloads.values() for progress in by_model.values()]
     for progress in downloads:
         if progress.kind is not DownloadKind.COMPLETED:

@@ -1,4 +1,8 @@
-"""Render a replay timeline, with one lane per node, instance and runner, as text or as an HTML page."""
+"""Render a replay timeline, with one lane per node, instance and runner, as text or as an HTML page.
+
+A lane is a row of spans: ranges of log records in which its entity had one status. A finding is a violated invariant,
+and a status is "stale" while a finding applies to it.
+"""
 
 import base64
 import hashlib
@@ -93,11 +97,11 @@ def render_html_timeline(name: str, timeline: Timeline) -> str:
     )
     hosts = sorted({lane.get("host") or "" for lane in timeline["lanes"]} - {""})
     subject = ", ".join(hosts) if len(hosts) <= MAX_TITLE_HOSTS else f"{len(hosts)} nodes"
-    name = f"exo replay: {subject} ({name})" if hosts else f"exo replay: {name}"
-    title = html.escape(sanitize(name)).encode("ascii", "xmlcharrefreplace").decode()
-    payload = _format_embedded_json(_sanitize_strings(_build_page_data(timeline)))
+    title_text = f"exo replay: {subject} ({name})" if hosts else f"exo replay: {name}"
+    title = html.escape(sanitize(title_text)).encode("ascii", "xmlcharrefreplace").decode()
+    page_json = _format_embedded_json(_sanitize_strings(_build_page_data(timeline)))
     return Template(_read_asset("replay.html")).substitute(
-        policy=policy, title=title, style=style, script=script, data=payload
+        policy=policy, title=title, style=style, script=script, data=page_json
     )
 
 
@@ -110,7 +114,8 @@ def _csp_hash(text: str) -> str:
 
 
 def _build_page_data(timeline: Timeline) -> dict[str, object]:
-    in_range = select_visible_findings(timeline)
+    """Return the data for the page's script: the timeline with its spans split at findings, and preformatted text."""
+    visible_findings = select_visible_findings(timeline)
     incidents = timeline["incidents"]
     return {
         **timeline,
@@ -122,7 +127,7 @@ def _build_page_data(timeline: Timeline) -> dict[str, object]:
             }
             for lane in timeline["lanes"]
         ],
-        "findings": in_range,
+        "findings": visible_findings,
         "headline": replay_incidents.format_incident_count(incidents, timeline["incidents_omitted"]),
         "incidents": [
             {
@@ -134,7 +139,7 @@ def _build_page_data(timeline: Timeline) -> dict[str, object]:
             }
             for incident in incidents
         ],
-        "findings_out_of_range": len(timeline["findings"]) - len(in_range),
+        "findings_out_of_range": len(timeline["findings"]) - len(visible_findings),
     }
 
 
@@ -175,6 +180,12 @@ class Glyph(NamedTuple):
 
     letter: str
     color: str
+
+
+class _GlyphPriority(NamedTuple):
+    is_stale: bool
+    is_failure: bool
+    coverage: float
 
 
 # In runner lifecycle order, which is also the legend order.
@@ -227,14 +238,18 @@ def _format_lane_label(lane: Lane) -> str:
 
 
 def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph | None]:
-    """Choose each column's glyph: findings and failures first, otherwise the status that covers most of it."""
+    """Scale a lane to `columns` characters, and return the glyph of each column, or None where it is empty.
+
+    If several spans share a column, one with a finding wins, then a failure, then the one that covers most of it. A
+    rejected status report is drawn over any of them.
+    """
     first = timeline["first_index"]
     n_records = timeline["last_index"] - first + 1
 
     def to_column(index: int) -> float:
         return (index - first) * columns / n_records
 
-    best_priority: list[tuple[bool, bool, float]] = [(False, False, 0.0)] * columns
+    best_priority = [_GlyphPriority(is_stale=False, is_failure=False, coverage=0.0)] * columns
     row: list[Glyph | None] = [None] * columns
     for segment in split_lane(timeline, lane):
         left, right = to_column(segment.begin), to_column(segment.end)
@@ -244,7 +259,7 @@ def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph 
         first_column = int(left)
         for column in range(first_column, min(columns, math.ceil(right))):
             coverage = min(right, column + 1) - max(left, column)
-            priority = (is_stale, is_failure, coverage)
+            priority = _GlyphPriority(is_stale, is_failure, coverage)
             if priority > best_priority[column]:
                 best_priority[column] = priority
                 # Alternate with the status letter so that the stale status remains readable.
@@ -261,16 +276,16 @@ def _render_glyphs(row: Sequence[Glyph | None], *, color: bool) -> str:
     if not color:
         return "".join(glyph.letter if glyph else " " for glyph in row)
     pieces: list[str] = []
-    current: Glyph | None = None
+    previous_glyph: Glyph | None = None
     for glyph in row:
-        if glyph != current:
-            if current:
+        if glyph != previous_glyph:
+            if previous_glyph:
                 pieces.append(_RESET)
             if glyph:
                 pieces.append(f"\x1b[{glyph.color}m")
-            current = glyph
+            previous_glyph = glyph
         pieces.append(glyph.letter if glyph else " ")
-    if current:
+    if previous_glyph:
         pieces.append(_RESET)
     return "".join(pieces)
 
@@ -297,11 +312,11 @@ def _render_legend(rows: Sequence[Sequence[Glyph | None]], width: int, *, color:
         ("stale", _STALE_GLYPH),
         ("report rejected", _REJECTED_GLYPH),
     ]
-    line, line_width = "", 0
+    line, line_width = "", 0  # `len(line)` would count the color codes too.
     for name, glyph in entries:
         if glyph not in used:
             continue
-        entry_width = 2 + len(name)
+        entry_width = len(f"{glyph.letter} {name}")
         if line_width and line_width + len(_GAP) + entry_width > width:
             yield line
             line, line_width = "", 0
@@ -312,14 +327,15 @@ def _render_legend(rows: Sequence[Sequence[Glyph | None]], width: int, *, color:
 
 
 def _render_footer(timeline: Timeline) -> Iterator[str]:
-    in_range = select_visible_findings(timeline)
-    if in_range:
-        yield f"\nfindings: {len(in_range)}"
-    for finding in in_range:
+    """Yield the findings in the timeline's range with their remedies, then counts of what is not shown."""
+    visible_findings = select_visible_findings(timeline)
+    if visible_findings:
+        yield f"\nfindings: {len(visible_findings)}"
+    for finding in visible_findings:
         until = "" if finding["until_index"] is None else f", until {finding['until_index']}"
         yield format_finding(finding) + until
         yield from (sanitize(f"  {line}") for line in format_remedy(finding))
-    if out_of_range := len(timeline["findings"]) - len(in_range):
-        yield f"\nfindings outside this range: {out_of_range}"
+    if n_out_of_range := len(timeline["findings"]) - len(visible_findings):
+        yield f"\nfindings outside this range: {n_out_of_range}"
     if n_omitted := timeline["spans_omitted"]:
         yield f"\nomitted: the {n_omitted} oldest finished spans (use --from and --to to select a range)"

@@ -27,7 +27,8 @@ def _format_local_time(at: str | None, pattern: str) -> str:
         return at or "-"
 
 
-def _format_miss(item: Item) -> str:
+def _format_cache_miss(item: Item) -> str:
+    """Say why a request missed the prefix cache: which message of the conversation changed, or another cause."""
     miss = item.get("cache_miss")
     if not miss:
         return "-"
@@ -52,7 +53,7 @@ FINISHED_TASK = Kind(
         Column("PROMPT", field_formatter("prompt_tokens")),
         Column("CACHED", field_formatter("cached_tokens")),
         Column("TOKENS", field_formatter("tokens")),
-        Column("MISS", _format_miss, hides_if_empty=True),
+        Column("MISS", _format_cache_miss, hides_if_empty=True),
         Column("TOKENS/S", field_formatter("tokens_per_second"), wide=True),
         Column("TOTAL", _latency_formatter("seconds"), wide=True),
         Column("DATE", lambda item: _format_local_time(item.get("finished_at"), "%Y-%m-%d"), wide=True),
@@ -68,7 +69,8 @@ def format_request_report(report: "RequestReport", name: Callable[[str], str]) -
     return map(sanitize, _format_report(report, name))
 
 
-def _format_miss_report(report: "RequestReport") -> Iterator[str]:
+def _format_cache_miss_report(report: "RequestReport") -> Iterator[str]:
+    """Yield the cause, cost and remedy of the request's prefix cache miss, if it had one."""
     explanation = report["cache_miss"]
     miss = report["task"].get("cache_miss")
     if explanation and miss:
@@ -96,14 +98,15 @@ def _format_routing(report: "RequestReport") -> Iterator[str]:
         yield f"  {replica['instance_id']:<16}{times}{counts}  {', '.join(replica['hosts'])}"
 
 
-def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
+def _format_report(report: "RequestReport", substitute_names: Callable[[str], str]) -> Iterator[str]:
+    """Yield a request's outcome, its actual and usual time per phase, its routing, cache miss and concurrent events."""
     task = report["task"]
-    model = name(task["model"] or "")
+    model = substitute_names(task["model"] or "")
     hosts = ", ".join(task["hosts"])
     subject = " on ".join(part for part in (model, hosts) if part) or task["instance_id"]
     yield f"{task['task_id']} ({subject}) {report['why']}"
     if task["finished_at"]:
-        error = name(task["error"] or "")
+        error = substitute_names(task["error"] or "")
         outcome = ": ".join(part for part in (task["status"].lower(), error) if part)
         yield f"ended {_format_local_time(task['finished_at'], '%Y-%m-%d %H:%M:%S')}, {outcome}"
     if report["resumed_as"]:
@@ -118,7 +121,7 @@ def _format_report(report: "RequestReport", name: Callable[[str], str]) -> Itera
         if n_compared := report["compared_requests"]:
             yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"
     yield from _format_routing(report)
-    yield from _format_miss_report(report)
+    yield from _format_cache_miss_report(report)
     yield from _format_overlaps(report)
 
 

@@ -16,12 +16,16 @@ from exo_cli.ui.rich_console import RichConsole
 _MAX_WIDTH = 110
 _MARGIN = 3  # the echo of Ctrl-C must not wrap, or a line would be left behind
 _MIN_BAR_WIDTH = 8
+_MIN_LABEL_WIDTH = 10
+_SPINNER_AND_GAPS_WIDTH = 4  # the spinner, and a space between each two of the four cells
+_PHASE_GAP = 2
 _PHASE_WIDTH = len("downloading")
 _FIGURES_WIDTH = len("100/200 MiB  100.0 MiB/s  ETA 10:00")  # fixed, so that bars keep their length
 _STALL_SECONDS = 10.0
 
 
 def _format_byte_ratio(completed: float, total: float) -> str:
+    """Format two byte counts in the unit that suits `total`, e.g. `1.2/4.0 GiB`."""
     if total >= 1 << 30:
         unit, scale = "GiB", 1 << 30
     elif total >= 1 << 20:
@@ -45,23 +49,26 @@ class ProgressDisplay(Progress):
         )
 
     def set_rows(self, rows: Sequence[ProgressRow]) -> None:
-        """Replace the rows, which must be sanitized. A row's rate estimate restarts with each phase."""
-        previous = self._task_ids
+        """Replace the rows, which must be sanitized.
+
+        Each row has a rich task, which estimates its rate. A row gets a new task when its phase or total changes.
+        """
+        unused_task_ids = self._task_ids
         self._task_ids = {}
         for index, row in enumerate(rows):
             key = (index, row.phase, row.total)
-            task_id = previous.pop(key, None)
+            task_id = unused_task_ids.pop(key, None)
             if task_id is None:
                 # Starting at `completed` keeps the bytes of a resumed download out of the rate.
                 task_id = self.add_task("", total=row.total, completed=int(row.completed), advanced_at=self.get_time())
-                self.advance(task_id, 0)
+                self.advance(task_id, 0)  # Record the first sample of the rate.
             self._task_ids[key] = task_id
         tasks = {task.id: task for task in self.tasks}
         self._rows = [(row, tasks[task_id]) for row, task_id in zip(rows, self._task_ids.values(), strict=True)]
         for row, task in self._rows:
             if row.completed != task.completed:
                 self.update(task.id, completed=row.completed, advanced_at=self.get_time())
-        for task_id in previous.values():
+        for task_id in unused_task_ids.values():
             self.remove_task(task_id)
 
     def get_renderables(self) -> Iterable[RenderableType]:
@@ -70,23 +77,24 @@ class ProgressDisplay(Progress):
         if not rows:
             return
         width = min(_MAX_WIDTH, self.console.width - _MARGIN)
-        figures = [self._format_figures(row, task) for row, task in rows]
-        figures_width = max(min(_FIGURES_WIDTH, width // 2), *map(len, figures))
+        figures = [self._format_figures(row, task) for row, task in rows]  # The amount, rate and ETA of each row.
+        reserved_figures_width = min(_FIGURES_WIDTH, width // 2)
+        figures_width = max(reserved_figures_width, *map(len, figures))
         longest_label = max((Text(row.label).cell_len for row, _ in rows if row.phase), default=0)
-        room_for_label = width - figures_width - _PHASE_WIDTH - _MIN_BAR_WIDTH - 6
-        label_width = min(longest_label, max(10, room_for_label))
+        room_for_label = width - figures_width - _PHASE_GAP - _PHASE_WIDTH - _MIN_BAR_WIDTH - _SPINNER_AND_GAPS_WIDTH
+        label_width = min(longest_label, max(_MIN_LABEL_WIDTH, room_for_label))
         check_mark = Text("+" if self.console.options.ascii_only else "✓", "green")
-        for (row, _), text in zip(rows, figures, strict=True):
+        for (row, _), row_figures in zip(rows, figures, strict=True):
             label = Text(row.label, overflow="fold")
             if row.phase:
                 label.truncate(label_width, overflow="ellipsis", pad=True)
                 label.append(f"  {row.phase:<{_PHASE_WIDTH}}")
             cells: list[RenderableType] = [check_mark if row.is_done else self._spinner, label]
-            bar_width = width - label.cell_len - figures_width - 4
+            bar_width = width - label.cell_len - figures_width - _SPINNER_AND_GAPS_WIDTH
             if row.total and bar_width >= _MIN_BAR_WIDTH:
                 cells.append(ProgressBar(row.total, row.completed, width=bar_width))
-            if text:
-                cells.append(Text(text))
+            if row_figures:
+                cells.append(Text(row_figures))
             grid = Table.grid(padding=(0, 1, 0, 0))
             grid.add_row(*cells)
             yield grid

@@ -34,10 +34,11 @@ def render_table(console: RichConsole, table: Table, *, headers: bool = True) ->
     if headers and table.rows and not layout.fits_by_wrapping():
         field_lists = [_render_fields(console, table, row, list(widths)) for row in table.rows]
         return [[], *field_lists]  # There are no header lines.
-    groups = _render_grid(console, table, layout, headers=headers)
-    for group, row in zip(groups[1:], table.rows, strict=True):
-        group.extend(_render_notes(console, table, row, layout.notes))
-    return groups
+    lines_by_row = _render_grid(console, table, layout, headers=headers)
+    _header_lines, *body = lines_by_row
+    for row_lines, row in zip(body, table.rows, strict=True):
+        row_lines.extend(_render_notes(console, table, row, layout.notes))
+    return lines_by_row
 
 
 def _measure_columns(table: Table, *, headers: bool) -> dict[int, int]:
@@ -69,31 +70,32 @@ class _ColumnLayout:
         self._drop_optional_columns()
         messages = set(self._columns_with(Role.MESSAGE))
         elastic = table.elastic & self.widths.keys()
+        # Wrap only the messages if there are any, else the columns marked as wrappable (elastic), else every column.
         self.wrapped = messages or elastic or set(self.widths)
 
     def fits_by_wrapping(self) -> bool:
         """Return whether the grid fits while each wrapped column stays readable."""
         spare_width = sum(max(0, self.widths[column] - _MIN_WRAPPED_WIDTH) for column in self.wrapped)
-        return self._excess() <= spare_width
+        return self._measure_overflow() <= spare_width
 
     def _narrow_or_move_messages(self) -> None:
         """Until the grid fits, narrow each message column if it stays readable, or else move it below its row."""
         for column in self._columns_with(Role.MESSAGE, Role.VERBATIM):
-            excess = self._excess()
-            if excess <= 0 or not self._table.headers[column]:  # A note needs the header as its label.
+            overflow = self._measure_overflow()
+            if overflow <= 0 or not self._table.headers[column]:  # A note needs the header as its label.
                 break
-            if self._table.roles[column] is Role.MESSAGE and self.widths[column] - excess >= _MIN_MESSAGE_WIDTH:
-                self.widths[column] -= excess
+            if self._table.roles[column] is Role.MESSAGE and self.widths[column] - overflow >= _MIN_MESSAGE_WIDTH:
+                self.widths[column] -= overflow
             else:
                 self.notes.insert(0, column)
                 del self.widths[column]
 
     def _drop_optional_columns(self) -> None:
         for column in self._columns_with(Role.OPTIONAL):
-            if self._excess() > 0:
+            if self._measure_overflow() > 0:
                 del self.widths[column]
 
-    def _excess(self) -> int:
+    def _measure_overflow(self) -> int:
         return sum(self.widths.values()) + _GAP * (len(self.widths) - 1) - self._max_width
 
     def _columns_with(self, *roles: Role) -> list[int]:
@@ -107,16 +109,16 @@ def _render_grid(console: RichConsole, table: Table, layout: _ColumnLayout, *, h
     grid = RichTable.grid(padding=(0, _GAP, 0, 0))
     for column in columns:
         grid.add_column(no_wrap=column not in layout.wrapped, overflow="fold")
-    # The style's metadata traces each rendered line back to its row.
+    # A row may wrap to several lines. Tag its style with its number (0 for the header) to group the rendered lines.
     if headers:
         grid.add_row(*(Text(table.headers[column]) for column in columns), style=Style(bold=True, meta={"row": 0}))
-    for number, row in enumerate(table.rows, 1):
-        grid.add_row(*(_style_cell(table, row, column) for column in columns), style=Style(meta={"row": number}))
-    groups: list[list[Text]] = [[] for _ in range(len(table.rows) + 1)]
+    for row_number, row in enumerate(table.rows, 1):
+        grid.add_row(*(_style_cell(table, row, column) for column in columns), style=Style(meta={"row": row_number}))
+    lines_by_row: list[list[Text]] = [[] for _ in range(len(table.rows) + 1)]
     for line in console.render_lines(grid, pad=False):
-        number = next((segment.style.meta.get("row", -1) for segment in line if segment.style), -1)
-        groups[number].append(join_segments(line))
-    return groups
+        row_number = next((segment.style.meta.get("row", -1) for segment in line if segment.style), -1)
+        lines_by_row[row_number].append(join_segments(line))
+    return lines_by_row
 
 
 def _style_cell(table: Table, row: Sequence[str], column: int) -> Text:
@@ -126,7 +128,7 @@ def _style_cell(table: Table, row: Sequence[str], column: int) -> Text:
 
 
 def _render_notes(console: RichConsole, table: Table, row: Sequence[str], columns: Sequence[int]) -> Iterator[Text]:
-    """Render cells as indented `header: value` lines."""
+    """Render the cells that were moved out of the grid as indented `header: value` lines, to go below their row."""
     for column in columns:
         if row[column] in _EMPTY:
             continue

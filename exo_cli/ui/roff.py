@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from textwrap import fill
 
 WIDTH = 100
+_BODY_INDENT, _TAGGED_BODY_INDENT = 7, 14  # as in man(1)
 _ESCAPES = {"-": "-", "e": "\\", "&": "", "(aq": "'", "(ga": "`", "(ha": "^", "(ti": "~", "(dq": '"'}
 _ESCAPE = re.compile(r"\\(f[BIRP]|\(..|.)")
 _WORD = re.compile(r'"([^"]*)"|(\S+)')
@@ -45,51 +46,54 @@ def _render_markdown_section(body: str, subheading: str) -> str:
     text = ""
     indent = ""  # Set inside a list item.
     is_verbatim = False
-    is_tag = False
+    expects_tag = False
     for request, args in _parse_lines(body):
-        if request in {"nf", "fi"}:
+        if request in {"nf", "fi"}:  # the start or end of verbatim text
             is_verbatim = request == "nf"
             text += "\n```text\n" if is_verbatim else "```\n\n"
-        elif request == "TP":
-            text += "- " if indent else "\n- "
-            is_tag = True
+        elif request == "TP":  # a tagged paragraph, whose next line is the tag
+            text += "- " if indent else "\n- "  # A blank line precedes a list's first item.
+            expects_tag = True
             indent = "  "
-        elif request in {"PP", "SS"}:
+        elif request in {"PP", "SS"}:  # a paragraph, or a subsection with its title in `args`
             text += f"\n{subheading} {_unescape(' '.join(args))}\n\n" if args else "\n"
             indent = ""
         elif is_verbatim:
             text += _unescape(args[0]) + "\n"
-        elif is_tag:
+        elif expects_tag:
             text += _render_markdown_line(request, args).removesuffix(":") + ":\n"
-            is_tag = False
+            expects_tag = False
         else:
             text += indent + _render_markdown_line(request, args) + "\n"
     return re.sub(r"\n{3,}", "\n\n", text).strip()
 
 
 def _render_markdown_line(request: str, args: list[str]) -> str:
-    """Render a text line or a font macro. Bold and italic text becomes code, and a man page's name a command."""
-    if request == "BR" and args[1:] == ["(1)"]:
+    """Render a text line or a font macro as Markdown, in which bold and italic text becomes code."""
+    if request == "BR" and args[1:] == ["(1)"]:  # A reference such as exo-node(1) becomes the command `exo node`.
         return f"`{_unescape(args[0]).replace('-', ' ')}`"
-    if request == "BR":
+    # Rewrite the line with inline font escapes: \fB starts bold, \fI italic, and \fR or \fP ends either.
+    if request == "BR":  # a bold word, then roman text
         line = rf"\fB{args[0]}\fR{''.join(args[1:])}"
     elif request:
         line = rf"\fB{' '.join(args)}\fR"
     else:
+        # Join an option and its italic value into one span, and drop the section number of a reference.
         line = args[0].replace(r"\fR \fI", " ").replace(r"\fR(1)", r"\fR")
     text = ""
     pieces = re.split(r"\\f[BI](.*?)\\f[RP]", line)  # Roman text alternates with bold or italic text.
     for index, piece in enumerate(pieces):
         plain = _unescape(piece.replace(r"\~", " "))
-        if index % 2:
+        is_emphasized = index % 2 == 1
+        if is_emphasized:
             text += f"`{plain}`"
         else:
-            text += re.sub(r"([*\[\]])", r"\\\1", plain).replace("<", "&lt;")
+            text += re.sub(r"([*\[\]])", r"\\\1", plain).replace("<", "&lt;")  # Escape Markdown syntax.
     return text
 
 
 def _parse_lines(page: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield the request and arguments of each line but comments. A text line has no request, and is one argument."""
+    """Yield `(request, arguments)` for each roff line, skipping comments. A text line yields `("", [line])`."""
     for line in page.splitlines():
         if not line.startswith("."):
             yield "", [line]
@@ -108,27 +112,27 @@ class _TextRenderer:
     def __init__(self) -> None:
         self.lines: list[str] = []
         self._words: list[str] = []
-        self._indent = 7
+        self._indent = _BODY_INDENT
         self._expects_tag = False
         self._fill_mode = True
 
     def handle_request(self, name: str, args: list[str]) -> None:
         """Apply a roff request or macro, such as `.SH` or `.TP`."""
-        if name in {"SH", "SS"}:
+        if name in {"SH", "SS"}:  # a section or subsection heading
             self.flush_paragraph()
-            self._indent = 7
+            self._indent = _BODY_INDENT
             heading_indent = "" if name == "SH" else "   "
             self.lines += ["", heading_indent + _unescape(" ".join(args))]
-        elif name in {"PP", "TP"}:
+        elif name in {"PP", "TP"}:  # a paragraph, or a tagged one, whose next line is the tag
             self.flush_paragraph()
-            self._indent = 7
+            self._indent = _BODY_INDENT
             self._expects_tag = name == "TP"
             if self.lines and not self.lines[-1].isupper():  # No blank line follows a section's heading.
                 self.lines.append("")
-        elif name in {"nf", "fi"}:
+        elif name in {"nf", "fi"}:  # stop or resume filling (wrapping) lines
             self.flush_paragraph()
             self._fill_mode = name == "fi"
-        elif name != "TH":
+        elif name != "TH":  # The page title is not shown.
             # A font macro. `.B` and `.I` put spaces between their arguments; alternating ones, like `.BR`, do not.
             separator = " " if len(name) == 1 else ""
             self.add_text(_unescape(separator.join(args)))
@@ -136,8 +140,8 @@ class _TextRenderer:
     def add_text(self, text: str) -> None:
         """Add a text line as a `.TP` tag, as part of the current paragraph, or verbatim in no-fill mode."""
         if self._expects_tag:
-            self.lines.append(" " * 7 + text)
-            self._indent = 14
+            self.lines.append(" " * _BODY_INDENT + text)
+            self._indent = _TAGGED_BODY_INDENT
             self._expects_tag = False
         elif self._fill_mode:
             self._words.append(text)
@@ -166,4 +170,4 @@ def format_paragraphs(text: str) -> list[str]:
     lines: list[str] = []
     for block in text.strip().split("\n\n"):
         lines += [".PP", *(escape_roff(line.strip()) for line in block.split("\n"))]
-    return lines[1:]
+    return lines[1:]  # The first paragraph needs no `.PP`.

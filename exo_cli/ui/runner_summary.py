@@ -25,10 +25,10 @@ _SERVING = frozenset({"RunnerReady", "RunnerRunning"})
 def summarize_runners(
     reasons: Sequence[rpc.Reason], runners: Sequence[rpc.Runner], instances: Sequence[rpc.Instance]
 ) -> Iterator[str]:
-    """Yield a line for each runner in `reasons`, followed by indented details unless it is serving."""
-    # The reason for a pending instance has the instance's ID as its runner ID.
+    """Yield each runner's activity from the planner's `reasons`, followed by indented details unless it is serving."""
+    # Index by instance ID too: an instance that is pending has no runner, so its reason carries the instance's ID.
     runners_by_id = {runner[key]: runner for runner in runners for key in ("instance_id", "runner_id")}
-    progress = {instance["instance_id"]: instance.get("progress") for instance in instances}
+    progress_by_instance = {instance["instance_id"]: instance.get("progress") for instance in instances}
     for reason in reasons:
         runner_id = reason["runner_id"]
         status = reason["status"]
@@ -38,13 +38,14 @@ def summarize_runners(
         host = f" on {reason['node_id']}" if not is_pending else ""
         yield f"{runner.get('model') or runner_id}{host}: {activity}"
         if status not in _SERVING:
-            yield from _format_details(reason, runner, progress.get(runner.get("instance_id") or ""))
+            yield from _format_details(reason, runner, progress_by_instance.get(runner.get("instance_id") or ""))
 
 
 def _format_details(reason: rpc.Reason, runner: Mapping[str, Any], progress: str | None) -> Iterator[str]:
     """Yield a runner's error or progress, what blocks it, and the commands that may help."""
     is_pending = reason["status"] == "pending"
     error = runner.get("error") or runner.get("last_error")
+    # A blocked planner rule says "waits for". A pending instance has one rule, which says why it is not placed.
     blockers = [rule["why"] for rule in reason["rules"] if is_pending or "waits for" in rule["why"]]
     details = [error or progress, *blockers[:1]]
     if reason["stuck"]:

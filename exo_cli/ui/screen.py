@@ -71,7 +71,7 @@ class Screen:
         """Restore the terminal and run the signal's default action. Redraw if the process resumes."""
         self._restore_terminal()
         signal.signal(signum, signal.SIG_DFL)
-        os.kill(os.getpid(), signum)
+        os.kill(os.getpid(), signum)  # Returns only after a suspension (SIGTSTP), once the process is continued.
         signal.signal(signum, self._on_signal)
         self._enter_fullscreen()
         self.draw(self._last_frame)
@@ -107,24 +107,26 @@ class Screen:
 
         Return "" on timeout, resize or an unknown key sequence; the caller should then redraw.
         """
-        size = self._size
+        initial_size = self._size
         deadline = time.monotonic() + timeout_seconds
         while not self._input_buffer:
             readable, _, _ = select.select([self._fd], [], [], min(timeout_seconds, _RESIZE_POLL_SECONDS))
             if readable:
                 break
-            if self.measure() != size or time.monotonic() >= deadline:
+            if self.measure() != initial_size or time.monotonic() >= deadline:
                 return ""
         if not self._input_buffer:
             self._input_buffer = os.read(self._fd, 1024).decode(errors="replace")
         if not self._input_buffer:
             return "gone"
-        match = _KEY_SEQUENCE.match(self._input_buffer)
-        raw = match[0] if match is not None else self._input_buffer[0]
-        self._input_buffer = self._input_buffer[len(raw) :]
-        if raw in _KEY_NAMES:
-            return _KEY_NAMES[raw]
-        return raw if match is None else ""
+
+        # Take one key from the buffer: an escape sequence, or else a single character.
+        escape_sequence = _KEY_SEQUENCE.match(self._input_buffer)
+        key_code = escape_sequence[0] if escape_sequence is not None else self._input_buffer[0]
+        self._input_buffer = self._input_buffer[len(key_code) :]
+        if key_code in _KEY_NAMES:
+            return _KEY_NAMES[key_code]
+        return key_code if escape_sequence is None else ""
 
     def _write(self, text: str) -> None:
         # Bypass sys.stdout: it is not reentrant, and the signal handler also writes.

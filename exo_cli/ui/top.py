@@ -133,10 +133,10 @@ class TopSnapshot:
 
     def _add_node_activity(self, node: rpc.Node) -> Item:
         node_tasks = [item for item in self.tasks if item.get("node_id") == node.get("node_id")]
-        runners = sum(item.get("node_id") == node.get("node_id") for item in self.runners)
+        n_runners = sum(item.get("node_id") == node.get("node_id") for item in self.runners)
         return {
             **node,
-            "runners": runners,
+            "runners": n_runners,
             "tasks": len(node_tasks),
             "tokens_per_second": _total_tokens_per_second(node_tasks),
         }

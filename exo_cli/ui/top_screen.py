@@ -24,16 +24,19 @@ def render_top(
     body = list(_render_tables(console, snapshot, selected))
     body_height = height - len(header) - len(footer_lines)
     selected_index = next((index for index, (_, is_selected) in enumerate(body) if is_selected), 0)
-    centered_first = selected_index - body_height // 2
-    first = max(0, min(centered_first, len(body) - body_height))
-    viewport = [line for line, _ in body[first : first + body_height]]
+    centered_offset = selected_index - body_height // 2
+    scroll_offset = max(0, min(centered_offset, len(body) - body_height))
+    viewport = [line for line, _ in body[scroll_offset : scroll_offset + body_height]]
     return _fill_screen(console, [*header, *viewport], footer_lines, height)
 
 
 def render_detail_page(
     console: RichConsole, snapshot: TopSnapshot, title: str, height: int, *, is_prose: bool = False
 ) -> list[str]:
-    """Render one screen with the last lines of the detail page. Prose, unlike a log, gets names and hanging indents."""
+    """Render one screen with the last lines of the detail page, such as a runner's log.
+
+    With `is_prose`, names replace the IDs in those lines, and long lines wrap with a hanging indent.
+    """
     names = DisplayNames(lambda: snapshot.nodes)
     header = _render_header(names.substitute(title), snapshot)
     body_height = height - len(header) - 1

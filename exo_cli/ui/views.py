@@ -29,6 +29,7 @@ PROGRESS_LABELS = {
     "stays": "cannot migrate",
     "takes over": "becoming master",
 }
+_STARTUP_PROGRESS = r"waiting for runners|(rank \d+ (has started|has loaded|is (connect\w+|ready))(, )?)+"
 _DROP_REASON_LABELS = {
     "wrong code at the door": "incorrect join code",
     "used code at the door": "reused join code",
@@ -70,11 +71,11 @@ class Kind:
     columns: tuple[Column, ...]
 
     def add_aliases(self, item: Item) -> Item:
-        """Return the item as JSON output has it."""
+        """Add the deprecated names of renamed fields, for JSON output. This kind has none."""
         return item
 
     def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
-        """Return the item as a table of its fields has it."""
+        """Remove the deprecated names of renamed fields, for a key-value table. This kind has none."""
         return item
 
     def envelope(self, revision: object, suffix: str = "") -> JsonObject:
@@ -99,6 +100,7 @@ class HardwareKind(RenamedKind):
     """A kind whose table of fields describes devices and reservations in words."""
 
     def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
+        """Remove deprecated field names, and describe each device and the memory reservations in words."""
         fields: JsonObject = {}
         for key, value in super().hide_aliases(item, keep_values=keep_values).items():
             if key == "devices" and value:
@@ -143,6 +145,7 @@ def _format_node_state(item: rpc.Node) -> str:
 
 
 def _format_devices(item: rpc.Node) -> str:
+    """List a node's devices with their memory limit or size, marking those that no engine uses as idle."""
     descriptions = list[str]()
     for device in item.get("devices") or ():
         memory = format_bytes(device["max_memory_bytes"] or device["memory_bytes"] or None)
@@ -165,7 +168,7 @@ SPEED_SOURCE = Column(
 )
 
 
-def _format_prediction(item: rpc.PlanOption) -> str:
+def _format_predicted_speed(item: rpc.PlanOption) -> str:
     rate = item.get("tokens_per_second")
     if not rate:
         return format_cell(None)
@@ -219,8 +222,8 @@ def _format_rank(item: rpc.Runner) -> str:
 
 
 def format_runner_status(item: rpc.Runner) -> str:
-    """Format a runner's status, or a placeholder if it has no process that reports one."""
-    if process := item.get("process"):
+    """Format a runner's reported status, or a parenthesized state if that status is absent or would mislead."""
+    if process := item.get("process"):  # Set only if the process is paused, missing or untracked.
         return f"({process})"
     if item.get("status") is None:
         if item.get("pending_reason"):
@@ -228,7 +231,7 @@ def format_runner_status(item: rpc.Runner) -> str:
         if item.get("given_up"):
             return "(given up)"
         return "(restarting)" if item.get("failures") else "(starting)"
-    if item["status"] == "RunnerIdle" and item.get("cause"):
+    if item["status"] == "RunnerIdle" and item.get("cause"):  # The model's files are unusable.
         return "(no-files)"
     return format_cell(item["status"])
 
@@ -338,7 +341,7 @@ PLACEMENT_OPTION = RenamedKind(
         Column("LAYERS", format_layer_ranges, role=Role.OPTIONAL),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("REQUIRED", size_formatter("needed_bytes"), role=Role.OPTIONAL),
-        Column("TOKENS/S", _format_prediction, terminal_only=True),
+        Column("TOKENS/S", _format_predicted_speed, terminal_only=True),
         SPEED_SOURCE,
         Column("LINKS", _format_links, role=Role.OPTIONAL, terminal_only=True, hides_if_empty=True),
         Column("BLOCKER", field_formatter("why_not"), elastic=True, label="VERDICT", role=Role.MESSAGE),
@@ -347,6 +350,7 @@ PLACEMENT_OPTION = RenamedKind(
 
 
 def _is_shown(column: Column, items: Sequence[Item], *, wide: bool, is_piped: bool) -> bool:
+    """Return whether a column appears in a table of `items`, given the output format and destination."""
     if column.wide and not wide:
         return False
     if column.terminal_only and is_piped:
@@ -361,9 +365,9 @@ def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_pip
     items = [kind.add_aliases(item) for item in items]
     columns = [column for column in kind.columns if _is_shown(column, items, wide=wide, is_piped=is_piped)]
     return Table(
-        tuple(column.header for column in columns),
-        tuple(tuple(column.cell(item) for column in columns) for item in items),
-        frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
+        headers=tuple(column.header for column in columns),
+        rows=tuple(tuple(column.cell(item) for column in columns) for item in items),
+        elastic=frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
         labels=tuple(column.label or column.header for column in columns),
         value_labels={index: column.value_labels for index, column in enumerate(columns) if column.value_labels},
         roles={index: column.role for index, column in enumerate(columns) if column.role},
@@ -412,10 +416,10 @@ def format_instance_progress(item: rpc.ProgressItem) -> str:
 
 
 def format_phase(status: str, progress: str | None) -> str:
-    """Join a status and its detail without repetition. The routine steps of single ranks are summarized."""
+    """Join an instance's status and progress text. Routine per-rank steps shorten to "starting" or "warming up"."""
     if not progress or status == "ready":
         return status
-    if re.fullmatch(r"waiting for runners|(rank \d+ (has started|has loaded|is (connect\w+|ready))(, )?)+", progress):
+    if re.fullmatch(_STARTUP_PROGRESS, progress):
         return "starting"
     if re.fullmatch(r"rank \d.* is warming up.*", progress) and "failed" not in progress:
         return "warming up"
@@ -426,8 +430,8 @@ def format_placement(item: rpc.Instance) -> str:
     """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
     if item.get("pending_reason"):
         return f"{format_cell(item.get('model'))}: pending ({format_cell(item.get('progress'))})"
-    original = item.get("shortened_from_tokens")
-    note = f" (shortened from {format_cell(original)} to fit in memory)" if original else ""
+    unshortened_tokens = item.get("shortened_from_tokens")
+    note = f" (shortened from {format_cell(unshortened_tokens)} to fit in memory)" if unshortened_tokens else ""
     if item.get("max_concurrent_requests") == 1:
         note += ", one request at a time"
     return (
@@ -445,7 +449,7 @@ def format_replacement(item: rpc.Instance) -> Iterator[str]:
 
 
 def format_pools(item: rpc.Instance) -> list[str]:
-    """Format a line for each GPU of a placement and for the RAM: `  gpu0 (RTX 3060): 10 GiB, 48 layers`."""
+    """Format a line for each memory pool (a GPU or the RAM) of a placement: `  gpu0 (RTX 3060): 10 GiB, 48 layers`."""
     lines = []
     pools = [pool for node in item.get("memory") or () for pool in node.get("pools", ())]
     for pool in pools:
@@ -469,12 +473,13 @@ def _format_shares(item: rpc.Instance) -> str:
 
 
 def format_dry_run(item: rpc.Instance, revision: object) -> str:
-    """Summarize a placement dry run in one line."""
+    """Summarize a placement dry run in one line: nodes, memory, predicted speed, links, and whether it is placed."""
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
     summary = f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory"
     if item.get("tokens_per_second"):
         nodes_with_layers = [node for node in item.get("memory") or () if node.get("layers")]
-        strategy = item.get("strategy") if len(nodes_with_layers) > 1 else None
+        is_split = len(nodes_with_layers) > 1
+        strategy = item.get("strategy") if is_split else None
         notes = ", ".join(format_cell(note) for note in (strategy, item.get("speed_source")) if note)
         summary += f", about {item['tokens_per_second']:g} tokens/s"
         if notes:
@@ -534,7 +539,8 @@ def format_chat_stats(item: rpc.Completion) -> str:
     seconds = usage.get("seconds", 0)
     parts = [f"{tokens} tokens"]
     if ttft_seconds is not None and tokens > 1 and seconds > ttft_seconds:
-        parts.append(f"{(tokens - 1) / (seconds - ttft_seconds):.1f} tokens/s")
+        decode_rate = (tokens - 1) / (seconds - ttft_seconds)  # The first token belongs to the prefill.
+        parts.append(f"{decode_rate:.1f} tokens/s")
     if ttft_seconds is not None:
         parts.append(f"first token after {ttft_seconds:.2f} s")
     parts.append(f"prompt {usage.get('prompt_tokens', 0)} tokens")

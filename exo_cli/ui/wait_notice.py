@@ -11,6 +11,7 @@ from exo_cli.ui.table import truncate
 SILENCE_SECONDS = 1.5
 """With the start-up of a command, this keeps a silence under two seconds."""
 _POLL_SECONDS = 0.1
+_MIN_WAIT_SECONDS = 3 * _POLL_SECONDS  # A shorter wait gets no notice, however long the silence.
 
 
 class WaitNotice:
@@ -27,7 +28,7 @@ class WaitNotice:
         self._started_at = self._silent_since = time.monotonic()
 
     def set_subject(self, subject: str | None) -> None:
-        """Start a wait, or end it with None. Consecutive short waits add up to one silence."""
+        """Start waiting for `subject`, or end the wait with None. The silence is still timed from the last output."""
         with self._lock:
             self._draw("")
             self._subject = subject
@@ -37,7 +38,7 @@ class WaitNotice:
                 threading.Thread(target=self._poll, daemon=True).start()
 
     def erase(self) -> None:
-        """Make way for other output, which ends the silence."""
+        """Erase the notice before other output, and restart the silence timer."""
         with self._lock:
             self._draw("")
             self._silent_since = time.monotonic()
@@ -52,7 +53,7 @@ class WaitNotice:
                     self._is_polling = False
                     return
                 waited_seconds = now - self._started_at
-                is_due = now - self._silent_since >= SILENCE_SECONDS and waited_seconds >= 3 * _POLL_SECONDS
+                is_due = now - self._silent_since >= SILENCE_SECONDS and waited_seconds >= _MIN_WAIT_SECONDS
                 if not is_due:
                     continue
                 if width := self._get_free_width():

@@ -1,6 +1,7 @@
 """Read and replay event logs for `exo replay`, without modifying them or needing a running node.
 
-`source` opens a log and feeds it to `core.replay`; `query` collects the requested results along the way.
+`source` opens a log and feeds it to a fold (`core.replay`), which applies the records to a state; `query` collects the
+requested results along the way. Findings are violated invariants. "Upstream" is the original exo project.
 """
 
 import sqlite3
@@ -57,7 +58,7 @@ def replay(
     must_read_in_order = check or skip_bad or skip_unknown
     use_sidecar = query.can_use_sidecar(at) and not must_read_in_order
     with LogSource(path) as source:
-        # Try the sidecar index, then a parallel replay, and otherwise read the log in order.
+        # Fastest: resume from a checkpoint in the sidecar index.
         sidecar = open_or_build_sidecar(source, cache) if use_sidecar and cache is not None else None
         if sidecar is not None:
             with closing(sidecar):
@@ -65,11 +66,15 @@ def replay(
                     return _replay_from_sidecar(source, sidecar, path, at, query, strict=strict)
                 except (sqlite3.Error, zstandard.ZstdError, ValueError):
                     sidecar.discard()  # corrupt sidecar: fall back to reading the log
+
+        # Next best: replay the segments in parallel.
         final_state_only = query.needs_final_state_only(at) and not must_read_in_order
         fold = fold_in_parallel(source) if final_state_only else None
         if fold is not None:
             query.attach(fold, at)
             return _build_result(fold, query.build_report(fold.result(), path), check=False, strict=strict)
+
+        # Otherwise read the whole log in order.
         if source.remote is not None and at is None and source.remote.index >= 0:
             at = source.remote.index  # the log may have grown since the state was fetched
         # Entity histories and timelines both include findings.
@@ -113,32 +118,33 @@ def _replay_from_sidecar(
     """Replay a log from the nearest checkpoint in its sidecar index."""
     fold = LogFold()
     stop_index = query.attach(fold, at)
-    time = format_rfc3339(parse_timestamp(at)) if isinstance(at, str) else None
-    checkpoint = sidecar.find_checkpoint(record=stop_index, time=time)
+    stop_time = format_rfc3339(parse_timestamp(at)) if isinstance(at, str) else None
+    checkpoint = sidecar.find_checkpoint(record=stop_index, time=stop_time)
     if checkpoint is None:
         raise NotFoundError(f"the log {path} has no record at {at}", f"exo replay {quote(path)}")
     fold.resume(load(checkpoint.state), checkpoint.metadata, checkpoint.incidents)
     query.load_history(sidecar, fold)
     fold_native_log(fold, source, SkipPolicy(), locate_checkpoint(source, checkpoint))
     _require_stop_records(path, fold, at=stop_index)
-    item = fold.result()
+    fold_result = fold.result()
     if query.explain is not None:
-        item["findings"] = sidecar.get("findings")
-        item["notes"] = sidecar.get("notes")
-    return _build_result(fold, query.build_report(item, path), check=False, strict=strict)
+        fold_result["findings"] = sidecar.get("findings")
+        fold_result["notes"] = sidecar.get("notes")
+    return _build_result(fold, query.build_report(fold_result, path), check=False, strict=strict)
 
 
 def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundError:
-    """Build the error for a record that lies before the log's start, in a gap, or after its end."""
+    """Build the error for the missing record `at`, which lies before the log's start, in a gap, or after its end."""
     if fold.first_index is None and fold.state.index > at:
         return make_lookup_error(f"the log {path} begins at record {fold.state.index + 1}, after {at}", path)
-    if fold.is_done:
+    if fold.is_done:  # The log continues past `at`, so it skips that index.
         location = f"after record {fold.state.index}" if fold.state.index < at else f"before {fold.state.index + 1}"
         return make_lookup_error(f"the log {path} has no record {at}: it has a gap {location}", path, "--check")
     return make_lookup_error(f"the log {path} has no record {at}; the last record is {fold.state.index}", path)
 
 
 def _build_result(fold: LogFold, item: Replay, *, check: bool, strict: bool) -> Result[Replay]:
+    """Wrap a report with its exit code. A torn last record fails only with `strict`, and findings only with `check`."""
     if strict and fold.torn_tail is not None:
         code = ExitCode.BAD_DATA
     elif fold.diverged:

@@ -21,15 +21,18 @@ def list_abandoned_logs(source: LogSource) -> list[Path]:
 
 
 def make_lookup_error(message: str, path: str, *hint_options: str, query: Sequence[str] = ()) -> NotFoundError:
-    """Build the error for something that a log lacks. Suggest repeating `query` on its abandoned logs, if any."""
-    logs: list[Path] = []
+    """Build the error for a failed lookup in the log at `path`, with `exo replay` commands as hints.
+
+    The first hint runs `hint_options` on that log. The others repeat the options in `query` on its abandoned logs.
+    """
+    abandoned_logs: list[Path] = []
     if not is_pipe(path) and Path(path).is_dir():
         with LogSource(path) as source:
             # A node abandons an empty log when it first joins a cluster.
-            logs = [log for log in list_abandoned_logs(source) if read_last_index(str(log)) not in {None, -1}]
-    if logs:
+            abandoned_logs = [log for log in list_abandoned_logs(source) if read_last_index(str(log)) not in {None, -1}]
+    if abandoned_logs:
         message += " (the dropped records in abandoned/ were not searched)"
-    newest_logs = reversed(logs[-MAX_SUGGESTED_LOGS:])
+    newest_logs = reversed(abandoned_logs[-MAX_SUGGESTED_LOGS:])
     abandoned_hints = [_format_replay_command(str(log), query) for log in newest_logs]
     return NotFoundError(message, _format_replay_command(path, hint_options), *abandoned_hints)
 

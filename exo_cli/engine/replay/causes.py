@@ -1,4 +1,7 @@
-"""Answer `exo replay --why`: the reason that an instance is not serving, or was deleted."""
+"""Answer `exo replay --why`: the reason that an instance is not serving, or was deleted.
+
+A verdict (`Reason`) is the planner's explanation of what one runner does next, or why it cannot proceed.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
@@ -41,23 +44,25 @@ def explain_causes(
 ) -> tuple[list[Cause], list[Reason]]:
     """Return a cause for each instance that matches `query`, and the planner's verdicts for its runners on `node`.
 
-    A deleted instance is included if no placed one matches, or if its outage is ongoing. A host without any instance
-    gets a cause of its own.
+    An empty `node` means every node. Deleted instances are included if no placed one matches, or if a fault removed
+    them and nothing has replaced them. If `query` names a host that has no instance, the cause describes the host.
     """
     names = Names.of_fold(fold)
     tracker = fold.incidents
-    matches = _match_runners(fold, names, query, node)
+    matched_runners = _match_runners(fold, names, query, node)
     causes: list[Cause] = []
     verdicts: list[Reason] = []
+
     for instance_id, instance in fold.state.instances.items():
-        if instance_id not in matches:
+        if instance_id not in matched_runners:
             continue
         all_verdicts = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
         instance_verdicts = [verdict for verdict in all_verdicts if verdict["runner_id"] in instance.runner_ids]
-        verdicts += [verdict for verdict in instance_verdicts if verdict["runner_id"] in matches[instance_id]]
+        verdicts += [verdict for verdict in instance_verdicts if verdict["runner_id"] in matched_runners[instance_id]]
         status, cause = _explain_placed(fold, instance, instance_verdicts)
         causes.append(_make_cause(instance_id, tracker.instances[instance_id], status, cause, names, incidents))
-    deleted_ids = [instance_id for instance_id in tracker.deleted_instances if instance_id in matches]
+
+    deleted_ids = [instance_id for instance_id in tracker.deleted_instances if instance_id in matched_runners]
     if causes:
         unplaced_ids = _find_unplaced_instances(fold)
         deleted_ids = [instance_id for instance_id in deleted_ids if instance_id in unplaced_ids]
@@ -65,6 +70,7 @@ def explain_causes(
         info = tracker.deleted_instances[instance_id]
         status, cause = _explain_deleted(fold, instance_id, info, incidents)
         causes.append(_make_cause(instance_id, info, status, cause, names, incidents))
+
     if not causes and not node:
         node_ids = [node_id for node_id in names.hosts if names.matches(query, ("node", node_id))]
         causes = [_make_host_cause(node_id, fold, names, incidents) for node_id in node_ids]
@@ -72,7 +78,10 @@ def explain_causes(
 
 
 def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[str, list[str]]:
-    """Return the matching runner IDs by instance. Full IDs and names take precedence over prefixes."""
+    """Return the IDs of the runners on `node` whose own ID, instance, node or model matches `query`, by instance ID.
+
+    Prefix matches are returned only if nothing matches exactly and `query` is not a known host.
+    """
     exact: dict[str, list[str]] = {}
     by_prefix: dict[str, list[str]] = {}
     known_instances = fold.incidents.deleted_instances | fold.incidents.instances
@@ -87,11 +96,11 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
                 ("node", node_id),
                 ("model", info.model_id),
             ]
-            spellings = [entity_id for _, entity_id in entities]
-            spellings += [names.format_host(node_id), shorten_model_name(info.model_id)]
+            ids_and_names = [entity_id for _, entity_id in entities]
+            ids_and_names += [names.format_host(node_id), shorten_model_name(info.model_id)]
             if any(names.matches(query, entity) for entity in entities):
                 exact.setdefault(instance_id, []).append(runner_id)
-            elif any(spelling.startswith(query) for spelling in spellings):
+            elif any(text.startswith(query) for text in ids_and_names):
                 by_prefix.setdefault(instance_id, []).append(runner_id)
     is_host = any(names.matches(query, ("node", node_id)) for node_id in names.hosts)
     return exact if exact or is_host else by_prefix
@@ -114,7 +123,7 @@ def _explain_placed(fold: LogFold, instance: Instance, verdicts: Sequence[Reason
 def _explain_deleted(
     fold: LogFold, instance_id: str, info: InstanceInfo, incidents: Sequence[Incident]
 ) -> tuple[str, str]:
-    """Return the status of a deleted instance, and its cause."""
+    """Return a deleted instance's status and cause: "pending" while its model awaits rescheduling, else "deleted"."""
     pending = fold.state.pending_placements.get(info.placement_id)
     if pending is not None and pending.instance.instance_id == instance_id:
         return "pending", describe_pending(fold.state, pending)
@@ -135,6 +144,7 @@ def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]
         if progress.kind is DownloadKind.FAILED:
             yield f"the download on {progress.node_id} failed: {summarize_error(progress.error_message)}"
     for incident in reversed(fold.incidents.incidents):
+        # Ongoing runner failures, newest first. An incident with a `condition` is an impairment, not a failure.
         if incident.runner_id in instance.runner_ids and incident.end is None and incident.condition is None:
             times = f" {incident.count} times" if incident.count > 1 else ""
             yield f"its runner on {incident.node_id} failed{times}: {incident.cause}"
@@ -158,6 +168,7 @@ def _describe_runner_statuses(verdicts: Sequence[Reason]) -> str:
 
 
 def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence[Incident]) -> str:
+    """Say why and when an instance was deleted. For a lost node, name the node and how it departed, if known."""
     assert info.deleted is not None
     reason = _DELETE_REASONS.get(info.delete_reason, info.delete_reason)
     if info.delete_reason == DeleteReason.NODE_LOST:
@@ -182,6 +193,7 @@ def _make_cause(
 
 
 def _make_host_cause(node_id: str, fold: LogFold, names: Names, incidents: Sequence[Incident]) -> Cause:
+    """Build the answer for a host that has no instance: it is idle, or has left the cluster."""
     is_member = node_id in fold.state.nodes
     return {
         "id": node_id,

@@ -1,7 +1,7 @@
-"""Compare the logs of several nodes.
+"""Compare the logs of several nodes. The authoritative log is the most up-to-date one that has not diverged.
 
-For a node's home directory, the `abandoned/` logs and the journal are read too, because failures that a node could not
-report appear in no log.
+For a node's home directory, its `abandoned/` logs (records dropped to follow another master) and its journal (a local
+diagnostic file) are read too, because failures that a node could not report appear in no log.
 """
 
 import json
@@ -55,27 +55,27 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
     diff, unreported = _diff_logs(paths, skip_policy)
     authoritative = diff.authoritative_log
     result = replay(authoritative.path, check=check, **skip_policy._asdict())
-    history = result["item"]
-    findings = [finding.to_dict() for finding in unreported.iter_findings(load(history["state"]))]
+    replayed = result["item"]
+    unreported_findings = [finding.to_dict() for finding in unreported.iter_findings(load(replayed["state"]))]
     item: LogComparison = {
         "logs": [log.to_dict(authoritative.last_index) for log in diff.logs],
         "last_common_index": diff.last_common_index,
         "first_difference": diff.first_difference,
         "authoritative_log": authoritative.path,
-        "findings": [*findings, *history["findings"]],
-        "events": history["events"],
-        "state_hash": history["state_hash"],
-        "notes": history["notes"],
-        "hosts": history["hosts"],
-        "incidents": history["incidents"],
-        "incidents_omitted": history["incidents_omitted"],
+        "findings": [*unreported_findings, *replayed["findings"]],
+        "events": replayed["events"],
+        "state_hash": replayed["state_hash"],
+        "notes": replayed["notes"],
+        "hosts": replayed["hosts"],
+        "incidents": replayed["incidents"],
+        "incidents_omitted": replayed["incidents_omitted"],
     }
-    is_replay_broken = result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}
-    if is_replay_broken:
+    has_replay_error = result["exit_code"] not in {ExitCode.OK, ExitCode.FAILED}
+    if has_replay_error:
         code = result["exit_code"]
     elif diff.first_difference:
         code = ExitCode.DIFFERS
-    elif check and (findings or result["exit_code"] == ExitCode.FAILED):
+    elif check and (unreported_findings or result["exit_code"] == ExitCode.FAILED):
         code = ExitCode.FAILED
     else:
         code = ExitCode.OK
@@ -85,7 +85,7 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
 def explain_across_logs(
     paths: Sequence[str], entity_id: str, *, check: bool, skip_policy: SkipPolicy
 ) -> tuple[Result[Replay], str]:
-    """Return an entity's history, with entries from every node's journal, and the authoritative log that it is from.
+    """Return an entity's history from the authoritative log and every node's journal, and that log's path.
 
     Raises the same errors as `compare_logs` and `replay`.
     """
@@ -100,7 +100,10 @@ def explain_across_logs(
 
 
 def _diff_logs(paths: Sequence[str], skip_policy: SkipPolicy) -> tuple[LogDiff, UnreportedFailures]:
-    """Read the current and abandoned logs side by side, and look in them for the failures that the journals record."""
+    """Compare the current and abandoned logs index by index.
+
+    Return their differences, and the failures that a node's journal has but the authoritative records lack.
+    """
     with ExitStack() as stack:
         sources = [stack.enter_context(LogSource(path)) for path in paths]
         if len({source.is_upstream for source in sources}) > 1:
@@ -109,6 +112,7 @@ def _diff_logs(paths: Sequence[str], skip_policy: SkipPolicy) -> tuple[LogDiff, 
         abandoned_dirs = [directory for source in sources for directory in list_abandoned_logs(source)]
         sources += [stack.enter_context(LogSource(str(directory))) for directory in abandoned_dirs]
         abandoned_logs = [LogSummary(str(directory), is_current=False) for directory in abandoned_dirs]
+
         diff = LogDiff([*current_logs, *abandoned_logs])
         unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
         record_streams: list[Iterator[ComparableRecord]] = []
@@ -117,8 +121,9 @@ def _diff_logs(paths: Sequence[str], skip_policy: SkipPolicy) -> tuple[LogDiff, 
                 record_streams.append(_iter_upstream_records(source))
             else:
                 record_streams.append(_iter_native_records(summary, source, skip_policy))
-        for row in align_by_index(record_streams):
-            unreported.observe(row, diff.observe(row))
+        for records_at_index in align_by_index(record_streams):
+            authoritative_record = diff.observe(records_at_index)
+            unreported.observe(records_at_index, authoritative_record)
     return diff, unreported
 
 
@@ -130,12 +135,12 @@ def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: Sk
         elif isinstance(entry, ScannedLine) and isinstance(entry.line, SegmentHeader):
             _init_summary_from_header(summary, entry.line)
         elif isinstance(entry, ScannedLine) and isinstance(entry.line, Record):
-            line = entry.line
-            if isinstance(line.event, TermStarted):
-                summary.cluster_id = line.event.cluster_id
-            content = (line.term, line.at, line.by, line.cause, line.event)
-            text = line.event.model_dump_json(exclude={"type"})
-            yield ComparableRecord(line.index, line.term, content, line.event.type, text, line.at, line.event)
+            record = entry.line
+            if isinstance(record.event, TermStarted):
+                summary.cluster_id = record.event.cluster_id
+            content = (record.term, record.at, record.by, record.cause, record.event)
+            text = record.event.model_dump_json(exclude={"type"})
+            yield ComparableRecord(record.index, record.term, content, record.event.type, text, record.at, record.event)
 
 
 def _init_summary_from_header(summary: LogSummary, header: SegmentHeader) -> None:
@@ -160,7 +165,7 @@ def _iter_upstream_records(source: LogSource) -> Iterator[ComparableRecord]:
         except RecursionError:
             why = f"{source.name}: event {index} (byte {entry.offset}) is nested too deeply"
             raise BadDataError(why, f"ls -l {quote_path(source.name)}") from None
-        yield ComparableRecord(index, 0, (entry.kind, text), entry.kind, text)
+        yield ComparableRecord(index, term=0, content=(entry.kind, text), type=entry.kind, text=text)
 
 
 def _serialize_upstream_event(entry: RawUpstreamEvent) -> str:
@@ -172,7 +177,7 @@ def _serialize_upstream_event(entry: RawUpstreamEvent) -> str:
 
 
 def _iter_journal_failures(path: str) -> Iterator[JournalFailure]:
-    """Yield the failures recorded in the journal of the node that owns a log."""
+    """Yield the well-formed failures in the journal of a log's node, each with the rejections that mention its ID."""
     entries = list(read_journal_entries(path, "failed", "refused"))
     if not entries:
         return

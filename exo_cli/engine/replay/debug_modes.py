@@ -1,4 +1,7 @@
-"""Debugging modes of `exo replay`: compare reducers, rerun a recording, and edit, shrink or bisect a log."""
+"""Debugging modes of `exo replay`: compare reducers, rerun a recording, and edit, shrink or bisect a log.
+
+A finding is a violated invariant. A recording (`--record`) has the inputs and effects of one node's state machine.
+"""
 
 import importlib
 import json
@@ -59,7 +62,7 @@ def compare_reducer(path: str, name: str, lenient: SkipPolicy) -> Result[Reducer
                 comparison.observe(state, entry, size)
         except KeyboardInterrupt:
             raise
-        except BaseException as error:
+        except BaseException as error:  # including SystemExit from the user's code
             index = entry.index
             raise FailedError(
                 f"{name} raised at record {index}: {_format_exception(error)}",
@@ -121,7 +124,7 @@ class _Line(NamedTuple):
 def rerun_recording(path: str) -> Result[Rerun]:
     """Replay a recording, and return the input count, first difference and exit code (10 if effects differ).
 
-    The placement decisions of an older release are taken as recorded.
+    If an older release made the recording, its placement decisions are reused instead of being computed and compared.
 
     Raises:
         NotFoundError: The file does not exist.
@@ -131,15 +134,15 @@ def rerun_recording(path: str) -> Result[Rerun]:
     file = open_stream_source(sys.stdin.buffer, name) if path == STANDARD_INPUT else open_source(Path(path))
     with closing(file):
         lines = _read_lines(file, name)
-        first = next(lines, None)
-        if first is None:
+        header_line = next(lines, None)
+        if header_line is None:
             raise BadDataError(f"{name} is empty: expected a recording", "exo node start --record FILE")
         try:
-            header, state = decode_recording_header(first.bytes)
+            header, state = decode_recording_header(header_line.bytes)
         except BadLineError as error:
             raise _bad_line_error(name, 1, error) from None
-        is_older = header.predates(__version__)
-        replayer = RecordingReplayer(header, state, checks_placements=not is_older)
+        is_from_older_release = header.predates(__version__)
+        replayer = RecordingReplayer(header, state, checks_placements=not is_from_older_release)
         difference, torn_tail = _replay_steps(replayer, lines, name)
     item: Rerun = {
         "path": name,
@@ -147,7 +150,7 @@ def rerun_recording(path: str) -> Result[Rerun]:
         "version": header.version,
         "node_id": header.node_id,
         "inputs": replayer.steps,
-        "placements": "recorded" if is_older else "checked",
+        "placements": "recorded" if is_from_older_release else "checked",
         "difference": None if difference is None else _serialize_difference(difference),
         "torn_tail": torn_tail,
     }
@@ -157,7 +160,10 @@ def rerun_recording(path: str) -> Result[Rerun]:
 def _replay_steps(
     replayer: RecordingReplayer, lines: Iterator[_Line], name: str
 ) -> tuple[StepDifference | None, str | None]:
-    """Replay up to the first difference or torn line, and return (difference, torn tail description)."""
+    """Replay steps until one's effects differ from the recorded ones, or the last line is incomplete.
+
+    Return the difference and a description of the incomplete line. At most one of the two is not None.
+    """
     for line in lines:
         if not line.is_complete:
             return None, f"line {line.number}, {format_count(len(line.bytes), 'byte')}"
@@ -178,9 +184,13 @@ def _read_lines(file: BinaryIO, name: str) -> Iterator[_Line]:
             number += 1
             if len(line) > MAX_RECORDING_LINE_BYTES:
                 raise _bad_line_error(name, number, BadLineError(f"longer than {MAX_RECORDING_LINE_BYTES} bytes"))
-            if content := line.strip():
-                is_complete = line.endswith(b"\n")
-                yield _Line(number, content + b"\n" if is_complete else line, is_complete)
+            content = line.strip()
+            if not content:
+                continue
+            if line.endswith(b"\n"):
+                yield _Line(number, content + b"\n", is_complete=True)
+            else:
+                yield _Line(number, line, is_complete=False)
     except OSError as error:
         raise BadDataError(f"cannot read {name}: {error.strerror}", f"ls -l {quote(name)}") from None
 
@@ -266,8 +276,9 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
         BadDataError: A file does not contain a valid event.
     """
     log, names = load_log_with_names(path)
+    events = log.placed
     first = log.base.index + 1
-    end = log.placed[-1].index + 1 if log.placed else first
+    end = events[-1].index + 1 if events else first  # An event inserted at `end` is appended.
     insertion_indexes = [index for index, _ in added]
     for index in (*without, *insertion_indexes):
         if not first <= index <= end:
@@ -275,8 +286,8 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
                 f"the log has no record {index}: valid indexes are {first} to {end - 1}",
                 f"exo replay {quote_path(path)}",
             )
-    edited = log.apply_edits(without, [(index, _load_event(Path(file))) for index, file in added])
-    result = evaluate_edit(log, edited)
+    edited_events = log.apply_edits(without, [(index, _load_event(Path(file))) for index, file in added])
+    result = evaluate_edit(log, edited_events)
     item: EditCheck = {
         "findings": [finding.to_dict() for finding in result.findings.sorted_by_index()],
         "removed": [finding.to_dict() for finding in result.vanished],
@@ -291,6 +302,7 @@ def _load_event(file: Path) -> Event:
     """Load an event from a JSON file in the native or upstream exo format."""
     try:
         value = json.loads(_read_event_file(file))
+        # A native event has a "type" field. An upstream one has the form {KIND: FIELDS}.
         is_upstream_event = isinstance(value, dict) and "type" not in value and len(value) == 1
         if is_upstream_event:
             [(kind, fields)] = value.items()
@@ -318,7 +330,9 @@ def _read_event_file(file: Path) -> bytes:
 
 
 def shrink_log(path: str, query: str) -> tuple[Finding, list[IndexedEvent], str]:
-    """Minimize a log for the finding `KIND:ID`, `KIND` or `ID`. Return the finding, events and pytest source.
+    """Reduce a log to a minimal list of events that reproduces the finding `query` (`KIND:ID`, `KIND` or `ID`).
+
+    Return the finding, those events, and the source of a pytest regression test.
 
     Raises:
         NotFoundError: No finding matches.
@@ -347,8 +361,8 @@ def _match_findings(log: InMemoryLog, query: str, names: Names) -> list[Finding]
     """Return the findings of a log that `query` selects as `KIND`, `ID` or `KIND:ID`. A name may replace the ID."""
     matches: list[Finding] = []
     for finding in log.check_invariants(log.placed).sorted_by_index():
-        subject = query.removeprefix(f"{finding.kind}:")
-        if query in {finding.kind, finding.id} or names.matches_id(subject, finding.id):
+        id_or_name = query.removeprefix(f"{finding.kind}:")
+        if query in {finding.kind, finding.id} or names.matches_id(id_or_name, finding.id):
             matches.append(finding)
     return matches
 
@@ -389,7 +403,7 @@ def bisect_log(path: str, query: str) -> int:
 
 
 def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
-    """Parse `PATH op VALUE` into a predicate on the state. Return None for a single word."""
+    """Parse `PATH op VALUE` into a predicate on the state. Return None for a single word, which names a finding."""
     parts = text.split(maxsplit=2)
     if len(parts) == 1:
         return None
@@ -405,9 +419,9 @@ def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
 
     def predicate(state: State) -> bool:
         actual = _resolve_path(state, names.resolve_path(path, state.downloads))
-        # A host or model name stands for its ID.
-        is_name = is_id_field and isinstance(actual, str) and names.matches_id(literal.strip('"'), actual)
-        expected = actual if is_name else value
+        # If VALUE is the host or model name of the ID in the state, compare as if the user had typed that ID.
+        is_name_of_actual = is_id_field and isinstance(actual, str) and names.matches_id(literal.strip('"'), actual)
+        expected = actual if is_name_of_actual else value
         try:
             return bool(compare(actual, expected))
         except TypeError:
@@ -424,7 +438,7 @@ def _parse_literal(text: str) -> object:
 
 
 def _resolve_path(value: object, path: str) -> object:
-    """Return the value at a dotted path, or None if it is missing. `.count` gives the size of a mapping."""
+    """Follow a dotted path through keys and public fields, or return None. A final `.count` gives a mapping's size."""
     while path:
         if isinstance(value, Mapping):
             entries = cast("Mapping[str, object]", value)

@@ -88,7 +88,10 @@ def _open_output(file: str) -> Iterator[BinaryIO]:
 
 @dataclass
 class ExportWriter:
-    """Write log lines from record `first` onward, optionally redacted."""
+    """Write log lines from record `first` onward, optionally redacted.
+
+    A line has `diverged` if its state hash differs from the replayed state's. A redacted export must show that too.
+    """
 
     file: BinaryIO
     redaction: Redactor | None
@@ -97,7 +100,7 @@ class ExportWriter:
     has_header: bool = False
 
     def write_header(self, header: SegmentHeader, state: State, *, diverged: bool) -> None:
-        """Write a segment header. Redaction recomputes the state hash but preserves a mismatch."""
+        """Write a segment header. If redacting, rehash its state, but write a wrong hash if the original `diverged`."""
         if self.redaction is not None:
             header = self.redaction.redact_header(header, state)
             update = {"version": __version__}
@@ -108,20 +111,20 @@ class ExportWriter:
         self.file.write(encode_header(header))
 
     def write_closing(self, closing: SegmentFooter, state: State, *, diverged: bool) -> None:
-        """Write a segment's closing line. Redaction recomputes the state hash but preserves a mismatch."""
+        """Write a segment footer. If redacting, rehash the state, but write a wrong hash if the original `diverged`."""
         if self.redaction is not None:
             state_hash = _MISMATCHED_HASH if diverged else self.redaction.redact_state(state).hash()
             closing = closing.model_copy(update={"state_hash": state_hash})
         self.file.write(encode_footer(closing))
 
     def write_record(self, record: Record, state: State, header_template: SegmentHeader) -> None:
-        """Write a record if it is in range, preceded by a header with `state` if none was written yet."""
+        """Write a record unless it precedes `first`. An export without a header first gets a snapshot of `state`."""
         if self.first is not None and record.index < self.first:
             return
         if not self.has_header:
-            base = {"base_index": state.index, "base_term": state.term, "state": state.dump()}
-            base_header = header_template.model_copy(update={**base, "state_hash": state.hash(), "adopted_from": None})
-            self.write_header(base_header, state, diverged=False)
+            snapshot = {"base_index": state.index, "base_term": state.term, "state": state.dump()}
+            header = header_template.model_copy(update={**snapshot, "state_hash": state.hash(), "adopted_from": None})
+            self.write_header(header, state, diverged=False)
         self.n_records += 1
         if self.redaction is not None:
             record = self.redaction.redact_record(record)
@@ -144,19 +147,21 @@ class ExportFold(LogFold):
                 self._writer.write_record(line, self.state, self._last_header)
             super().feed(line, size)
             return
+
+        # A header or footer is applied before it is written, to learn whether its state hash matches.
         was_done = self.is_done
         had_diverged = self.diverged
         super().feed(line, size)
-        diverged = self.diverged and not had_diverged
+        diverges_here = self.diverged and not had_diverged
         if isinstance(line, SegmentHeader):
             self._last_header = line
         is_before_range = self._writer.first is not None and not self._writer.has_header
         if was_done or is_before_range:
             return
         if isinstance(line, SegmentHeader):
-            self._writer.write_header(line, self.state, diverged=diverged)
+            self._writer.write_header(line, self.state, diverged=diverges_here)
         else:
-            self._writer.write_closing(line, self.state, diverged=diverged)
+            self._writer.write_closing(line, self.state, diverged=diverges_here)
 
 
 class UpstreamExportFold(UpstreamFold):

@@ -1,4 +1,4 @@
-"""Tail a running node's log, reporting events and findings as they occur."""
+"""Tail a running node's log, reporting events and findings (violated invariants) as they occur."""
 
 import time
 from collections.abc import Callable
@@ -28,7 +28,7 @@ def follow_log(
 ) -> None:
     """Emit the last records (or those from `query.first`), then each new record until interrupted.
 
-    A standalone file is followed until it is deleted. `wait` is called between polls.
+    Records go to `query.on_event`. A standalone file is followed until it is deleted. `wait` is called between polls.
 
     Raises:
         UsageError: the log is an upstream log, a pipe or a compressed segment.
@@ -56,7 +56,8 @@ def _locate_followable_log(path: str) -> tuple[Path | None, list[Path]]:
     """Return a log's directory, if it has one, and its files. Raises UsageError if it cannot be tailed."""
     if not (is_pipe(path) or is_url(path)):
         with LogSource(path) as source:
-            if source.directory is not None or not (source.is_upstream or source.is_encoded):
+            is_plain_native_log = not (source.is_upstream or source.is_encoded)
+            if source.directory is not None or is_plain_native_log:
                 return source.directory, source.files
     raise UsageError(
         "--follow requires a native log directory or uncompressed log file in UTF-8 without a BOM",
@@ -96,15 +97,18 @@ class _FindingReporter:
         self._pending.append(finding.to_dict())  # serialize now: the same record may resolve it
 
     def flush(self, *, at_eof: bool = False) -> None:
-        """Report pending findings once the replay has reached the head index or the current end of the log."""
-        pending = self._pending
+        """Report the queued findings, once the replay has caught up with the head index or the end of the file.
+
+        Until then they are old and are dropped. On catching up, report all active findings and those just resolved.
+        """
+        findings = self._pending
         self._pending = []
         if not self._is_caught_up:
             if self._fold.state.index < self._head_index and not at_eof:
                 return
             self._is_caught_up = True
             active = [finding.to_dict() for finding in self._fold.findings.active.values()]
-            resolved = [finding for finding in pending if finding["until_index"] is not None]
-            pending = active + resolved
-        for finding in pending:
+            resolved = [finding for finding in findings if finding["until_index"] is not None]
+            findings = active + resolved
+        for finding in findings:
             self._on_finding(finding)

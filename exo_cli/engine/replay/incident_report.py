@@ -1,4 +1,10 @@
-"""Describe a log's incidents for output: cause, effect, time to recovery and the commands to run next."""
+"""Describe a log's incidents for output: cause, effect, time to recovery and the commands to run next.
+
+An incident is a root fault, the further faults that it caused, and its outages: the periods in which a model did not
+serve. Its `condition`, if any, is a logged impairment of a node or link. `cleared` is when the fault ended, and `end`
+when the outages had too. It `is_retired` if its machine left the cluster for good. The journal is a node's local
+diagnostic file. A fold is a replayed log; `fold.is_done` means that it stopped at a requested index or time.
+"""
 
 import shlex
 from collections.abc import Iterator
@@ -48,13 +54,13 @@ class Period(NamedTuple):
     until: datetime | None = None
 
     def overlaps(self, incident: Incident) -> bool:
-        """Return whether any of an incident falls within the period."""
+        """Return whether an incident, from its start to its end or any later report of it, overlaps the period."""
         end = incident.end
-        has_begun = self.last is None or incident.start.index <= self.last
+        starts_by_period_end = self.last is None or incident.start.index <= self.last
         if end is None or self.first is None:
-            return has_begun
+            return starts_by_period_end
         last_index = max(end.index, incident.detected.index)
-        return has_begun and last_index >= self.first
+        return starts_by_period_end and last_index >= self.first
 
 
 WHOLE_LOG = Period()
@@ -68,6 +74,7 @@ def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> 
     # A recurring fault is counted and dated within the period.
     incidents = merge_recurrences(filter(period.overlaps, incidents))
     items = [_describe_incident(incident, fold, names) for incident in incidents]
+    # A rejection has no record index, so insert it before the first item with a later time.
     for rejection in _describe_rejections(fold, path, names, period):
         rejected_at = rejection["at"] or ""
         later_positions = (position for position, item in enumerate(items) if (item["at"] or "") > rejected_at)
@@ -76,12 +83,15 @@ def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> 
 
 
 def _add_unlogged_conditions(fold: LogFold, path: str) -> IncidentTracker:
-    """Return the faults of a log, with the link conditions that began after its end, which they may explain."""
-    logged = {condition.key for condition in fold.state.conditions}
-    conditions = [] if fold.is_done else read_link_conditions(path)
+    """Return the fold's incident tracker, extended with the journal's link conditions that began after the log's end.
+
+    Those conditions may explain the log's last faults. A replay that stopped at a requested point gets none of them.
+    """
+    logged_keys = {condition.key for condition in fold.state.conditions}
+    journal_conditions = [] if fold.is_done else read_link_conditions(path)
     tracker = fold.incidents
-    for condition in conditions:
-        if condition.key in logged or condition.since is None or fold.last_at is None:
+    for condition in journal_conditions:
+        if condition.key in logged_keys or condition.since is None or fold.last_at is None:
             continue
         if condition.since.timestamp() > fold.last_at.timestamp():
             tracker = deepcopy(tracker)  # Leave the fold's own tracker unchanged.
@@ -97,15 +107,17 @@ def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:
 
 
 def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> reports.Incident:
+    """Convert an incident to its output form, with names for IDs, its recurrence pattern, effects and remedy."""
     pattern = measure_pattern(incident)
     start = pattern.first
     end = incident.end
-    status = _name_status(incident, start)
-    model_ids, instance_ids = _list_affected(incident)
-    kind = _name_kind(incident)
+    status = _classify_status(incident, start)
+    model_ids, instance_ids = _list_affected_ids(incident)
+    kind = _get_reported_kind(incident)
     if kind == "runner_crashed" and pattern.count >= CRASH_LOOP_FAILURES:
         kind = "crash_loop"
     is_recurring = pattern.count >= CRASH_LOOP_FAILURES or bool(incident.occurrences)
+    # A log without timestamps comes from upstream exo, where this CLI's commands do not apply.
     remedy = choose_remedy(incident, fold, names, is_recurring=is_recurring) if fold.timed else None
     command, advice = split_hint(remedy or "")
     item: reports.Incident = {
@@ -141,36 +153,39 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
     return item
 
 
-def _name_status(incident: Incident, start: Position) -> Literal["ongoing", "recovered", "ended"]:
-    """Return "ended" for an incident that had no duration, or whose models or machine were given up."""
+def _classify_status(incident: Incident, start: Position) -> Literal["ongoing", "recovered", "ended"]:
+    """Classify an incident as "ongoing", "recovered", or "ended", which means over without a recovery.
+
+    It "ended" if it had no duration, its machine's retirement ended it, or no model came back and it is no condition.
+    """
     if incident.end is None:
         return "ongoing"
     if incident.end == start:
         return "ended"
     if incident.is_retired and incident.end == incident.cleared:
         return "ended"
-    is_abandoned = all(outage.status in {"deleted", "superseded"} for outage in incident.outages)
-    if incident.outages and is_abandoned and incident.condition is None:
+    has_no_recovered_model = all(outage.status in {"deleted", "superseded"} for outage in incident.outages)
+    if incident.outages and has_no_recovered_model and incident.condition is None:
         return "ended"
     return "recovered"
 
 
-def _list_affected(incident: Incident) -> tuple[list[str], list[str]]:
+def _list_affected_ids(incident: Incident) -> tuple[list[str], list[str]]:
     """Return the IDs of the models and of the instances that an incident took down or exposed to a fault."""
     model_ids = [incident.model_id]
     instance_ids: list[str] = []
     for outage in incident.outages:
         model_ids.append(outage.model_id)
         instance_ids += outage.instance_ids
-    exposed: dict[str, str] = {}
+    exposed_models_by_instance: dict[str, str] = {}
     for fault in incident.faults:
-        exposed.update(fault.exposed)
-    model_ids += exposed.values()
-    instance_ids += exposed.keys()
+        exposed_models_by_instance.update(fault.exposed)
+    model_ids += exposed_models_by_instance.values()
+    instance_ids += exposed_models_by_instance.keys()
     return list(dict.fromkeys(filter(None, model_ids))), list(dict.fromkeys(instance_ids))
 
 
-def _name_kind(fault: Incident) -> str:
+def _get_reported_kind(fault: Incident) -> str:
     if fault.root_cause == "files" and fault.failure_cause is not None:
         return fault.failure_cause.value
     return fault.kind if fault.condition is None else fault.condition.kind.value
@@ -186,13 +201,14 @@ def _describe_pattern(pattern: Pattern) -> reports.Pattern:
 
 
 def _describe_consequences(incident: Incident, names: Names) -> list[reports.Consequence]:
-    """Describe each further fault once, with its count. Repeats of the root cause are in its pattern instead."""
+    """Describe each distinct fault that an incident caused, with the time of its first occurrence and its count."""
     items: dict[tuple[str, ...], reports.Consequence] = {}
     for fault in incident.consequences:
-        if fault.signature == incident.signature and (incident.occurrences or incident.condition is not None):
-            continue
+        repeats_root_fault = fault.signature == incident.signature
+        if repeats_root_fault and (incident.occurrences or incident.condition is not None):
+            continue  # The incident's recurrence pattern already counts it.
         item: reports.Consequence = {
-            "kind": _name_kind(fault),
+            "kind": _get_reported_kind(fault),
             "at": format_rfc3339(fault.start.at),
             "since_index": fault.start.index,
             "host": names.format_host(fault.node_id) or None,
@@ -228,12 +244,12 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
 
 def _list_impaired_models(incident: Incident) -> list[str]:
     """Return the models that were exposed to a condition but stayed up."""
-    down = {outage.model_id for outage in incident.outages}
-    exposed: list[str] = []
+    down_model_ids = {outage.model_id for outage in incident.outages}
+    exposed_model_ids: list[str] = []
     for fault in incident.faults:
         if fault.condition:
-            exposed += fault.exposed.values()
-    return [model_id for model_id in dict.fromkeys(exposed) if model_id not in down]
+            exposed_model_ids += fault.exposed.values()
+    return [model_id for model_id in dict.fromkeys(exposed_model_ids) if model_id not in down_model_ids]
 
 
 def _describe_interruptions(incident: Incident) -> str:
@@ -247,21 +263,24 @@ def _describe_interruptions(incident: Incident) -> str:
 
 
 def _describe_absences(incident: Incident) -> Iterator[str]:
-    """Yield what became of each node that went away, and name any other absent node that hides the incident's end."""
+    """Yield a clause for each node that was lost, stopped or incompatible: whether it was retired or has rejoined.
+
+    A last clause names any other absent nodes that must rejoin before the incident can be known to have ended.
+    """
     faults = sorted(incident.faults, key=lambda fault: fault.detected.index)
     absences = [fault for fault in faults if fault.kind in ABSENCE_KINDS]
-    last_absences = {fault.node_id: fault for fault in absences}
-    is_repeated = len(absences) > len(last_absences) and incident.kind != "version_mismatch"
-    for node_id, fault in last_absences.items():
+    last_absence_by_node = {fault.node_id: fault for fault in absences}
+    has_repeat_absences = len(absences) > len(last_absence_by_node) and incident.kind != "version_mismatch"
+    for node_id, fault in last_absence_by_node.items():
         if fault.is_retired:
             yield f"{node_id} was retired"
         elif fault.cleared is None:
             yield f"{node_id} has not rejoined"
-        elif is_repeated:
+        elif has_repeat_absences:
             yield f"{node_id} rejoined each time"
         else:
             yield f"{node_id} rejoined {_format_delay(incident.start, fault.cleared)}"
-    if awaited := ", ".join(node_id for node_id in incident.awaited_ids if node_id not in last_absences):
+    if awaited := ", ".join(node_id for node_id in incident.awaited_ids if node_id not in last_absence_by_node):
         yield f"whether it has ended is unknown while {awaited} is away"
 
 
@@ -278,21 +297,22 @@ def _format_delay(start: Position, end: Position) -> str:
 
 
 def _describe_outage(outage: Outage, fold: LogFold) -> str:
+    """Say in one clause what happened to an outage's model, and how the outage ended or why it continues."""
     model = outage.model_id
     nodes = ", ".join(outage.node_ids)
     is_replaced = len(outage.instance_ids) > 1
-    state = f"pending ({outage.blocker})" if outage.blocker else "down"
+    down_state = f"pending ({outage.blocker})" if outage.blocker else "down"
     match outage.status:
         case "recovered" if outage.is_resumed:
             return f"{model} was paused until its nodes were back"
         case "recovered" if is_replaced:
-            return f"{model} was {state} until it was placed again on {nodes}"
+            return f"{model} was {down_state} until it was placed again on {nodes}"
         case "recovered":
-            return f"{model} was {state} until it loaded"
+            return f"{model} was {down_state} until it loaded"
         case "superseded":
-            return f"{model} was {state}, and stayed so for another reason"
+            return f"{model} was {down_state}, and stayed so for another reason"
         case "deleted":
-            return f"{model} was {state} until it was deleted"
+            return f"{model} was {down_state} until it was deleted"
         case "pending" if pending := fold.state.pending_placements.get(outage.placement_id):
             return f"{model} is pending ({describe_pending_reason(pending.reason, pending.missing_bytes)})"
         case "unplaced":
@@ -306,7 +326,10 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
 
 
 def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]:
-    """Return replay options that show more about an incident. They need no running cluster."""
+    """Return the `exo replay` options that best explain an incident. They need no running cluster.
+
+    That is `--why` for an open outage, else `--explain` for the runner or host at fault, else the nearby `--events`.
+    """
     tracker = fold.incidents
     for outage in incident.outages:
         instance_id = outage.latest_instance_id
@@ -316,20 +339,24 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
             return ["--why", instance_id, *at_option]
     from_option = ["--from", str(max(0, incident.start.index - _RECORDS_BEFORE))]
     is_from_snapshot = incident.start.index < (fold.first_index or 0) or (fold.timed and incident.start.at is None)
-    if is_from_snapshot or incident.kind in {"master_changed", "request_migrated"} or not incident.node_id:
+    is_not_about_one_node = incident.kind in {"master_changed", "request_migrated"} or not incident.node_id
+    if is_from_snapshot or is_not_about_one_node:
         return ["--events", *from_option, "--to", str(incident.start.index + _RECORDS_AFTER)]
     subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
     return ["--explain", subject, *from_option]
 
 
 def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
-    """Return whether a journal entry falls within the replay and a period. It has a time, but no index."""
+    """Return whether the time `at` of a rejection lies within `period`, and not after the replay's stop point.
+
+    A rejection has no record index, so a period that is bounded by an index alone contains none.
+    """
     since = period.since
     until = period.until
     if until is None and fold.is_done:
         until = fold.last_at
-    has_untimed_bound = (since is None and period.first is not None) or (until is None and period.last is not None)
-    if has_untimed_bound:
+    has_index_only_bound = (since is None and period.first is not None) or (until is None and period.last is not None)
+    if has_index_only_bound:
         return False
     # RFC 3339 times in UTC sort as text.
     if since is not None and at < (format_rfc3339(since.astimezone(UTC)) or ""):
@@ -338,8 +365,11 @@ def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
 
 
 def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> list[reports.Incident]:
-    """Describe the latest placements that did not fit. They changed no state, so they have no record."""
-    latest: dict[str, tuple[str, int]] = {}  # The last time and count of each cause, least recent first.
+    """Return an incident for each recent reason that a placement was rejected.
+
+    A rejection changes no state and so has no log record. It is read from the node's journal instead.
+    """
+    latest_by_cause: dict[str, tuple[str, int]] = {}  # An LRU cache of each cause's last time and count.
     for entry in read_journal_entries(path, "refused"):
         at = entry.get("at")
         if entry.get("code") not in ("infeasible", "cordoned") or not isinstance(at, str):
@@ -348,10 +378,12 @@ def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period)
             continue
         first_line = str(entry.get("reason")).partition("\n")[0]
         cause = names.substitute(summarize_error(first_line))
-        _, count = latest.pop(cause, ("", 0))
-        latest[cause] = at, count + 1
-        if len(latest) > MAX_REJECTIONS:
-            del latest[next(iter(latest))]
+        _, count = latest_by_cause.pop(cause, ("", 0))
+        latest_by_cause[cause] = at, count + 1
+        if len(latest_by_cause) > MAX_REJECTIONS:
+            del latest_by_cause[next(iter(latest_by_cause))]
+
+    # Describe a blank incident once, for the fields that all rejections share.
     rejection = Incident(
         kind="placement_rejected",
         root_cause="other",
@@ -363,4 +395,4 @@ def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period)
     )
     template = _describe_incident(rejection, fold, names)
     template.update({"since_index": None, "until_index": None, "next": f"{REPLAY_COMMAND} --show nodes"})
-    return [{**template, "at": at, "cause": cause, "count": count} for cause, (at, count) in latest.items()]
+    return [{**template, "at": at, "cause": cause, "count": count} for cause, (at, count) in latest_by_cause.items()]

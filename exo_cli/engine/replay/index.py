@@ -149,9 +149,9 @@ class Sidecar:
             db_row = self._db.execute(query + order).fetchone()
         if db_row is None:
             return None
-        index, latest_time, path, offset, line_number, metadata, state, tracker = db_row
+        index, latest_time, path, offset, line_number, metadata, state, compressed_incidents = db_row
         start = ScanPosition(os.fsdecode(path), offset, line_number, index)
-        incidents = IncidentTracker.load(self._decompressor.decompress(tracker))
+        incidents = IncidentTracker.load(self._decompressor.decompress(compressed_incidents))
         return SeekPoint(start, latest_time, json.loads(metadata), self._decompress_json(state), incidents)
 
     def list_entities(self, entity_type: str) -> list[EntityKey]:
@@ -169,7 +169,7 @@ class Sidecar:
         return postings
 
     def read_rows(self, records: Iterable[int]) -> Iterator[EventRow]:
-        """Yield the event rows for ascending record indexes."""
+        """Yield the event row of each record index in `records`, which ascend, so each block is decompressed once."""
         query = "SELECT first_record, rows FROM block WHERE first_record <= ? ORDER BY first_record DESC LIMIT 1"
         block_start = -1
         block = list[EventRow]()
@@ -224,6 +224,7 @@ class _Indexer:
         self.last_checkpoint_index: int | None = None
 
     def observe(self, state: State, entry: IndexedEvent, _size: int) -> None:
+        """Buffer an event's row, add its index to the posting list of each related entity, and flush full buffers."""
         if self.next_index is not None and entry.index != self.next_index:
             raise _NonContiguousLogError
         self.next_index = entry.index + 1
@@ -324,14 +325,14 @@ def _build_sidecar(source: LogSource, temp_path: Path, fingerprint: str) -> bool
         try:
             sidecar.create_schema()
             _index_log(source, sidecar)
-            output = worker.communicate()[0]
+            findings_json, _ = worker.communicate()
         except _NonContiguousLogError:
             return False
         finally:
             worker.kill()
         if worker.returncode != 0:
             return False
-        for name, value in json.loads(output).items():
+        for name, value in json.loads(findings_json).items():
             sidecar.set(name, value)
         sidecar.set("identity", fingerprint)
         sidecar.finish()
@@ -342,19 +343,20 @@ def _index_log(source: LogSource, sidecar: Sidecar) -> None:
     """Replay a log into a sidecar, with checkpoints at its start, at intervals, before each footer and at its end."""
     fold = LogFold()
     indexer = _Indexer(sidecar)
-    previous = None
+    previous_entry = None
     fold.add_observer(indexer.observe)
     for entry in source.iter_lines(SkipPolicy()):
         if type(entry) is not ScannedLine:
             continue
-        if previous is not None and isinstance(entry.line, SegmentFooter):
-            indexer.save_checkpoint(fold, previous)  # a replay that stops here must not see the closing's hash check
+        if previous_entry is not None and isinstance(entry.line, SegmentFooter):
+            # Checkpoint before the footer: a replay that stops at the last record must not see the footer's hash check.
+            indexer.save_checkpoint(fold, previous_entry)
         fold.feed(entry.line, entry.size)
         is_checkpoint_due = isinstance(entry.line, Record) and entry.line.index % CHECKPOINT_INTERVAL == 0
-        if previous is None or is_checkpoint_due:
+        if previous_entry is None or is_checkpoint_due:
             indexer.save_checkpoint(fold, entry)
-        previous = entry
-    if previous is not None:
-        indexer.save_checkpoint(fold, previous)
+        previous_entry = entry
+    if previous_entry is not None:
+        indexer.save_checkpoint(fold, previous_entry)
     indexer.flush_rows()
     indexer.flush_postings()

@@ -1,4 +1,4 @@
-"""Read a node's journal and runner output, which hold information that never reached the event log."""
+"""Read a node's journal (a local JSON Lines diagnostic file) and runner output, for what the event log lacks."""
 
 import json
 import os
@@ -31,11 +31,11 @@ def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
     home = find_node_home(path)
     if home is None:
         return
-    may_match = re.compile("|".join(map(re.escape, kinds))).search  # Spares parsing most lines.
+    mentions_kind = re.compile("|".join(map(re.escape, kinds))).search  # A prefilter: most lines need no parsing.
     for filename in _JOURNAL_FILES:
         file = home / "state" / "journal" / filename
         with suppress(OSError), file.open(errors="replace") as lines:
-            for line in filter(may_match, lines):
+            for line in filter(mentions_kind, lines):
                 with suppress(ValueError, RecursionError):
                     entry = json.loads(line)
                     if isinstance(entry, dict) and entry.get("kind") in kinds:
@@ -43,13 +43,13 @@ def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
 
 
 def read_link_conditions(path: str) -> list[Condition]:
-    """Return the link conditions in the latest such entry of a log's journal. Their `since` is that entry's time."""
+    """Return the link impairments that a log's node last wrote to its journal, with `since` set to the entry's time."""
     latest_entries = deque(read_journal_entries(path, LINK_CONDITIONS_ENTRY), maxlen=1)
     if not latest_entries:
         return []
     entry = latest_entries[0]
     conditions = list[Condition]()
-    for fields in entry.values():
+    for fields in entry.values():  # Each condition is an object under a key of its own.
         if isinstance(fields, dict):
             with suppress(ValueError):
                 conditions.append(Condition.model_validate({**fields, "since": entry.get("at")}))
@@ -68,10 +68,10 @@ def read_node_id(path: str) -> str | None:
 def iter_unlogged_entries(
     path: str, entity_ids: Collection[str], event_rows: Sequence[EventRow], complete_from_index: int
 ) -> Iterator[JsonObject]:
-    """Yield the journal's rejections and unreported failures for the given entities.
+    """Yield the journal's rejections that mention one of `entity_ids`, and their failures that the log lacks.
 
-    If the log's own node is one of them, include all its failures. `event_rows` is the logged history, complete from
-    `complete_from_index`; earlier failures are skipped because they may have been logged.
+    If `entity_ids` includes the log's own node, all of that node's failures count. `event_rows` is the logged history,
+    complete from `complete_from_index`; earlier failures are skipped because they may have been logged.
     """
     entries = list(read_journal_entries(path, *_UNLOGGED_KINDS))
     is_log_owner = bool(entries) and read_node_id(path) in entity_ids
@@ -86,7 +86,7 @@ def iter_unlogged_entries(
         if entry["kind"] != "failed":
             yield entry
             continue
-        index = entry.get("index")
+        index = entry.get("index")  # The log's last index at the time, so a report would be at `index + 1` or later.
         is_in_history = isinstance(index, int) and index + 1 >= complete_from_index
         is_logged = (str(entry.get("id")), str(entry.get("attempt"))) in logged_failures
         if is_in_history and not is_logged:
@@ -101,7 +101,7 @@ def _describe_failure(entry: JsonObject) -> str:
 
 
 def _parse_logged_failures(event_rows: Sequence[EventRow]) -> set[tuple[str, str]]:
-    """Extract the ID and attempt of each failure from the text of `history.describe_event`."""
+    """Return the (ID, attempt) of each runner and download failure, parsed from the events' descriptions."""
     logged_failures: set[tuple[str, str]] = set()
     for event_row in event_rows:
         description = event_row["what"]
@@ -117,7 +117,8 @@ def _parse_logged_failures(event_rows: Sequence[EventRow]) -> set[tuple[str, str
 def tail_runner_log(path: str, runner_id: str) -> list[str]:
     """Return the last lines of a runner's output, or an empty list if it is unavailable."""
     home = find_node_home(path)
-    if home is None or instance_id_from_runner_id(runner_id) == "" or "/" in runner_id:
+    is_runner_id = instance_id_from_runner_id(runner_id) != "" and "/" not in runner_id
+    if home is None or not is_runner_id:
         return []
     with suppress(OSError), (home / "state" / "runners" / f"{runner_id}.log").open("rb") as stream:
         size = stream.seek(0, os.SEEK_END)

@@ -71,7 +71,7 @@ class Names:
         return _WORD.sub(self._substitute_word, text)
 
     def _substitute_word(self, match: re.Match[str]) -> str:
-        """Return the name for a node ID, a download's `NODE/MODEL` or a model's `OWNER/NAME`, or else the word."""
+        """Replace the IDs in a word of the form `NODE`, `NODE/MODEL` or `OWNER/NAME` with names. Keep other words."""
         word = match[0]
         node_id, slash, model_id = word.partition("/")
         if node_id in self.hosts:
@@ -79,7 +79,7 @@ class Names:
         return shorten_model_name(word) if slash else word
 
     def substitute_prose(self, value: _T) -> _T:
-        """Return a copy of a JSON value with names in its prose fields, for display."""
+        """Return a copy of a JSON value in which the prose fields (`_PROSE_KEYS`) have names instead of IDs."""
         if isinstance(value, list):
             return cast("_T", [self.substitute_prose(child) for child in value])
         if not isinstance(value, dict):
@@ -95,13 +95,16 @@ class Names:
         section, _, rest = path.removeprefix(".").partition(".")
         if section not in {"nodes", "downloads", "cordons"}:
             return path
-        node_id, rest = self._split_key(rest, "node", self.hosts)
+        node_id, rest = self._resolve_leading_name(rest, "node", self.hosts)
         model_ids = downloads.get(node_id, ()) if section == "downloads" else ()
-        model_id, rest = self._split_key(rest, "model", model_ids)
+        model_id, rest = self._resolve_leading_name(rest, "model", model_ids)
         return ".".join(part for part in (section, node_id, model_id, rest) if part)
 
-    def _split_key(self, path: str, entity_type: str, entity_ids: Collection[str]) -> tuple[str, str]:
-        """Return the one ID that a path's leading components name, if any, and the rest. Names may contain dots."""
+    def _resolve_leading_name(self, path: str, entity_type: str, entity_ids: Collection[str]) -> tuple[str, str]:
+        """Split a dotted path into the ID of the entity that it starts with, and the rest, or return `("", path)`.
+
+        Names may contain dots, so the longest prefix that names exactly one of `entity_ids` is used.
+        """
         parts = path.split(".")
         for end in range(len(parts), 0, -1):
             name = ".".join(parts[:end])

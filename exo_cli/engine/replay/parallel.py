@@ -2,7 +2,7 @@
 
 The result is valid only if each partition ends at the index and state hash where the next begins. Otherwise the caller
 falls back to a sequential replay, which reports the problem. Incidents can span partitions, so workers spool their
-signals and the parent correlates them in order.
+signals (the events that matter to incident tracking) and the parent correlates them in order.
 """
 
 import json
@@ -30,18 +30,20 @@ from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 # Below this size, process startup costs more than parallelism saves.
 MIN_PARALLEL_BYTES = 48 << 20
+_MIN_WORKERS = 2
 _MAX_WORKERS = 8
+_MIN_SEGMENTS_PER_WORKER = 2
 _TICK_RECORDS = 4096
 
 
 def fold_in_parallel(source: LogSource) -> LogFold | None:
     """Replay a whole log in worker processes. Return None if that would not be faster or a worker hits a problem."""
-    if source.directory is None or len(source.files) < 4:
+    if source.directory is None or len(source.files) < _MIN_WORKERS * _MIN_SEGMENTS_PER_WORKER:
         return None
     files = source.files
     sizes = [_estimate_uncompressed_bytes(path) for path in files]
-    n_partitions = min(usable_cpu_count(), _MAX_WORKERS, len(files) // 2)
-    if n_partitions < 2 or sum(sizes) < MIN_PARALLEL_BYTES:
+    n_partitions = min(usable_cpu_count(), _MAX_WORKERS, len(files) // _MIN_SEGMENTS_PER_WORKER)
+    if n_partitions < _MIN_WORKERS or sum(sizes) < MIN_PARALLEL_BYTES:
         return None
     partitions = _partition_files(files, sizes, n_partitions)
     incidents = IncidentTracker()
@@ -52,9 +54,10 @@ def fold_in_parallel(source: LogSource) -> LogFold | None:
 def _partition_files(files: Sequence[Path], sizes: Sequence[int], n_partitions: int) -> list[list[str]]:
     """Split segments into at most `n_partitions` consecutive runs of about equal size."""
     total_bytes = sum(sizes)
+    # A file belongs to the equal share of the bytes in which it ends. The `+ 1` keeps the last one in the last share.
     partition_by_file = [end_offset * n_partitions // (total_bytes + 1) for end_offset in accumulate(sizes)]
-    starts = [partition_by_file.index(number) for number in range(1, n_partitions) if number in partition_by_file]
-    boundaries = [0, *starts, len(files)]
+    cut_points = [partition_by_file.index(number) for number in range(1, n_partitions) if number in partition_by_file]
+    boundaries = [0, *cut_points, len(files)]
     # Each partition also gets the next segment, whose header it must match.
     return [list(map(str, files[start : end + 1])) for start, end in pairwise(boundaries)]
 
@@ -79,20 +82,20 @@ def _run_workers(partitions: Sequence[Sequence[str]], on_signal: SignalSink) -> 
                     command, stdout=output, stderr=subprocess.DEVNULL, pass_fds=[progress_write_fd]
                 )
                 stack.callback(process.wait)
-                stack.callback(process.kill)
+                stack.callback(process.kill)  # Callbacks run in reverse: kill, then wait.
                 processes.append(process)
         except OSError:
             return None
         finally:
             os.close(progress_write_fd)
         _relay_progress(progress_read_fd)
-        if any(process.wait() for process in processes):
+        if any(process.wait() != 0 for process in processes):
             return None
         return [_read_worker_output(output, on_signal) for output in outputs]
 
 
 def _read_worker_output(output: IO[bytes], on_signal: SignalSink) -> dict[str, Any]:
-    """Pass on a worker's signals, one JSON array per line, and return the object that follows them."""
+    """Read a worker's JSON lines: pass each signal (an array) to `on_signal`, and return the final result object."""
     output.seek(0)
     while True:
         value = json.loads(output.readline())
@@ -121,15 +124,15 @@ def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker
     """Restore the last partition's fold, with counters combined from all partitions."""
     fold = LogFold()
     last_result = results[-1]
-    checkpoints = [result["mark"] for result in results]
+    checkpoints = [result["mark"] for result in results]  # "mark" holds a worker's `LogFold.checkpoint()`.
     first_indexes = [checkpoint["first_index"] for checkpoint in checkpoints if checkpoint["events"]]
     last_times = [checkpoint["last_at"] for checkpoint in checkpoints if checkpoint["last_at"]]
-    merged = last_result["mark"] | {
+    merged_checkpoint = last_result["mark"] | {
         "events": sum(checkpoint["events"] for checkpoint in checkpoints),
         "first_index": first_indexes[0] if first_indexes else None,
         "last_at": last_times[-1] if last_times else None,
     }
-    fold.resume(load(last_result["state"]), merged, incidents)
+    fold.resume(load(last_result["state"]), merged_checkpoint, incidents)
     if (torn := last_result["torn_tail"]) is not None:
         fold.record_torn_tail(torn["path"], torn["offset"], torn["bytes"])
     return fold
@@ -138,12 +141,13 @@ def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker
 def fold_partition(
     files: Sequence[Path], on_signal: SignalSink, *, is_first: bool, is_last: bool, tick: Callable[[], object]
 ) -> dict[str, Any] | None:
-    """Replay one partition. Return None on a finding, a hash mismatch or a torn record in mid-log.
+    """Replay one partition, and return its checkpoint ("mark"), final state and any incomplete last record.
 
-    Unless `is_last`, the final file belongs to the next partition and only its header is read.
+    Return None if the log violates an invariant, has a wrong state hash, or has an incomplete record before its end.
+    Unless `is_last`, the final file belongs to the next partition and only its header is read. `tick` reports progress.
     """
     fold = LogFold()
-    # The previous partition covers the first header, so its signals are not repeated.
+    # Mute the signals of the first header, because the previous partition has already emitted them.
     fold.on_signal = on_signal if is_first else lambda _signal, _index, _at: None
     for number, path in enumerate(files):
         is_final_file = number == len(files) - 1
@@ -155,7 +159,7 @@ def fold_partition(
                 fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
             elif isinstance(entry, ScannedLine):
                 fold.feed(entry.line, entry.size)
-                fold.on_signal = on_signal
+                fold.on_signal = on_signal  # Unmute after the first header.
                 if entry.number % _TICK_RECORDS == 0:
                     tick()
                 if is_next_partition and isinstance(entry.line, SegmentHeader):

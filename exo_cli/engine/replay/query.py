@@ -1,4 +1,8 @@
-"""Replay queries: entity histories, filtered events, statistics, timelines and planner explanations."""
+"""Replay queries: entity histories, filtered events, statistics, timelines and planner explanations.
+
+A fold replays a log and passes each event to its observers. An entity is a node, model, instance, runner, task or
+download. A sidecar is the cached SQLite index of a large log.
+"""
 
 import re
 from collections.abc import Callable, Sequence
@@ -42,10 +46,10 @@ _TASK_ID = re.compile(r"t(-|\d+$)")  # A redacted log numbers its tasks.
 class ReplayQuery:
     """The results to collect during a replay.
 
-    `first` and `last` bound the reported records (negative counts from the end). Replay stops at `last`, except for a
-    timeline, whose findings may depend on later records. `peer_logs` are other nodes' logs whose journals are also
-    searched. `names` holds the host names seen so far. `since` and `until` are the times, if any, that `first` and
-    `last` stand for.
+    `explain` names an entity to trace, and `why` an instance, host or task to diagnose. `first` and `last` bound the
+    reported records (negative counts from the end). Replay stops at `last`, except for a timeline, whose findings may
+    depend on later records. `peer_logs` are other nodes' logs whose journals are also searched. `names` holds the host
+    names seen so far. `since` and `until` are the times, if any, that `first` and `last` stand for.
     """
 
     explain: str | None = None
@@ -80,14 +84,17 @@ class ReplayQuery:
         return None if self.timeline else self.last
 
     def attach(self, fold: LogFold, at: int | str | None) -> int | None:
-        """Register observers and a stop point on a fold. Return the index it must reach, if any."""
-        stop_index = self._set_stop_point(fold, at)
+        """Register an observer on the fold for each requested result, and set where the fold stops.
+
+        Return the record index that the log must contain, or None if the replay may end anywhere.
+        """
+        required_index = self._set_stop_point(fold, at)
         self._fold = fold
         self.names = Names.of_fold(fold)
         if self.explain is not None:
             self._history = EntityHistory(self.explain)
             fold.add_observer(self._collect_history)
-        if self.why is not None and self._may_name_task:
+        if self.why is not None and self._is_why_task:
             self._requests = RequestAnalyzer(self.why)
             fold.add_observer(self._requests.observe)
         if self.stats:
@@ -102,10 +109,13 @@ class ReplayQuery:
             for key, value in map(_parse_filter, self.filters):
                 self._filter_values.setdefault(key, set()).add(value)
             fold.add_observer(self._emit_event)
-        return stop_index
+        return required_index
 
     def _set_stop_point(self, fold: LogFold, at: int | str | None) -> int | None:
-        """Stop the fold at `at` or `stop_index`, whichever is first. Return `at` if the fold must reach that index."""
+        """Stop the fold at `at` (an index or a timestamp) or at `stop_index`, whichever comes first.
+
+        Return `at` if it is the index to stop at. Otherwise return None: the log may end before a time or `stop_index`.
+        """
         if isinstance(at, str):
             if not fold.timed:
                 raise make_no_timestamps_error()
@@ -122,6 +132,7 @@ class ReplayQuery:
         return (self.first is None or index >= self.first) and (self.last is None or index <= self.last)
 
     def _collect_history(self, state: State, entry: IndexedEvent, _size: int) -> None:
+        """Add an event to the `--explain` history if it is in range and concerns an entity that matches the query."""
         if self._history is None:
             return
         query = self._history.id_prefix
@@ -168,11 +179,11 @@ class ReplayQuery:
         return True
 
     def can_use_sidecar(self, at: int | str | None) -> bool:
-        """Return whether a sidecar can serve the query. It has no per-event output or point-in-time findings."""
+        """Return whether to answer from a sidecar, which has checkpoints, entity histories and the final findings."""
         if self._needs_every_event:
             return False
         if self.explain is not None:
-            return at is None
+            return at is None  # A history includes findings, which are stored only for the end of the log.
         return at is not None or self.why is not None
 
     def needs_final_state_only(self, at: int | str | None) -> bool:
@@ -180,12 +191,12 @@ class ReplayQuery:
         return at is None and self.explain is None and not self._needs_every_event
 
     @property
-    def _may_name_task(self) -> bool:
-        return bool(_TASK_ID.match(self.why or ""))
+    def _is_why_task(self) -> bool:
+        return bool(_TASK_ID.match(self.why or ""))  # `--why` was given what looks like a task ID.
 
     @property
     def _needs_every_event(self) -> bool:
-        return self._may_name_task or self.stats or self.timeline or self.on_event is not None or self.last is not None
+        return self._is_why_task or self.stats or self.timeline or self.on_event is not None or self.last is not None
 
     def load_history(self, sidecar: Sidecar, fold: LogFold) -> None:
         """Load the entity history from a sidecar instead of observing every event."""
@@ -194,22 +205,23 @@ class ReplayQuery:
         query = self._history.id_prefix
         names = Names.of_fold(fold)
         postings = sidecar.find_postings(query)
-        # Add the entities that match by name rather than by ID prefix.
+        # `postings` has the record indexes of each entity with that ID prefix. Add the entities that match by name.
         for entity_type in NAMED_TYPES:
             for entity in sidecar.list_entities(entity_type):
                 if names.matches(query, entity):
                     _, entity_id = entity
                     postings[entity] = sidecar.find_postings(entity_id)[entity]
         entities_by_index: dict[int, list[EntityKey]] = {}
-        for entity, records in postings.items():
-            for record in records:
-                if self._is_in_range(record):
-                    entities_by_index.setdefault(record, []).append(entity)
+        for entity, indexes in postings.items():
+            for index in indexes:
+                if self._is_in_range(index):
+                    entities_by_index.setdefault(index, []).append(entity)
                 else:
-                    self._last_match_before_range = max(record, self._last_match_before_range or 0)
-        for record in sorted(entities_by_index):
-            placeholder = cast("EventRow", {"index": record})
-            self._history.add_row(entities_by_index[record], placeholder)
+                    self._last_match_before_range = max(index, self._last_match_before_range or 0)
+        # A long history is truncated, so add placeholders first and read only the rows that remain.
+        for index in sorted(entities_by_index):
+            placeholder = cast("EventRow", {"index": index})
+            self._history.add_row(entities_by_index[index], placeholder)
         self._history.fill_rows(sidecar.read_rows)
 
     def build_report(self, result: FoldResult, path: str) -> Replay:
@@ -217,10 +229,10 @@ class ReplayQuery:
         fold = self._fold
         period = Period(self.first, self.last, self.since, self.until)
         incidents = describe_incidents(fold, path, period)
-        results = cast("Replay", result)
-        results["incidents"] = incidents
-        results["incidents_omitted"] = fold.incidents.count_omitted(self.first or 0)
-        results["hosts"] = fold.incidents.host_names
+        report = cast("Replay", result)
+        report["incidents"] = incidents
+        report["incidents_omitted"] = fold.incidents.count_omitted(self.first or 0)
+        report["hosts"] = fold.incidents.host_names
         if self._history is not None:
             if not self._history.entities and self._last_match_before_range is not None:
                 raise NotFoundError(
@@ -228,30 +240,32 @@ class ReplayQuery:
                     f"it last appears in record {self._last_match_before_range}",
                     f"exo replay {quote_path(path)} --explain {quote_path(self._history.id_prefix)}",
                 )
-            results["history"] = _build_history(self._history, fold, results, (path, *self.peer_logs), self.first or 0)
+            report["history"] = _build_history(self._history, fold, report, (path, *self.peer_logs), self.first or 0)
         if self.why is not None:
-            self._answer_why(self.why, results, path)
+            self._answer_why(self.why, report, path)
         if self._statistics is not None:
-            results["statistics"] = self._statistics.to_dict()
-        return results
+            report["statistics"] = self._statistics.to_dict()
+        return report
 
-    def _answer_why(self, subject: str, results: Replay, path: str) -> None:
-        """Add the causes for the instances or host that `subject` names, or else the report of that request."""
-        results["causes"], results["why"] = explain_causes(self._fold, subject, self.node or "", results["incidents"])
-        if results["causes"]:
+    def _answer_why(self, subject: str, report: Replay, path: str) -> None:
+        """Add the `--why` answer to `report`: the causes for matching instances or hosts, or else a task's report."""
+        causes, verdicts = explain_causes(self._fold, subject, self.node or "", report["incidents"])
+        report["causes"] = causes
+        report["why"] = verdicts
+        if causes:
             return
-        if self._requests is None:
+        if self._requests is None:  # `subject` is not a task ID either.
             location = f" on node {self.node!a}" if self.node else ""
             message = f"no placed or recently deleted instance matches {subject!a}{location}"
             raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", subject))
         if self.node and self._requests.matches:
             raise UsageError("--node cannot be used with --why TASK", "exo replay LOG --why TASK")
-        results["request"] = _build_request_report(self._requests, self.names, path)
+        report["request"] = _build_request_report(self._requests, self.names, path)
 
     def build_timeline(self, report: Replay, path: str) -> Timeline:
         """Return the timeline of a finished replay, with the incidents in its range."""
         timeline = self._timeline.to_dict(report["findings"], read_journal_entries(path, "refused"), self._fold.state)
-        for lane in timeline["lanes"]:
+        for lane in timeline["lanes"]:  # A lane is the row of one node, instance or runner. No ID means no name.
             lane["host"] = lane["node_id"] and self.names.format_host(lane["node_id"])
             lane["model"] = lane["model_id"] and shorten_model_name(lane["model_id"])
         timeline["incidents"] = report["incidents"]
@@ -273,12 +287,12 @@ def resolve_negative_indexes(
         return at, first, last
     if is_pipe(path):
         raise UsageError("a negative index requires a file, not a pipe", "exo replay --help")
-    log_end = read_last_index(path)
-    if log_end is None:
+    end_index = read_last_index(path)
+    if end_index is None:
         raise BadDataError(f"{path} contains no event log", f"ls -l {quote_path(path)}")
-    n_records = log_end + 1
+    n_records = end_index + 1
     if -lowest > n_records:
-        detail = f"fewer than {-lowest} records; the last record is {log_end}" if log_end >= 0 else "no records yet"
+        detail = f"fewer than {-lowest} records; the last record is {end_index}" if end_index >= 0 else "no records yet"
         raise NotFoundError(f"the log {path} has {detail}", f"exo replay {quote_path(path)}")
     if isinstance(at, int) and at < 0:
         at += n_records
@@ -309,6 +323,7 @@ def _parse_filter(text: str) -> tuple[str, str]:
 
 
 def _build_request_report(analyzer: RequestAnalyzer, names: Names, path: str) -> RequestReport:
+    """Return the report of the one task that the analyzer matched. Raise if it matched none or several."""
     query = analyzer.id_prefix
     if not analyzer.matches:
         message = f"no task or instance matches {query!a}"
@@ -320,15 +335,17 @@ def _build_request_report(analyzer: RequestAnalyzer, names: Names, path: str) ->
 
 
 def _select_entities(history: EntityHistory, names: Names, path: str) -> list[EntityKey]:
-    """Return the entities that the query means, which share one ID. A full ID beats a name, and a name beats a prefix.
+    """Return the entities that an `--explain` query selects, which may differ in type but all have the same ID.
+
+    An exact ID takes precedence over a host or model name, and a name over an ID prefix.
 
     Raises:
         NotFoundError, UsageError: no ID matches, or several do.
     """
     query = history.id_prefix
-    named = [entity for entity in history.entities if names.matches(query, entity)]
-    exact = [(entity_type, entity_id) for entity_type, entity_id in named if entity_id == query]
-    entities = exact or named or list(history.entities)
+    id_or_name_matches = [entity for entity in history.entities if names.matches(query, entity)]
+    id_matches = [(entity_type, entity_id) for entity_type, entity_id in id_or_name_matches if entity_id == query]
+    entities = id_matches or id_or_name_matches or list(history.entities)
     entity_ids = list(dict.fromkeys(entity_id for _, entity_id in entities))
     if not entity_ids:
         message = f"no ID in the log matches {query!a}, nor any host or model name"
@@ -339,20 +356,23 @@ def _select_entities(history: EntityHistory, names: Names, path: str) -> list[En
     return entities
 
 
-def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: Sequence[str], first: int) -> History:
-    """Build the answer to `--explain`. `paths` has the replayed log first, then those of other nodes."""
+def _build_history(history: EntityHistory, fold: LogFold, report: Replay, paths: Sequence[str], first: int) -> History:
+    """Build the answer to `--explain`: an entity's events from record `first` on, its findings and its incidents.
+
+    `paths` has the replayed log first, then those of other nodes. Journals and runner output are read beside each.
+    """
     names = Names.of_fold(fold)
     entities = _select_entities(history, names, paths[0])
     _, entity_id = entities[0]
-    findings = [finding for finding in item["findings"] if finding_mentions(finding, entity_id)]
+    findings = [finding for finding in report["findings"] if finding_mentions(finding, entity_id)]
     event_rows = history.get_rows(entity_id)
     related_ids = _expand_with_runner_ids(fold.state, entity_id)
-    complete_from_index = max(first, history.resume_index or 0)
+    complete_from_index = max(first, history.resume_index or 0)  # A long history omits rows before `resume_index`.
     had_shutdown = any(
         row["what"].startswith(f"{entity_id}: ") and "-> RunnerShutdown" in row["what"] for row in event_rows
     )
     journals = (iter_unlogged_entries(path, related_ids, event_rows, complete_from_index) for path in paths)
-    runner_outputs = (tail_runner_log(path, entity_id) for path in paths)
+    runner_outputs = (tail_runner_log(path, entity_id) for path in paths)  # Empty except on the runner's own node.
     return {
         "id": entity_id,
         "name": names.substitute(entity_id),
@@ -362,7 +382,7 @@ def _build_history(history: EntityHistory, fold: LogFold, item: Replay, paths: S
         "resume_index": history.resume_index,
         "final_state": describe_final_state(fold.state, entities[0], had_shutdown=had_shutdown),
         "findings": findings,
-        "incidents": [entry for entry in item["incidents"] if incident_mentions(entry, entity_id)],
+        "incidents": [entry for entry in report["incidents"] if incident_mentions(entry, entity_id)],
         "journal": list(chain.from_iterable(journals)),
         "output": next(filter(None, runner_outputs), list[str]()),
     }

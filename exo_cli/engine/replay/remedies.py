@@ -1,4 +1,9 @@
-"""Choose the remedy for an incident that is ongoing or keeps returning."""
+"""Choose the remedy for an incident that is ongoing or keeps returning.
+
+An incident is a fault and its outages, the periods in which a model did not serve. Its `condition`, if any, is a logged
+impairment of a node or link. `cleared` is when the fault ended, and `end` when the outages had too. It `is_retired` if
+its machine left the cluster for good. A remedy is a command, or a `Hint`: a command with advice.
+"""
 
 from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.failure_causes import FailureCause
@@ -11,40 +16,46 @@ from exo_cli.engine.store.catalogue import shorten_model_name
 
 
 def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurring: bool) -> str | None:
-    """Return the remedy, a `Hint`, if one is needed. Its advice names nodes by ID."""
+    """Return the best remedy for an incident, or None if it is over and will not recur. Advice names nodes by ID."""
     is_ongoing = incident.end is None
-    may_return = is_recurring and not incident.is_retired
-    if not (is_ongoing or may_return):
+    may_recur = is_recurring and not incident.is_retired
+    if not (is_ongoing or may_recur):
         return None
-    outages = [outage for outage in incident.outages if outage.end is None]
-    for remedy in _list_remedies(incident, outages, fold, names, is_recurring=is_recurring):
+    open_outages = [outage for outage in incident.outages if outage.end is None]
+    for remedy in _list_candidate_remedies(incident, open_outages, fold, names, is_recurring=is_recurring):
         if remedy:
             return remedy
+    # Nothing specific applies. If the fault concerns a model's files, suggest downloading them.
     if not incident.model_id:
         return "exo status"
     step = "first free disk space" if incident.root_cause == "disk" else "run this"
     return Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
 
 
-def _list_remedies(
+def _list_candidate_remedies(
     incident: Incident, outages: list[Outage], fold: LogFold, names: Names, *, is_recurring: bool
 ) -> list[str | None]:
-    """List the candidate remedies for an incident and its open outages, best first. Inapplicable ones are empty."""
-    is_stuck = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
+    """List the remedies for an incident and its open outages, best first. Those that do not apply are None or empty."""
+    has_stopped_retrying = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
+    # First place deleted models again, and fix failures of known cause: `is_retried=True` omits generic hints.
     remedies = [_suggest_placement(outage, fold) for outage in outages]
-    remedies += [_suggest_cure(outage, fold, is_retried=True) for outage in _list_curable(incident, outages, fold)]
-    if is_recurring and not is_stuck:
+    failed_outages = _list_outages_due_to_failure(incident, outages, fold)
+    remedies += [_suggest_failure_fix(outage, fold, is_retried=True) for outage in failed_outages]
+    # Then address the fault itself.
+    if is_recurring and not has_stopped_retrying:
         remedies.append(_suggest_prevention(incident, fold, names))
     remedies += [fault.remedy for fault in incident.faults if fault.cleared is None]
-    remedies += [_suggest_cure(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages]
-    remedies += [_suggest_recovery(incident, outage, fold) for outage in outages]
+    # Finally, give generic advice.
+    remedies += [_suggest_failure_fix(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages]
+    remedies += [_suggest_last_resort(incident, outage, fold) for outage in outages]
     return remedies
 
 
-def _list_curable(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
-    """Return the outages that fixing their last failure would end.
+def _list_outages_due_to_failure(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
+    """Return the outages that would end if their instance's last failure were fixed.
 
-    While the incident's condition lasts, it is what holds up the instances that the cluster still retries.
+    While the incident's condition is active, it is the real blocker of every instance that is still being retried, so
+    only the instances that the cluster has given up on are returned.
     """
     if incident.condition is None or incident.cleared is not None:
         return outages
@@ -52,7 +63,7 @@ def _list_curable(incident: Incident, outages: list[Outage], fold: LogFold) -> l
 
 
 def has_given_up(outage: Outage, fold: LogFold) -> bool:
-    """Return whether the cluster has stopped retrying an instance."""
+    """Return whether the cluster has stopped retrying an outage's instance: a runner or download failed for good."""
     failures = fold.state.failures.get(outage.latest_instance_id)
     downloads = (fold.state.downloads.get(node_id, {}).get(outage.model_id) for node_id in outage.node_ids)
     is_terminal = fold.timed and failures is not None and failures.terminal
@@ -67,8 +78,11 @@ def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
     return f"exo place {quote(instance.path or shorten_model_name(outage.model_id))}"
 
 
-def _suggest_cure(outage: Outage, fold: LogFold, *, is_retried: bool) -> str | None:
-    """Return the remedy that `exo status` gives for an instance that has failed."""
+def _suggest_failure_fix(outage: Outage, fold: LogFold, *, is_retried: bool) -> str | None:
+    """Return the first hint of `exo status` for an outage's instance, or None if it is deleted or there is no hint.
+
+    With `is_retried`, only a failure of known cause has a hint. Otherwise the fallback is its logs or a restart.
+    """
     instance = fold.state.instances.get(outage.latest_instance_id)
     if instance is None:
         return None
@@ -77,13 +91,14 @@ def _suggest_cure(outage: Outage, fold: LogFold, *, is_retried: bool) -> str | N
 
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
-    """Return the remedy for a fault that keeps returning, which waiting or restarting will not end."""
+    """Return the remedy, if any, for the root cause of a recurring fault, which waiting or restarting will not end."""
     host = incident.node_id
     peer = incident.peer_id or "its peers"
     runner_logs = f"exo runners logs {quote(incident.runner_id)}"
     is_member = host in fold.state.nodes
     node_logs = f"exo node logs {quote(names.select_host_argument(host))}" if is_member else "exo node logs"
-    where = "" if is_member else f", on {host} once its node runs,"
+    where_to_run = "" if is_member else f", on {host} once its node runs,"
+    # A condition has its own remedy, which is used unless the condition was a runner's and has cleared.
     if incident.condition is not None and (not incident.runner_id or incident.cleared is None):
         command, advice = split_hint(incident.remedy)
         return Hint(command, f"it keeps returning: {advice}")
@@ -96,7 +111,8 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
         case "address":
             return Hint("exo doctor network", f"give {host} a fixed address, e.g. by a DHCP reservation")
         case "host":
-            return Hint(node_logs, f"check the power and memory of {host}; this{where} shows why its node keeps ending")
+            advice = f"check the power and memory of {host}; this{where_to_run} shows why its node keeps ending"
+            return Hint(node_logs, advice)
         case "memory" if incident.cleared is not None:
             return Hint("exo status", f"{host} keeps running out of memory: close other programs, or place less on it")
         case "runner" if incident.failure_cause is FailureCause.SIGNAL:
@@ -109,17 +125,19 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
                 f"exo models verify {quote(incident.model_id)}", f"check the disk of {host}, and what else writes to it"
             )
         case _:
-            is_running = incident.kind in RUNNER_KINDS or incident.end is not None
-            return Hint(node_logs, f"this{where} shows what preceded each failure") if is_running else None
+            is_runner_fault_or_over = incident.kind in RUNNER_KINDS or incident.end is not None
+            if not is_runner_fault_or_over:
+                return None
+            return Hint(node_logs, f"this{where_to_run} shows what preceded each failure")
 
 
-def _suggest_recovery(incident: Incident, outage: Outage, fold: LogFold) -> str:
-    """Return the remedy for a model that is down although its hosts and links work."""
+def _suggest_last_resort(incident: Incident, outage: Outage, fold: LogFold) -> str:
+    """Return the remedy for a model that is down although its hosts and links work: make room, delete it, or wait."""
     model = shorten_model_name(outage.model_id)
     pending = fold.state.pending_placements.get(outage.placement_id)
     if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
-        plan = f"exo place {quote(pending.instance.model_card.path or model)} --new --dry-run"
-        return Hint(plan, "this shows what fits; the model returns once enough memory is free")
+        dry_run_command = f"exo place {quote(pending.instance.model_card.path or model)} --new --dry-run"
+        return Hint(dry_run_command, "this shows what fits; the model returns once enough memory is free")
     if pending is not None and pending.reason is PendingReason.INSUFFICIENT_NODES and incident.is_retired:
         return Hint(
             f"exo delete {quote(outage.latest_instance_id)}",

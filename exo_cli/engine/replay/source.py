@@ -1,4 +1,7 @@
-"""Open an event log from a file, directory, pipe or upstream exo server, and feed it to a fold."""
+"""Open an event log from a file, directory, pipe or upstream exo server, and feed it to a fold, which replays it.
+
+A native log (format "ours") was written by this program, and an upstream log by the original exo project.
+"""
 
 import json
 import re
@@ -179,7 +182,7 @@ class LogSource:
             raise
 
     def _reject_other_formats(self, head: bytes) -> None:
-        """Raise BadDataError if the first bytes are those of a recording or an event listing, which resemble a log."""
+        """Raise BadDataError if `head`, the file's first bytes, shows a node recording or printed events, not a log."""
         if head.startswith(_RECORDING_PREFIX):
             hint = f"exo replay {quote(self.path)} --rerun"
             raise BadDataError(f"{self.name} is a node recording (--record), not an event log", hint)
@@ -208,7 +211,7 @@ class LogSource:
 
     def iter_lines(self, skip_policy: SkipPolicy, start: ScanPosition | None = None) -> Iterator[ScanItem]:
         """Iterate over the lines of a native log, resuming from `start` if given."""
-        # Prefer the file, which can be reread, to the stream.
+        # Use the directory, else the single file, which can be reread, else the stream.
         source = self.directory or next(iter(self.files), self.stream)
         assert source is not None, "a source has a directory or a stream"
         entries = scan_log(
@@ -259,7 +262,7 @@ class LogSource:
 
 
 def _resolve_log_dir(path: str) -> Path | None:
-    """Return the segment directory at or under `path`, or None if `path` is not a directory."""
+    """Return the log directory at or under `path`, or raise BadDataError. Return None if `path` is no directory."""
     location = Path(path)
     if path == STANDARD_INPUT or not location.is_dir():
         return None
@@ -287,7 +290,7 @@ def _list_node_homes(directory: Path) -> list[Path]:
 
 
 def find_node_home(path: str) -> Path | None:
-    """Return the node home that contains a log, along with its journal and runner output, if any."""
+    """Return the node home (EXO_HOME) that is `path` or has `path` in its `data/log`, or None if there is none."""
     location = Path(path).absolute()
     if (location / "data" / "log").is_dir():
         return location
@@ -321,7 +324,7 @@ def read_last_index(path: str) -> int | None:
         for file in reversed(source.files):  # the newest segment may be empty or have a torn header
             # Try the tail first. Its leading partial line is skipped as corrupt.
             tail_start = ScanPosition(str(file), max(0, file.stat().st_size - _TAIL_BYTES), number=0, record=-1)
-            for start in (tail_start, None):
+            for start in (tail_start, None):  # None scans the whole file.
                 index = _scan_last_index(scan_log(file, skip_bad=True, skip_unknown=True, start=start))
                 if index is not None:
                     return index
@@ -329,7 +332,7 @@ def read_last_index(path: str) -> int | None:
 
 
 def _scan_last_index(lines: Iterator[ScanItem]) -> int | None:
-    """Return the index that the lines end at, counting the skipped records of unknown types."""
+    """Return the last record index in `lines`, or None if none is readable. A skipped unknown event takes an index."""
     index: int | None = None
     for entry in lines:
         if isinstance(entry, ScannedLine):
@@ -371,11 +374,11 @@ def fold_native_log(
     has_entries = False
     for entry in source.iter_lines(skip_policy, start):
         if not isinstance(entry, ScannedLine):
-            _feed_scan_result(fold, entry)
+            _record_unreadable_entry(fold, entry)
             continue
         has_entries = True
         try:
-            feed(entry[0], entry[4])  # line and size; indexing is faster than attribute access
+            feed(entry[0], entry[4])  # `entry.line` and `entry.size`; indexing is faster in this per-record loop
         except BadLineError as error:
             if not skip_policy.skip_bad:
                 raise _make_bad_line_error(entry, error) from None
@@ -390,7 +393,7 @@ def fold_upstream_log(fold: UpstreamFold, source: LogSource, skip_policy: SkipPo
     has_entries = False
     for entry in source.iter_upstream_events():
         if isinstance(entry, TornTail):
-            _feed_scan_result(fold, entry)
+            _record_unreadable_entry(fold, entry)
             break
         has_entries = True
         try:
@@ -407,6 +410,7 @@ def fold_upstream_log(fold: UpstreamFold, source: LogSource, skip_policy: SkipPo
 
 
 def _make_bad_event_error(name: str, fold: LogFold, entry: RawUpstreamEvent, error: ValueError) -> BadDataError:
+    """Build the error for an upstream event that cannot be applied, suggesting the flag that skips it."""
     index = fold.state.index + 1
     details: dict[str, object] = {"path": name, "record": index, "byte": entry.offset}
     reason = format_validation_error(error) if isinstance(error, ValidationError) else str(error).splitlines()[0]
@@ -418,7 +422,7 @@ def _make_bad_event_error(name: str, fold: LogFold, entry: RawUpstreamEvent, err
     )
 
 
-def _feed_scan_result(fold: LogFold, entry: TornTail | SkippedLine) -> None:
+def _record_unreadable_entry(fold: LogFold, entry: TornTail | SkippedLine) -> None:
     match entry:
         case TornTail():
             fold.record_torn_tail(entry.path, entry.offset, entry.bytes)

@@ -21,7 +21,7 @@ def find_first_index(path: str, since: datetime) -> int | None:
 
 
 def find_last_index(path: str, until: datetime) -> int:
-    """Return the index of the record before the first that is later than a time.
+    """Return the index of the last record before the log's time first passes `until`.
 
     Raises:
         UsageError: the log is a pipe, or has no timestamps.
@@ -41,7 +41,7 @@ def _find_boundary(path: str, at: datetime, *, is_inclusive: bool) -> tuple[int 
     """
     if is_pipe(path):
         raise UsageError("a range of times requires a file, not a pipe", "exo replay --help")
-    previous = None
+    previous_index = None
     with LogSource(path) as source:
         if source.is_upstream:
             raise make_no_timestamps_error()
@@ -49,9 +49,10 @@ def _find_boundary(path: str, at: datetime, *, is_inclusive: bool) -> tuple[int 
             line = entry.line if isinstance(entry, ScannedLine) else None
             if isinstance(line, Record):
                 record_at = line.at if line.at.tzinfo else line.at.replace(tzinfo=UTC)
-                if record_at > at or (record_at == at and not is_inclusive):
-                    return previous, line.index
-                previous = line.index
+                is_after = record_at > at if is_inclusive else record_at >= at
+                if is_after:
+                    return previous_index, line.index
+                previous_index = line.index
             elif not getattr(line, "timed", True):  # the header of an exported upstream log
                 raise make_no_timestamps_error()
-    return previous, None
+    return previous_index, None
