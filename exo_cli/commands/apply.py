@@ -80,39 +80,46 @@ class ChangeApplier:
         self._timeout = timeout
         self._wait = wait
         self._deadline: float | None = None
-        self._reported: dict[str | None, InstanceChange] = {}
+        self._reported_changes: dict[str | None, InstanceChange] = {}
 
     def run(self, plan: ChangeSet) -> list[InstanceChange]:
-        """Apply a plan, and return the changes made by it and by earlier plans. The first failure skips the rest."""
+        """Apply a plan: create and update instances, wait until they are ready, then delete the old ones.
+
+        The first failure raises and skips the rest. The caller runs a new plan if another client invalidates this one,
+        so the result includes the changes made by earlier calls.
+        """
         if self._deadline is None and self._timeout is not None:
             self._deadline = time.monotonic() + self._timeout
+
         self._plan = plan
         self._starting_ids = list[str]()
         self._desired = [change for change in plan.changes if change.action != "deleted"]
         self._pending_deletes = [change for change in plan.changes if change.action == "deleted"]
+
         for change in self._desired:
-            if change.instance_id is None:
-                item = self._place_or_free_memory(change)
-                change.instance_id = item["instance_id"]
-                plan.placement_ids[change.instance_id] = item.get("placement_id", change.instance_id)
+            if change.instance_id is None:  # a new instance
+                instance = self._place_or_free_memory(change)
+                change.instance_id = instance["instance_id"]
+                plan.placement_ids[change.instance_id] = instance.get("placement_id", change.instance_id)
                 self._starting_ids.append(change.instance_id)
-            elif change.to_node_request:
+            elif change.to_node_request:  # an existing instance with a new keep-alive
                 params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
                 self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
             self._report_change(change)
+
         self._wait_until_ready([str(change.instance_id) for change in self._desired])
         self._delete(self._pending_deletes)
-        return self._list_reported()
+        return self._list_reported_changes()
 
-    def _list_reported(self) -> list[InstanceChange]:
+    def _list_reported_changes(self) -> list[InstanceChange]:
         """Return the changes of earlier plans to instances that the last plan omits, then the last plan's changes."""
         planned_ids = [change.instance_id for change in self._plan.changes]
         earlier = [
             change
-            for instance_id, change in self._reported.items()
+            for instance_id, change in self._reported_changes.items()
             if instance_id not in planned_ids and change.action != "unchanged"
         ]
-        latest = [self._reported[instance_id] for instance_id in planned_ids]
+        latest = [self._reported_changes[instance_id] for instance_id in planned_ids]
         return earlier + latest
 
     def _place_or_free_memory(self, change: InstanceChange) -> rpc.Instance:
@@ -144,28 +151,29 @@ class ChangeApplier:
             self._host.wait_until_ready(self._client, {"instance_id": instance_id}, self._remaining_seconds())
 
     def _place(self, change: InstanceChange) -> rpc.Instance:
-        request = rpc.place(**change.to_node_request, **self._build_metadata())
+        request = rpc.place(**change.to_node_request, **self._build_command_params())
         item = call_place(self._client, request, self._host.console.info)["item"]
         for line in views.format_hardware_warnings(item):
             self._host.console.info(line)
         return item
 
     def _delete(self, deletes: list[InstanceChange]) -> None:
-        """Submit the deletions, then wait for them and report them."""
+        """Delete instances, then wait for their runners to exit and report each deletion."""
         self._pending_deletes = [change for change in self._pending_deletes if change not in deletes]
         submitted = list[InstanceChange]()
         try:
             for change in deletes:
                 with suppress(NotFoundError):  # already deleted
-                    self._client.call(rpc.delete(instance_id=change.instance_id, **self._build_metadata()))
+                    self._client.call(rpc.delete(instance_id=change.instance_id, **self._build_command_params()))
                 self._plan.placement_ids.pop(str(change.instance_id), None)
                 submitted.append(change)
-        except ConflictError:
-            self._finish_deletions(submitted)  # The next plan will not list them.
+        except ConflictError:  # The plan is stale. Report the deletions so far, which the next plan will not list.
+            self._finish_deletions(submitted)
             raise
         self._finish_deletions(submitted)
 
     def _finish_deletions(self, deletes: list[InstanceChange]) -> None:
+        """Report each submitted deletion, after waiting for it to complete unless --no-wait was given."""
         for change in deletes:
             if self._wait:
                 with suppress(NotFoundError):
@@ -174,17 +182,17 @@ class ChangeApplier:
                     )
             self._report_change(change)
 
-    def _build_metadata(self) -> JsonObject:
+    def _build_command_params(self) -> JsonObject:
         return {**self._host.command_metadata(), "precondition": self._plan.precondition}
 
     def _remaining_seconds(self) -> float | None:
         return None if self._deadline is None else max(0.001, self._deadline - time.monotonic())
 
     def _report_change(self, change: InstanceChange) -> None:
-        """Record and print a change. Skip an unchanged instance that an earlier plan has reported."""
-        if change.action == "unchanged" and change.instance_id in self._reported:
+        """Record a change and print it in text output. Skip an unchanged instance that an earlier plan reported."""
+        if change.action == "unchanged" and change.instance_id in self._reported_changes:
             return
-        self._reported[change.instance_id] = change
+        self._reported_changes[change.instance_id] = change
         name = sanitize(str(change.instance_id))
         if self._host.format is Format.NAME:
             self._host.console.data(f"instance/{name}")

@@ -38,6 +38,7 @@ def _format_seconds(seconds: float | None) -> str:
 
 
 def _format_range(item: rpc.Benchmark | rpc.TuningTrial, n_digits: int = 1) -> str:
+    """Format the lowest and highest sample, or `-` if there are fewer than two."""
     rates = [rate for rate in item["samples"] if rate is not None]
     return f"{min(rates):.{n_digits}f}-{max(rates):.{n_digits}f}" if len(rates) > 1 else "-"
 
@@ -141,12 +142,12 @@ def bench(
     in two comparisons. Later placements of the model on the same nodes get it too, unless they set their own value.
     """
     host = Host.of(ctx)
-    streams = _parse_concurrency(concurrency)
+    stream_counts = _parse_concurrency(concurrency)
     params: rpc.BenchParams = {
         "instance": instance and normalize_model_name(instance.removeprefix("instance/")),
         "prompt_tokens": prompt_tokens,
         "output_tokens": output_tokens,
-        "concurrency": streams,
+        "concurrency": stream_counts,
         "runs": runs,
     }
     if tune:
@@ -155,15 +156,17 @@ def bench(
     with host.connect() as client:
         stream = client.stream(rpc.bench(**params), deadline_seconds=timeout)
         reply = host.follow(stream, partial(_show_progress, host))
+
     items = reply["items"]
-    kind = BENCHMARK
-    if host.truncates_lines:
+    table_kind = BENCHMARK
+    if host.truncates_lines:  # To save width on a terminal, hide the speculative decoding columns if they are empty.
         has_drafts = any("draft" in item or item.get("draft_tokens") for item in items)
         if not has_drafts:
-            columns = tuple(column for column in kind.columns if column.header not in {"DRAFT", "ACCEPTED"})
-            kind = replace(kind, columns=columns)
-    host.show_list(kind, reply)
-    if host.format in TABLE_FORMATS and not host.fields and len(items[0]["ranks"]) > 1:
+            columns = tuple(column for column in table_kind.columns if column.header not in {"DRAFT", "ACCEPTED"})
+            table_kind = replace(table_kind, columns=columns)
+    host.show_list(table_kind, reply)
+    is_default_table = host.format in TABLE_FORMATS and not host.fields
+    if is_default_table and len(items[0]["ranks"]) > 1:  # a split model
         _show_ranks(host, items)
     warnings = [warning for item in items for warning in item["warnings"]]
     for warning in dict.fromkeys(warnings):
@@ -189,6 +192,7 @@ def _tune(host: Host, params: rpc.BenchParams, timeout: float | None) -> None:
 
 
 def _parse_concurrency(text: str) -> list[int]:
+    """Parse a list of stream counts such as `1,4,8`, dropping duplicates. Raises UsageError."""
     parts = [part.strip() for part in text.split(",")]
     if not all(re.fullmatch("[0-9]{1,3}", part) and 1 <= int(part) <= MAX_CONCURRENCY for part in parts):
         raise UsageError(

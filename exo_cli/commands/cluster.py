@@ -61,24 +61,24 @@ def lock_membership(host: Host, command: str) -> PidLock:
 
 def start_local_node(host: Host, options: JsonObject) -> rpc.Node:
     """Start the local node in the background with exactly these command-line options, and return its details."""
-    item = start_detached_node(host.paths.output(), "--reset", *to_arguments(options))
-    host.console.info(f"node {item['node_id']} ({item['name']}) listening on {item['listen']}, pid {item['pid']}")
+    node = start_detached_node(host.paths.output(), "--reset", *to_arguments(options))
+    host.console.info(f"node {node['node_id']} ({node['name']}) listening on {node['listen']}, pid {node['pid']}")
     warn_if_logout_isolates(host.paths, host.console.info)
-    return item
+    return node
 
 
 def issue_invitation(host: Host, client: Client) -> None:
     """Create a join code and print the command to run on the joining machine."""
     reply = client.call(rpc.invite())
-    item = reply["item"]
-    addresses = item.get("addresses") or [item["address"]]
+    invitation = reply["item"]
+    addresses = invitation.get("addresses") or [invitation["address"]]
     hosts = ",".join(address.removesuffix(f":{PAIRING_PORT}") for address in addresses)
     # Quote the address: zsh treats [fd00::1] as a glob.
-    command = f"exo cluster join {quote(item['code'] + '@' + hosts)}"
+    command = f"exo cluster join {quote(invitation['code'] + '@' + hosts)}"
     if not host.allows_summary:
-        host.show_item(INVITATION, {**reply, "item": {**item, "command": command}})
+        host.show_item(INVITATION, {**reply, "item": {**invitation, "command": command}})
         return
-    host.console.info(f"run this on the joining machine within {item['seconds_left'] // 60} minutes:")
+    host.console.info(f"run this on the joining machine within {invitation['seconds_left'] // 60} minutes:")
     host.console.data(command)
 
 
@@ -134,13 +134,15 @@ def init(
             _check_listen_address(client, listen)
             if strict:
                 _check_strict(client)
+
         if secret is None:
             _create_cluster(host, _add_remembered_options(host, listen=listen, strict=strict))
         else:
             host.console.info("this machine already belongs to a cluster")
             if client is None:
                 start_local_node(host, _add_remembered_options(host, listen=listen, strict=strict))
-        if client is None:
+
+        if client is None:  # The node has only just been started.
             client = stack.enter_context(Client(local_endpoint()))
         issue_invitation(host, client)
 
@@ -165,28 +167,29 @@ def _check_listen_option(listen: str | None) -> None:
 
 
 def _add_remembered_options(host: Host, *omitted: str, **options: object) -> JsonObject:
-    """Merge the `options` that are set over the remembered ones, except `omitted`. Raises ExoError.
+    """Return the options to start a node with: those remembered from its last start, overridden by `options`.
 
-    Report which remembered options are used and which are dropped.
+    Unset `options` are ignored. Remembered options named in `omitted` are dropped. Print which remembered options
+    are used and which are dropped. Raises ExoError.
     """
-    changes = {name: value for name, value in options.items() if value}
+    overrides = {name: value for name, value in options.items() if value}
     remembered = read_options(host.paths)
-    stale = set(omitted)
+    excluded_names = set(omitted)
     if not host.paths.secret.exists():
         # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
-        stale.add("listen")
-    dropped_names = (stale & remembered.keys()) - changes.keys()
+        excluded_names.add("listen")
+    dropped_names = (excluded_names & remembered.keys()) - overrides.keys()
     dropped = {name: remembered[name] for name in dropped_names}
     if dropped:
         host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
-    kept = {name: value for name, value in remembered.items() if name not in changes and name not in dropped}
+    kept = {name: value for name, value in remembered.items() if name not in overrides and name not in dropped}
     if kept:
         host.console.info(f"using remembered options: {sanitize(format_options(kept))}")
-    return kept | changes
+    return kept | overrides
 
 
 def _build_join_options(host: Host, listen: str | None, *, client: bool) -> JsonObject:
-    """Leave out --trust-remote-code, which would now let the owners of other machines choose the code."""
+    """Return a joining node's options. Drop --trust-remote-code, since other machines could now choose the code."""
     return _add_remembered_options(host, "trust_remote_code", listen=listen, client=client)
 
 
@@ -197,7 +200,7 @@ def _check_strict(client: Client) -> None:
 
 
 def _check_node_secret(client: Client, secret: Secret | None) -> None:
-    """Raise ConflictError unless the running node has this secret. Nodes read the secret at startup."""
+    """Raise ConflictError unless the running node uses `secret`. A node reads the secret only at startup."""
     fingerprint = client.call(rpc.cluster())["item"].get("fingerprint")
     if secret is None or fingerprint != secret.fingerprint:
         raise ConflictError(
@@ -256,7 +259,7 @@ def leave(
 
 
 def _forget_cluster_options(host: Host) -> None:
-    """Drop the remembered options with which a node cannot start, or run models, once it has no cluster."""
+    """Drop the remembered options with which a node without a cluster could not start or run models."""
     try:
         options = read_options(host.paths)
         cluster_option_names = sorted(options.keys() & {"listen", "advertise", "client"})
@@ -269,13 +272,20 @@ def _forget_cluster_options(host: Host) -> None:
 
 
 def _stop_and_deregister(host: Host, client: Client) -> None:
-    """Stop the local node, then ask a peer to remove it. A node that is still running would rejoin."""
+    """Hand leadership to a peer, stop the local node, then ask a peer to remove the node from the cluster.
+
+    Removal comes last, because a node that is still running would rejoin.
+    """
     node_id = client.hello.get("node_id")
-    members = [] if client.hello.get("solo") else client.call(rpc.nodes())["items"]
-    nodes = [node for node in members if node["node_id"] == node_id or not node.get("client")]  # a client cannot lead
+    is_temporary_node = client.hello.get("solo")
+    members = [] if is_temporary_node else client.call(rpc.nodes())["items"]
+    # Leave out other client nodes (--client), which cannot become the master.
+    nodes = [node for node in members if node["node_id"] == node_id or not node.get("client")]
     if len(nodes) > 1:
         _transfer_leadership(host, client, node_id)
     stop_node(client, STOP_TIMEOUT_SECONDS, host.console.progress)
+
+    # Notify the peers in turn, until one succeeds.
     peer_addresses = [node["addresses"][0] for node in nodes if node["node_id"] != node_id and node["addresses"]]
     was_notified = any(_notify_departure(host, address, node_id) for address in peer_addresses)
     if peer_addresses and not was_notified:
@@ -284,24 +294,26 @@ def _stop_and_deregister(host: Host, client: Client) -> None:
 
 
 def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> None:
-    """Promote a peer, if there is one, and wait until the peers have a quorum without this node.
+    """Make a peer the master, and wait until the peers have a quorum without the departing node `node_id`.
 
-    Otherwise the cluster would stall for 10 seconds, or forever in strict mode.
+    Without that, the cluster would stall for 10 seconds, or forever in strict mode. Give up silently at the timeout,
+    or if no peer can be promoted.
     """
     deadline = time.monotonic() + HANDOVER_TIMEOUT_SECONDS
     failed_ids = set[str]()
     while time.monotonic() < deadline:
         nodes = client.call(rpc.nodes())["items"]
-        peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
+        live_peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
         voters = [node for node in nodes if node["voter"]]
-        if any(node["master"] for node in peers):
-            n_remaining_voters = sum(node in peers for node in voters)
-            if 2 * n_remaining_voters > len(voters):
+        if any(node["master"] for node in live_peers):
+            n_remaining_voters = sum(node in live_peers for node in voters)
+            peers_have_quorum = 2 * n_remaining_voters > len(voters)
+            if peers_have_quorum:
                 return
             host.console.progress("waiting for the remaining nodes to form a quorum")
             time.sleep(0.1)
             continue
-        candidates = [node["node_id"] for node in peers if node["node_id"] not in failed_ids]
+        candidates = [node["node_id"] for node in live_peers if node["node_id"] not in failed_ids]
         if not candidates:
             return
         try:
@@ -366,11 +378,12 @@ def _request_rotation(host: Host, client: Client, *, yes: bool) -> rpc.ItemResul
     try:
         return client.call(rpc.rotate(yes=yes), deadline_seconds=ROTATE_TIMEOUT_SECONDS)
     except ConflictError as error:
-        if error.code != "away" or not host.console.stdin_is_tty:
+        has_unreachable_nodes = error.code == "away"
+        if not has_unreachable_nodes or not host.console.stdin_is_tty:
             raise
         question = f"{sanitize(error.message)}. Continue?"
-        action = "nodes may be excluded"
-        confirm.require_confirmation(host.console, question, subject=action, hint="exo cluster rotate --yes")
+        consequence = "nodes may be excluded"
+        confirm.require_confirmation(host.console, question, subject=consequence, hint="exo cluster rotate --yes")
         return client.call(rpc.rotate(yes=True), deadline_seconds=ROTATE_TIMEOUT_SECONDS)
 
 
@@ -418,13 +431,14 @@ def join(
             _check_can_join(host.paths)
             options = _build_join_options(host, listen, client=client)
             if listen is not None:
-                check_can_listen(listen)
+                check_can_listen(listen)  # before the single-use code is spent
             secret, peers = _redeem_join_code(code, addresses)
         else:
             peers = tuple(peer or ())
             secret = _load_secret_file(secret_file, peers)
             _check_can_join(host.paths)
             options = _build_join_options(host, listen, client=client)
+
         write_secret(host.paths.secret, secret)
         _start_joining_node(host, options | {"peer": list(peers)})
         reply = _wait_until_joined(host)
@@ -456,11 +470,13 @@ def parse_invitation(text: str) -> tuple[JoinCode, list[tuple[str, int]]]:
 
 
 def _parse_pairing_address(address: str) -> tuple[str, int]:
+    """Split HOST[:PORT] into host and port, which defaults to the pairing port. Raises ValueError."""
     from exo_cli.engine.net.addresses import split_address
 
     if address.count(":") > 1 and not address.startswith("["):
         address = f"[{address}]"  # bare IPv6 address
-    has_port = address.rpartition("]")[2].count(":") == 1
+    _, _, after_brackets = address.rpartition("]")  # the whole address, unless it is IPv6
+    has_port = after_brackets.count(":") == 1
     return split_address(address if has_port else f"{address}:{PAIRING_PORT}")
 
 
@@ -500,6 +516,7 @@ def _redeem_join_code(code: JoinCode, addresses: list[tuple[str, int]]) -> tuple
 
 
 def _load_secret_file(file: Path, peers: tuple[str, ...]) -> Secret:
+    """Validate the --peer addresses, then return the secret in --secret-file. Raises NotFoundError if it is missing."""
     from exo_cli.engine.net.addresses import parse_address_option
 
     for peer in peers:
@@ -525,7 +542,10 @@ def _start_joining_node(host: Host, options: JsonObject) -> None:
 
 
 def _wait_until_joined(host: Host) -> rpc.ItemResult[rpc.Cluster]:
-    """Wait until the local node is a follower that the master hears, then return the cluster's details."""
+    """Wait until the local node is a connected follower of the master, then return the cluster's details.
+
+    Raises FailedError if a broken link keeps the node out, or WaitTimeoutError.
+    """
     deadline = time.monotonic() + JOIN_TIMEOUT_SECONDS
     with Client(local_endpoint()) as client:
         while True:
@@ -534,7 +554,8 @@ def _wait_until_joined(host: Host) -> rpc.ItemResult[rpc.Cluster]:
                 host.console.end_progress()
                 return client.call(rpc.cluster())
             check_can_be_reached(client)
-            if time.monotonic() > deadline and node["phase"] != "seeking":
+            has_found_master = node["phase"] != "seeking"
+            if time.monotonic() > deadline and has_found_master:
                 message = f"the node found the master, but did not finish joining within {JOIN_TIMEOUT_SECONDS:.0f} s"
                 raise WaitTimeoutError(message, "exo doctor network")
             if time.monotonic() > deadline:
@@ -633,17 +654,18 @@ def topology(
             client.stream(rpc.topology(measure=measure)),
             lambda event: host.console.progress(f"measuring the links of {sanitize(str(event.get('name')))}"),
         )
-        conditions = list_link_conditions(client)
+        link_faults = list_link_conditions(client)
     host.show_list(LINK, reply, "no links: the cluster has one node")
-    for condition in conditions:
-        host.console.info(sanitize(f"{condition['what']}; {condition.get('advice')}"))
+
+    for fault in link_faults:
+        host.console.info(sanitize(f"{fault['what']}; {fault.get('advice')}"))
     blocked_nodes = [link["sink_name"] for link in reply["items"] if link["state"] == "blocked"]
     for name in dict.fromkeys(blocked_nodes):
         host.console.info(
             f"split models need TCP {RING_PORTS[0]}-{RING_PORTS[-1]}: check the firewall on {sanitize(name)}"
         )
-    if silent := reply.get("silent"):
-        host.console.info(f"measurement did not finish on {sanitize(', '.join(silent))}")
+    if unresponsive_nodes := reply.get("silent"):
+        host.console.info(f"measurement did not finish on {sanitize(', '.join(unresponsive_nodes))}")
     elif not measure and any(link.get("state") == "unmeasured" for link in reply["items"]):
         host.console.info("some links are not measured; run: exo cluster topology --measure")
 

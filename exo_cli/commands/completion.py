@@ -43,6 +43,7 @@ SHELL_SCRIPTS = {
 
 
 def _read_script(shell: Shell) -> str:
+    """Return a shell's completion script, from the source checkout or else the wheel's installed data."""
     name, install_path, _ = SHELL_SCRIPTS[shell]
     checkout = Path(__file__).parents[2] / "completions"
     for path in (checkout / name, Path(sysconfig.get_path("data")) / "share" / install_path):
@@ -73,21 +74,21 @@ def install(
     """
     host = Host.of(ctx)
     shell = shell or _detect_shell()
-    _, install_path, line = SHELL_SCRIPTS[shell]
+    _, install_path, rc_line = SHELL_SCRIPTS[shell]
     data_home = os.environ.get("XDG_DATA_HOME", "")
     # The XDG specification says to ignore relative paths.
     data_dir = Path(data_home) if data_home.startswith("/") else Path.home() / ".local/share"
     path = data_dir / install_path
-    text = _read_script(shell)
+    script = _read_script(shell)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
+        path.write_text(script)
     except OSError as error:
         raise FailedError(f"cannot write {path}: {error.strerror}", f"exo completion {shell}") from None
     host.console.info(f"wrote {path}")
-    if line:
+    if rc_line:
         host.console.info(f"add this line to {'~/.zshrc' if shell is Shell.ZSH else '~/.bashrc'}:")
-        host.console.data(line.format(quote(path)))
+        host.console.data(rc_line.format(quote(path)))
 
 
 def _detect_shell() -> Shell:

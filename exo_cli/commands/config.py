@@ -41,21 +41,22 @@ def update_config_file(file: Path, key: str, values: Sequence[str]) -> None:
         FailedError, AuthError: the file cannot be written.
     """
     real_path = Path(os.path.realpath(file))  # config files are often symlinks
-    table = read_config(real_path)
-    original = real_path.read_bytes() if real_path.exists() else b""
+    old_config = read_config(real_path)
+    old_bytes = real_path.read_bytes() if real_path.exists() else b""
     value = _to_toml_value(values)
     try:
-        text = edit_toml(decode_text(original), key, value)
-        # tomlkit can misplace a key among dotted keys and split tables.
-        edited = tomllib.loads(text)
-        has_same_other_keys = {*iter_keys(edited), key} == {*iter_keys(table), key}
-        if not has_same_other_keys or lookup_key(edited, key) != value:
+        text = edit_toml(decode_text(old_bytes), key, value)
+        # Parse the result to verify the edit: tomlkit can misplace a key among dotted keys and split tables.
+        new_config = tomllib.loads(text)
+        has_same_other_keys = {*iter_keys(new_config), key} == {*iter_keys(old_config), key}
+        if not has_same_other_keys or lookup_key(new_config, key) != value:
             raise ValueError("unsupported layout")
     except ValueError as error:
         raise BadDataError(f"cannot update {file}: {error}; edit it by hand", f"cat {quote_path(file)}") from None
+
     ensure_dir(real_path.parent)
-    encoding = detect_encoding(original)
-    if "\r\n" in original.decode(encoding):
+    encoding = detect_encoding(old_bytes)
+    if "\r\n" in old_bytes.decode(encoding):
         text = text.replace("\n", "\r\n")
     with open_atomic(real_path, replace=True) as stream:
         stream.write(text.encode(encoding))
@@ -87,7 +88,8 @@ def edit_toml(text: str, key: str, value: object) -> str:
     if value is None:
         table.pop(name, None)
     else:
-        # JSON escapes are valid TOML 1.0. tomlkit's include `\e`, which tomllib rejects.
+        # Serialize as JSON, whose escapes are valid TOML 1.0. tomlkit would write `\e`, which tomllib rejects.
+        # TOML also forbids a raw DEL character, which JSON leaves unescaped.
         table[name] = tomlkit.value(json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f"))
     return document.as_string()
 
@@ -114,7 +116,7 @@ KeyArgument = Annotated[
 @app.command()
 def get(ctx: typer.Context, key: KeyArgument) -> None:
     """Print the configured value of an option. Exits with 3 if it is not set."""
-    _lookup_option_kind(ctx, key)
+    _lookup_option_kind(ctx, key)  # raises for an unknown key
     if (setting := get_settings(ctx).find(key)) is None:
         raise NotFoundError(f"{key} is not set", f"exo config set {quote(key)} VALUE")
     values = setting.value if isinstance(setting.value, list) else [setting.value]
@@ -133,8 +135,9 @@ def set_value(
     ] = None,
 ) -> None:
     """Save a default in the user's config file and print the file's path. Command-line options take precedence."""
-    file = config_files()[0]
-    if values or lookup_key(read_config(file), key) is None:  # an unknown key can still be removed
+    file = config_files()[0]  # the user's file
+    # Removing a key that is in the file needs no validation, so that an unknown key can still be removed.
+    if values or lookup_key(read_config(file), key) is None:
         values = _validate_values(ctx, key, values or [])
     update_config_file(file, key, values or [])
     host = Host.of(ctx)
@@ -164,10 +167,11 @@ def explain(
     settings = get_settings(ctx)
     option_kinds = dict(iter_config_options(TABLE))
     if key is not None:
-        _lookup_option_kind(ctx, key)
+        _lookup_option_kind(ctx, key)  # raises for an unknown key
     keys = [key] if key else list(option_kinds)
     values = {name: settings.find(name) for name in keys}
     default = SettingValue(None, "default")
+    # Leave out the options that are not set, unless one was asked for by name.
     items = [_setting_item(name, value or default) for name, value in values.items() if value or key]
     host.show_list(SETTING, {"items": items}, "nothing is set")
 
@@ -201,7 +205,9 @@ def _validate_values(ctx: typer.Context, key: str, values: list[str]) -> list[st
             raise UsageError(f"{value!a} is not UTF-8 text", f"exo config explain {quote(key)}") from None
         if pattern and not pattern.fullmatch(value):
             raise UsageError(f"{key} must be a {kind}, not {value!a}", f"exo config explain {quote(key)}")
-    choices = ("true", "false") if kind is None else kind  # A flag has no value kind.
+
+    is_flag = kind is None
+    choices = ("true", "false") if is_flag else kind
     if not isinstance(choices, tuple):
         return values
     for value in values:
@@ -219,7 +225,7 @@ def _is_plugin_key(host: Host, key: str) -> bool:
 
 
 def _lookup_option_kind(ctx: typer.Context, key: str) -> str | tuple[str, ...] | None:
-    """Return an option's value kind from the completion table. Raises UsageError if the key is unknown."""
+    """Return an option's type name, its tuple of choices, or None for a flag. Raises UsageError for an unknown key."""
     option_kinds = dict(iter_config_options(TABLE))
     if key in option_kinds:
         return option_kinds[key]

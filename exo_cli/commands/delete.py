@@ -24,7 +24,8 @@ class Deletion:
         """Track the instance selected by an ID, ID prefix or model name."""
         self.item: rpc.Instance = {"instance_id": selector}
         self.selector = selector
-        self.deleted = self.absent = False
+        self.deleted = False
+        self.absent = False  # The instance was not found, and `missing_ok` allowed that.
         self.error: ExoError | None = None
 
     @property
@@ -33,7 +34,7 @@ class Deletion:
         return self.item["instance_id"]
 
     def submit(self, host: Host, client: Client, *, missing_ok: bool) -> None:
-        """Send the delete command and record any error."""
+        """Send the delete command and store any failure in `error`. `missing_ok` tolerates an unknown instance."""
         try:
             self.item |= client.call(rpc.delete(instance_id=self.selector, **host.command_metadata()))["item"]
             host.console.info(f"deleting {self.instance_id}")
@@ -44,7 +45,8 @@ class Deletion:
             else:
                 self.error = error
         except ExoError as error:
-            if isinstance(candidates := error.details.get("candidates"), list):
+            candidates = error.details.get("candidates")  # the matches of an ambiguous selector
+            if isinstance(candidates, list):
                 error.hints = (Hint(f"exo delete {' '.join(map(quote, candidates))}", "all of them"),)
             self.error = error
 
@@ -90,19 +92,19 @@ def delete(
     with host.connect() as client:
         if every:
             selectors = _confirm_delete_all(host, client, yes=yes)
-        targets = [Deletion(selector) for selector in selectors]
+        deletions = [Deletion(selector) for selector in selectors]
         # Submit all deletions first so that they run concurrently under one deadline.
-        for target in targets:
-            target.submit(host, client, missing_ok=ignore_not_found or every)
+        for deletion in deletions:
+            deletion.submit(host, client, missing_ok=ignore_not_found or every)
         deadline = time.monotonic() + timeout
-        for target in targets:
-            if wait and not target.absent and target.error is None:
-                target.wait(host, client, deadline)
-            if target.deleted and host.format not in MACHINE_FORMATS:
-                _print_deleted(host, target)
+        for deletion in deletions:
+            if wait and not deletion.absent and deletion.error is None:
+                deletion.wait(host, client, deadline)
+            if deletion.deleted and host.format not in MACHINE_FORMATS:
+                _print_deleted(host, deletion)
     if host.format in MACHINE_FORMATS:
-        host.show_list(views.INSTANCE, {"items": [target.to_item() for target in targets]})
-    if failures := [target.error for target in targets if target.error is not None]:
+        host.show_list(views.INSTANCE, {"items": [deletion.to_item() for deletion in deletions]})
+    if failures := [deletion.error for deletion in deletions if deletion.error is not None]:
         host.fail_all(failures)
 
 

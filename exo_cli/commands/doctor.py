@@ -44,10 +44,10 @@ def _column(header: str, key: str, role: Role | None = None) -> views.Column:
 
 
 def _status_column(kind: str) -> views.Column:
-    """Show the standard status on a terminal, and the released one, which scripts match, in a pipe."""
-    released = RELEASED_KEYS[kind]["status"]
+    """Build the STATUS column: current status names on a terminal, and in a pipe the old ones, which scripts match."""
+    old_field = RELEASED_KEYS[kind]["status"]
     return views.Column(
-        "STATUS", views.field_formatter(released.key), value_labels=released.standard_values, role=Role.STATUS
+        "STATUS", views.field_formatter(old_field.key), value_labels=old_field.standard_values, role=Role.STATUS
     )
 
 
@@ -118,13 +118,13 @@ def network(
 
     host = Host.of(ctx)
     if peer:
-        own_links: list[str] = []
+        local_link_addresses: list[str] = []
         failed_links: list[PortProbe] = []
         addresses = [_parse_peer_address(address) for address in peer]
     else:
-        own_links, failed_links = _inspect_links(host)
+        local_link_addresses, failed_links = _inspect_links(host)
         addresses = known_node_addresses(host)
-    addresses = _valid_addresses([*addresses, *own_links])
+    addresses = _filter_valid_addresses([*addresses, *local_link_addresses])
     items = [
         *probe_peers(host, addresses, with_ring=True),
         *failed_links,
@@ -133,17 +133,22 @@ def network(
     host.show_list(PORT_PROBE, {"items": items})
     if not addresses:
         host.console.info("no known peers; check one with: exo doctor network HOST:PORT")
+
     if failures := [item for item in items if item["status"] not in {OK, "off"}]:
+        # The error names every failure, but repeats the detail only for firewall, link and packet problems.
         problems = dict.fromkeys(f"{item['peer']}: {item['status']}" for item in failures)
-        explained = (item for item in failures if item["status"] == "blocked" or item["service"] in {"link", "packets"})
-        causes = dict.fromkeys(f"\n  {item['detail']}" for item in explained)
+        to_detail = (item for item in failures if item["status"] == "blocked" or item["service"] in {"link", "packets"})
+        causes = dict.fromkeys(f"\n  {item['detail']}" for item in to_detail)
         message = "network checks failed: " + ", ".join(problems) + "".join(causes)
         raise FailedError(message, "exo doctor network -o wide", code="network")
 
 
 @waiting_for("the peers to answer")
 def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) -> list["PortProbe"]:
-    """Probe every port of each node, with nodes in parallel. Raises ExoError if the secret is unreadable."""
+    """Probe the ports of each node, with nodes in parallel. Raises ExoError if the secret is unreadable.
+
+    `with_ring` also tests what a split model needs: a port for its ring of ranks, and the path's MTU and packet loss.
+    """
     from exo_cli.engine.client.port_probe import probe_node_ports, probe_packets, probe_ring_port
     from exo_cli.engine.system.home.cluster_files import read_secret
 
@@ -153,7 +158,8 @@ def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) ->
         items = probe_node_ports(address, secret)
         if not with_ring:
             return items
-        ring = probe_ring_port(address, secret) if items[-1]["status"] == OK else None
+        is_data_port_ok = items[-1]["status"] == OK
+        ring = probe_ring_port(address, secret) if is_data_port_ok else None
         packets = probe_packets(address)
         return items + [item for item in (ring, packets) if item]
 
@@ -162,51 +168,57 @@ def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) ->
 
 
 def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
-    """Return the addresses that the local node dials, and the failed links of other nodes, which it cannot probe."""
+    """Read the cluster's links from the node. Return the addresses to probe, and a result row for each known failure.
+
+    The addresses are those of links that start at this node. Links from other nodes cannot be probed from here, so
+    their failures are taken from the cluster state. Both lists are empty if the node does not respond.
+    """
     from exo_cli.engine.client.port_probe import describe_ring_firewall
     from exo_cli.engine.core.topology import RING_PORTS
 
     try:
         with host.connect() as client:
-            conditions = confirm_link_conditions(host, client)
+            link_faults = confirm_link_conditions(host, client)
             node_id = client.hello.get("node_id")
             links = host.follow(client.stream(rpc.topology()))["items"]
     except ExoError:
         return [], []
-    dialed = list[str]()
-    failed = list(map(_describe_link_condition, conditions))
-    explained = {(condition.get("peer_id"), condition["id"]) for condition in conditions}
+
+    addresses_to_probe = list[str]()
+    failure_rows = list(map(_link_fault_row, link_faults))
+    reported_links = {(fault.get("peer_id"), fault["id"]) for fault in link_faults}
     for link in links:
-        is_ring = link["state"] == "blocked"
+        is_ring_port = link["state"] == "blocked"  # The link is up, but the ports for split models are blocked.
         sink = link["sink_name"]
         if link["source"] == node_id:
             if link["state"] not in {"unreachable", "unmeasured"}:
-                dialed.append(link["address"])
-        elif (link["source"], link["sink"]) in explained:
+                addresses_to_probe.append(link["address"])
+        elif (link["source"], link["sink"]) in reported_links:
             continue
-        elif link["state"] in _FAILED_LINK_STATUS and _valid_addresses([link["address"]]):
-            reason = describe_ring_firewall(sink) if is_ring else f"check the link and the firewall on {sink}"
-            failed.append(
+        elif link["state"] in _FAILED_LINK_STATUS and _filter_valid_addresses([link["address"]]):
+            reason = describe_ring_firewall(sink) if is_ring_port else f"check the link and the firewall on {sink}"
+            failure_rows.append(
                 {
                     "peer": link["address"],
-                    "port": RING_PORTS[0] if is_ring else int(link["address"].rpartition(":")[2]),
-                    "service": "ring" if is_ring else "control",
+                    "port": RING_PORTS[0] if is_ring_port else int(link["address"].rpartition(":")[2]),
+                    "service": "ring" if is_ring_port else "control",
                     "status": _FAILED_LINK_STATUS[link["state"]],
                     "round_trip_ms": None,
                     "detail": f"from {link['source_name']}: {reason}",
                 }
             )
-    return dialed, failed
+    return addresses_to_probe, failure_rows
 
 
-def _describe_link_condition(condition: rpc.Fault) -> "PortProbe":
+def _link_fault_row(fault: rpc.Fault) -> "PortProbe":
+    """Convert a link fault from the cluster status to a row of `exo doctor network`."""
     return {
-        "peer": condition.get("host", condition["id"]),
+        "peer": fault.get("host", fault["id"]),
         "port": None,
         "service": "link",
-        "status": condition.get("kind", "").removeprefix("link_"),
+        "status": fault.get("kind", "").removeprefix("link_"),
         "round_trip_ms": None,
-        "detail": f"{condition['what']}; {condition.get('advice')}",
+        "detail": f"{fault['what']}; {fault.get('advice')}",
     }
 
 
@@ -227,17 +239,18 @@ def known_node_addresses(host: Host) -> list[str]:
     try:
         with host.connect() as client:
             local_node = client.call(rpc.node())["item"]
+            # Take only each member's first address.
             members = [address for node in client.call(rpc.nodes())["items"] for address in node["addresses"][:1]]
     except ExoError:
-        return _valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
+        return _filter_valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
     beacon = local_node.get("beacon")
     discovered = beacon["peers"] if beacon else []
-    return _valid_addresses(
+    return _filter_valid_addresses(
         [local_node["listen"], *members, *local_node["peer_errors"], *local_node["uncontacted_seeds"], *discovered]
     )
 
 
-def _valid_addresses(addresses: Iterable[str | None]) -> list[str]:
+def _filter_valid_addresses(addresses: Iterable[str | None]) -> list[str]:
     """Drop duplicate and malformed addresses; those reported by peers are untrusted."""
     from exo_cli.engine.net.addresses import split_address
 
@@ -284,7 +297,7 @@ def _probe_multicast(has_secret: bool) -> list["PortProbe"]:
 
 
 LOW_BYTES, CRITICAL_BYTES = 5 << 30, 1 << 30
-_HEAD_BYTES = 4096
+_SCRIPT_HEAD_BYTES = 4096
 
 
 def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
@@ -292,28 +305,29 @@ def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     directories = dict.fromkeys(Path(entry) for entry in environment.get("PATH", "").split(os.pathsep) if entry)
     candidates = [directory / "exo" for directory in directories]
     executables = [file for file in candidates if os.access(file, os.X_OK) and file.is_file()]
-    current = Path(sys.executable).with_name("exo")
+    own_exo = Path(sys.executable).with_name("exo")
     if not executables:
         yield CheckResult(
             "program",
             WARNING,
-            f"exo is not on PATH; this one is {current}",
-            f"export PATH={quote(str(current.parent))}:$PATH",
+            f"exo is not on PATH; this one is {own_exo}",
+            f"export PATH={quote(str(own_exo.parent))}:$PATH",
         )
         return
     for index, file in enumerate(executables):
         is_exo_cli = _is_exo_cli(file)
-        is_current = file.resolve() == current.resolve()  # uv and pipx put a symlink on PATH.
+        is_current = file.resolve() == own_exo.resolve()  # uv and pipx put a symlink on PATH.
         if is_current:
             description = f"exo-cli {__version__}"
         elif is_exo_cli:
             description = "another exo-cli"
         else:
             description = "another program"
-        if index == 0 and is_exo_cli:
+        is_first_on_path = index == 0
+        if is_first_on_path and is_exo_cli:
             yield CheckResult("program", OK, f"exo is {file}, {description}")
-        elif index == 0:
-            yield CheckResult("program", FAILED, f"exo is {file}, {description}", f"alias exo={quote(str(current))}")
+        elif is_first_on_path:
+            yield CheckResult("program", FAILED, f"exo is {file}, {description}", f"alias exo={quote(str(own_exo))}")
         elif file.resolve() != executables[0].resolve():
             yield CheckResult("program", WARNING, f"{file}, {description}, comes later on PATH", "type -a exo")
 
@@ -332,9 +346,10 @@ def check_manual() -> Iterator[CheckResult]:
 
 
 def _is_exo_cli(file: Path) -> bool:
+    """Return whether an executable is exo-cli's launcher script, which imports `exo_cli` near its start."""
     try:
         with file.open("rb") as stream:
-            return b"exo_cli" in stream.read(_HEAD_BYTES)
+            return b"exo_cli" in stream.read(_SCRIPT_HEAD_BYTES)
     except OSError:
         return False
 
@@ -361,17 +376,18 @@ def check_disk(host: Host) -> Iterator[CheckResult]:
         detail = f"{root} in EXO_MODELS_DIRS is missing or read-only, so downloads go to {usable[0].root}"
         yield CheckResult("disk", WARNING, detail, f"ls -ld {quote(str(root))}")
     for name, directory in (("models", usable[0].root), ("log", host.paths.log)):
+        # The directory may not exist yet, so check the permissions of its nearest existing ancestor.
         existing = next(path for path in (directory, *directory.parents) if path.exists())
-        free = free_disk_bytes(directory)
-        detail = f"{format_bytes(free)} free for the {name} in {directory}"
+        free_bytes = free_disk_bytes(directory)
+        detail = f"{format_bytes(free_bytes)} free for the {name} in {directory}"
         if not os.access(existing, os.W_OK | os.X_OK):
             yield CheckResult(
                 "disk", FAILED, f"cannot write the {name} to {existing}", f"ls -ld {quote(str(existing))}"
             )
-        elif free >= LOW_BYTES:
+        elif free_bytes >= LOW_BYTES:
             yield CheckResult("disk", OK, detail)
         else:
-            status = FAILED if free < CRITICAL_BYTES else WARNING
+            status = FAILED if free_bytes < CRITICAL_BYTES else WARNING
             remedy = "exo models" if name == "models" else f"df -h {quote(str(existing))}"
             yield CheckResult("disk", status, detail, remedy)
 
@@ -393,15 +409,15 @@ def check_models(host: Host) -> Iterator[CheckResult]:
 
 
 def check_ports(*, node_running: bool) -> Iterator[CheckResult]:
-    """Check that the node and ring ports are free. Raises ConflictError if a new node would find no ports."""
+    """Check that the ports for a new node and for split models are free. Raises ConflictError if a node has none."""
     from exo_cli.engine.core.errors import ConflictError
     from exo_cli.engine.core.topology import RING_PORTS
     from exo_cli.engine.net.addresses import PORTS_PER_NODE, find_free_base_port
 
     if not node_running:
-        first = find_free_base_port()
-        yield CheckResult("ports", OK, f"a node would use ports {first} to {first + PORTS_PER_NODE - 1}")
-    # Leave out the last base ports, whose consecutive ports would run past the range.
+        base_port = find_free_base_port()
+        yield CheckResult("ports", OK, f"a node would use ports {base_port} to {base_port + PORTS_PER_NODE - 1}")
+    # A base port starts a run of PORTS_PER_NODE free ports, so leave out those too close to the end of the range.
     base_ports = tuple(RING_PORTS)[: 1 - PORTS_PER_NODE]
     try:
         find_free_base_port(candidates=base_ports)
@@ -425,7 +441,7 @@ def check_locks(host: Host, *, node_responds: bool) -> Iterator[CheckResult]:
 
 
 def check_orphaned_runners(host: Host) -> Iterator[CheckResult]:
-    """Report the runner processes of this home if it has no node. A running node reports them as conditions."""
+    """Report runner processes that outlived the local node. Skipped while a node runs, since it reports them itself."""
     from exo_cli.engine.system.runner_processes import list_marked_processes, read_home_id
 
     if _find_lock_holder(host.paths.lock) is None:
@@ -475,13 +491,13 @@ def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
     from exo_cli.engine.core.state import load
     from exo_cli.engine.system.hardware import install_fingerprint
 
-    redaction = Redactor()
+    redactor = Redactor()
     state = _load_state(host)
-    redacted_state = None if state is None else redaction.redact_state(load(state)).dump()
+    redacted_state = None if state is None else redactor.redact_state(load(state)).dump()
     findings = []
     for result in results:
         fields = add_aliases("Finding", asdict(result))
-        findings.append({key: value and redaction.redact_text(value) for key, value in fields.items()})
+        findings.append({key: value and redactor.redact_text(value) for key, value in fields.items()})
     return {
         "kind": "Report",
         "schema": 1,
@@ -491,12 +507,12 @@ def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
         "installed": install_fingerprint().split(),
         "findings": findings,
         "state": redacted_state,
-        "log": [redaction.redact_text(line) for line in _tail_node_log(host)],
+        "log": [redactor.redact_text(line) for line in _tail_node_log(host)],
     }
 
 
 def _load_state(host: Host) -> JsonObject | None:
-    """Return the node's committed state, falling back to replaying the local log, or None if both fail."""
+    """Return the cluster state from the node, or else from a replay of the local event log, or None if both fail."""
     try:
         with host.connect() as client:
             return client.call(rpc.state())["item"]
@@ -522,32 +538,38 @@ def _tail_node_log(host: Host) -> list[str]:
 
 def check_node(client: Client) -> Iterator[CheckResult]:
     """Check the connected node's version, connection to the master and fault injection."""
-    item = client.call(rpc.node())["item"]
+    node = client.call(rpc.node())["item"]
     hello = client.hello
-    yield CheckResult("node", OK, f"{item['node_id']} ({item['name']}) is running, pid {hello.get('pid')}")
+    yield CheckResult("node", OK, f"{node['node_id']} ({node['name']}) is running, pid {hello.get('pid')}")
     if hello.get("version") != __version__:
         detail = f"node runs exo {hello.get('version')}, but the CLI is {__version__}"
         yield CheckResult("node", FAILED, detail, "exo node restart")
-    if item.get("phase") == "seeking":
-        attempts = "; ".join(f"{address}: {reason}" for address, reason in item["peer_errors"].items())
+    if node.get("phase") == "seeking":  # looking for a master
+        attempts = "; ".join(f"{address}: {reason}" for address, reason in node["peer_errors"].items())
         yield CheckResult(
             "node", FAILED, f"no master found yet ({attempts or 'no peer responded'})", "exo doctor network"
         )
-    if item.get("chaos"):
+    if node.get("chaos"):
         yield CheckResult(
-            "node", WARNING, f"--chaos {item['chaos']} is on: messages are dropped or delayed", "exo node restart"
+            "node", WARNING, f"--chaos {node['chaos']} is on: messages are dropped or delayed", "exo node restart"
         )
 
 
 def check_local_network(client: Client) -> Iterator[CheckResult]:
-    """Detect that macOS blocks the node's LAN traffic. This command is usually exempt, so its own probes succeed."""
+    """Report if macOS's Local Network privacy blocks the node's LAN traffic.
+
+    This command is usually exempt from that block. So the check fails if the command can reach an address that the node
+    cannot, and only warns otherwise.
+    """
     report = client.call(rpc.node())["item"].get("isolation_warning") or ""
+    # The report's parts include `ADDRESS: reason` for each peer that the node failed to reach.
     blocked = [part.partition(": ")[0] for part in report.split("; ") if PRIVACY_NOTE in part]
     if not blocked:
         return
     from exo_cli.engine.client.port_probe import diagnose_address
 
-    reachable = next((address for address in _valid_addresses(blocked) if not diagnose_address(address)), None)
+    addresses = _filter_valid_addresses(blocked)
+    reachable = next((address for address in addresses if diagnose_address(address) == ""), None)  # "" means no error
     evidence = f"{reachable} is reachable from here, but the node" if reachable else "the node"
     yield CheckResult(
         "network",
@@ -561,27 +583,27 @@ def check_local_network(client: Client) -> Iterator[CheckResult]:
 def check_versions(client: Client) -> Iterator[CheckResult]:
     """Check that all nodes run the same exo version and build."""
     nodes = client.call(rpc.nodes())["items"]
-    distinct = {str(member["version"]) for member in nodes}
-    if len(distinct) > 1:
+    versions = {str(member["version"]) for member in nodes}
+    if len(versions) > 1:
         listing = ", ".join(f"{member['name']} {member['version']}" for member in nodes)
         yield CheckResult("versions", FAILED, f"version mismatch: {listing}", upgrade_command())
     elif len({member.get("build") for member in nodes}) > 1:
         listing = ", ".join(f"{member['name']} {member.get('build')}" for member in nodes)
         yield CheckResult("versions", WARNING, f"different builds of one version: {listing}", upgrade_command())
     else:
-        yield CheckResult("versions", OK, f"{format_count(len(nodes), 'node')}, exo {', '.join(distinct)}")
+        yield CheckResult("versions", OK, f"{format_count(len(nodes), 'node')}, exo {', '.join(versions)}")
 
 
 def check_cluster_health(client: Client) -> Iterator[CheckResult]:
     """Report the problems listed in the cluster status."""
     summary = client.call(rpc.status())["item"]
     for link in summary.get("broken_links") or ():
-        if link["fallback"]:  # Otherwise it is a condition too.
+        if link["fallback"]:  # A broken link without a fallback address is among the faults below.
             yield CheckResult("network", WARNING, f"{link['id']} {link['what']}", "exo cluster topology --measure")
     problems = summary.get("faults") or ()
     for problem in problems:
-        is_condition = "kind" in problem
-        status = FAILED if problem.get("fatal") or is_condition else WARNING
+        is_impairment = "kind" in problem  # Only a fault of a node, link or runner has a kind.
+        status = FAILED if problem.get("fatal") or is_impairment else WARNING
         remedy = Hint(problem.get("remedy", "exo runners why"), problem.get("advice", ""))
         yield CheckResult("cluster", status, views.format_fault(problem), remedy)
     if not problems:
@@ -589,19 +611,19 @@ def check_cluster_health(client: Client) -> Iterator[CheckResult]:
 
 
 def check_fallbacks(client: Client) -> Iterator[CheckResult]:
-    """Warn about each fallback that a runner of the cluster uses."""
+    """Warn about each runner that serves in a degraded mode, such as without its GPU or without batching."""
     for runner in client.call(rpc.runners())["items"]:
         for fallback in runner.get("fallbacks", ()):
             yield CheckResult("runners", WARNING, views.format_fallback(fallback), fallback["remedy"])
 
 
 def check_peers(host: Host) -> Iterator[CheckResult]:
-    """Check that the known nodes are reachable from this machine. Clients may be away."""
+    """Check that the known nodes are reachable from this machine. Skip client nodes, which may be offline."""
     from exo_cli.engine.system.home.known_peers import peers_file, read_peers
 
-    known = read_peers(peers_file(host.paths))
-    clients = {known.addresses.get(node_id) for node_id in known.clients}
-    addresses = [address for address in known_node_addresses(host) if address not in clients]
+    known_peers = read_peers(peers_file(host.paths))
+    client_addresses = {known_peers.addresses.get(node_id) for node_id in known_peers.clients}
+    addresses = [address for address in known_node_addresses(host) if address not in client_addresses]
     if not addresses:
         return
     failures = [item for item in probe_peers(host, addresses) if item["status"] != OK]
@@ -653,6 +675,7 @@ def doctor(
             raise UsageError("--report cannot be used with --self-test", "exo doctor --self-test -o json > FILE")
         run_self_test(host)
         return
+
     results = list(_run_all_checks(host))
     if (error := get_settings(ctx).load_error) is not None:
         results.insert(0, error_result("config", error, FAILED))
@@ -673,27 +696,30 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
     from exo_cli.engine.system.hardware import probe_backends
     from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 
-    local = client.call(rpc.node())["item"]
-    if "rdma_devices" not in local:
+    local_node = client.call(rpc.node())["item"]
+    if "rdma_devices" not in local_node:
         return
-    status = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.paths.cache).names)
-    severity = WARNING if status.ports else FAILED
-    for problem in status.problems:
+    rdma = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.paths.cache).names)
+    severity = WARNING if rdma.ports else FAILED
+    for problem in rdma.problems:
         yield CheckResult("rdma", severity, *problem)
-    if not status.ports:
+    if not rdma.ports:
         return
+
     members = client.call(rpc.state())["item"]["nodes"]
-    nodes = {key: NodeFacts.model_validate(node["facts"]) for key, node in members.items() if "rdma" in node["facts"]}
-    other_node_ids = nodes.keys() - {local["node_id"]}
+    rdma_nodes = {
+        node_id: NodeFacts.model_validate(node["facts"]) for node_id, node in members.items() if "rdma" in node["facts"]
+    }
+    other_node_ids = rdma_nodes.keys() - {local_node["node_id"]}
     if not other_node_ids:
         yield CheckResult(
             "rdma", WARNING, "no other node offers RDMA", Hint("exo node restart --rdma", "on the other Macs")
         )
-    elif reason := explain_incomplete_mesh(nodes):
+    elif reason := explain_incomplete_mesh(rdma_nodes):
         yield CheckResult("rdma", WARNING, reason, Hint("exo doctor", "on the other Macs"))
     else:
-        devices = ", ".join(port.device for port in status.ports)
-        yield CheckResult("rdma", OK, f"full mesh of {len(nodes)} nodes through {devices}")
+        devices = ", ".join(port.device for port in rdma.ports)
+        yield CheckResult("rdma", OK, f"full mesh of {len(rdma_nodes)} nodes through {devices}")
 
 
 def _run_all_checks(host: Host) -> Iterator[CheckResult]:
@@ -709,7 +735,8 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
     try:
         client = host.connect()
     except ExoError as error:
-        yield error_result("node", error, WARNING if error.details.get("reason") == "absent" else FAILED)
+        is_node_stopped = error.details.get("reason") == "absent"
+        yield error_result("node", error, WARNING if is_node_stopped else FAILED)
         yield from run_check("lock", partial(check_locks, host, node_responds=False))
         yield from run_check("ports", partial(check_ports, node_running=False))
     else:

@@ -21,7 +21,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 DEFAULT_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 _MAX_LINE_BYTES = 1 << 20
 _TASKS_PER_REPLICA = 3
-_QUIET_SECONDS = 10.0
+_STALL_NOTICE_SECONDS = 10.0
 T = TypeVar("T")
 Line = tuple[int, str]
 
@@ -80,8 +80,8 @@ def embed(
             "truncate": truncate,
             "client": PRODUCT,
         }
-        n_tasks = _TASKS_PER_REPLICA * max(1, len(instances))
-        for batch, result in _embed_lines(host, lines, params, place, n_tasks):
+        max_in_flight = _TASKS_PER_REPLICA * max(1, len(instances))
+        for batch, result in _embed_lines(host, lines, params, place, max_in_flight):
             n_truncated += len(result["truncated"])
             host.console.text("".join(_format_rows(batch, result)))
     if n_truncated:
@@ -89,7 +89,10 @@ def embed(
 
 
 def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line]:
-    """Return the numbered texts. Read the first now, to report missing or empty input before a node starts."""
+    """Return the texts to embed with their line numbers, from the arguments, --file or stdin. Raises UsageError.
+
+    The first line is read immediately, so that missing or empty input is reported before a node starts.
+    """
     from exo_cli.config.input_files import iter_lines
 
     if texts == ["-"] and file is None:
@@ -110,6 +113,7 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
 
 
 def _select_model(instances: list[rpc.Instance]) -> str:
+    """Return the model of the placed embedding instances, or the default if there are none. Several are an error."""
     models = sorted({instance["model"] for instance in instances})
     if len(models) > 1:
         message = f"multiple embedding models are placed: {', '.join(models)}"
@@ -118,45 +122,53 @@ def _select_model(instances: list[rpc.Instance]) -> str:
 
 
 def _embed_lines(
-    host: Host, lines: Iterator[Line], params: rpc.EmbeddingRequest, place: bool, n_tasks: int
+    host: Host, lines: Iterator[Line], params: rpc.EmbeddingRequest, place: bool, max_in_flight: int
 ) -> Iterator[tuple[list[Line], rpc.Generation]]:
-    """Yield each batch with its result, in order, with up to `n_tasks` tasks in flight."""
-    quiet_since = time.monotonic()
+    """Embed the lines in batches, one request (task) each, and yield each batch with its result, in input order.
+
+    The first line is sent alone, and places the model if `place` is set. After it, up to `max_in_flight` tasks overlap.
+    """
+    last_activity_at = time.monotonic()
 
     def show_progress(event: rpc.GenerationEvent) -> None:
         if event["type"] == "waiting":
             host.console.progress(event["text"])
 
-    def show_delay(event: rpc.GenerationEvent) -> None:
-        """Say why no task finishes. It is normal for one to wait behind the others."""
-        nonlocal quiet_since
-        if event["type"] == "waiting" and time.monotonic() - quiet_since >= _QUIET_SECONDS:
-            quiet_since = time.monotonic()
+    def report_stall(event: rpc.GenerationEvent) -> None:
+        """Print why a task waits, but only if none has finished for a while. Short queuing is normal."""
+        nonlocal last_activity_at
+        if event["type"] == "waiting" and time.monotonic() - last_activity_at >= _STALL_NOTICE_SECONDS:
+            last_activity_at = time.monotonic()
             host.console.info(event["text"])
 
     def run_task(batch: list[Line], *, is_first: bool = False) -> Iterator[tuple[list[Line], rpc.Generation]]:
-        nonlocal quiet_since
+        """Embed one batch on its own connection, and yield the batch with its result once."""
+        nonlocal last_activity_at
         with host.connect() as client:
             inputs = [text for _, text in batch]
             stream = client.stream(rpc.embed(**params | {"inputs": inputs, "place": place and is_first}))
-            reply = host.follow(stream, show_progress if is_first else show_delay)
-        quiet_since = time.monotonic()
+            reply = host.follow(stream, show_progress if is_first else report_stall)
+        last_activity_at = time.monotonic()
         yield batch, reply["item"]
 
     # Only the first task places the model, so that deleting the instance ends the command.
     yield from run_task([next(lines)], is_first=True)
-    # The inner prefetcher runs each task on its own thread, and the outer one limits how many are started.
+
+    # Wrapping a task in a prefetcher starts it on its own thread.
     tasks = (_Prefetcher(run_task(batch), 1) for batch in _batch_lines(lines))
-    for task in _Prefetcher(tasks, n_tasks - 2):  # One more is being awaited, and one is being queued.
+    # Two tasks run outside the queue: the one that this loop awaits, and the one that is blocked on entering it.
+    queue_size = max_in_flight - 2
+    for task in _Prefetcher(tasks, queue_size):
         yield from task
 
 
 def _batch_lines(lines: Iterable[Line]) -> Iterator[list[Line]]:
-    """Group the lines that have arrived, without waiting for a slow producer to fill a batch."""
+    """Yield batches of the lines that have arrived so far, without waiting for a slow producer to fill a batch."""
     source = _Prefetcher(lines, MAX_TASK_INPUTS)
     for first in source:
         arrived = [first, *source.take_ready(MAX_TASK_INPUTS - 1)]
         remaining = iter(arrived)
+        # Split the texts to fit a request's limits, and take as many numbered lines as each group has texts.
         for group in split_inputs([text for _, text in arrived]):
             yield list(islice(remaining, len(group)))
 
@@ -201,9 +213,9 @@ class _Prefetcher(Generic[T]):
 
 def _format_rows(batch: list[Line], result: rpc.Generation) -> Iterator[str]:
     """Yield a JSON line for each text of a batch, with its embedding."""
-    for index, ((number, text), data) in enumerate(zip(batch, result["vectors"], strict=True)):
-        fields = format_json({"line": number, "text": text, "truncated": index in result["truncated"]})
-        # Nine digits identify a float32; the json module would print 17.
-        vector = decode_vector(data)
+    for index, ((line_number, text), encoded_vector) in enumerate(zip(batch, result["vectors"], strict=True)):
+        fields = format_json({"line": line_number, "text": text, "truncated": index in result["truncated"]})
+        # Format the vector by hand and splice it in: 9 digits identify a float32, and the json module would print 17.
+        vector = decode_vector(encoded_vector)
         values = ",".join(["%.9g"] * len(vector)) % vector
         yield f'{fields.removesuffix("}")}, "embedding": [{values}]}}\n'

@@ -52,32 +52,35 @@ def events(
     """
     host = Host.of(ctx)
     _check_types(types or [])
-    argv = None if command is None else _parse_exec_command(command)
+    hook_argv = None if command is None else _parse_exec_command(command)
+
+    # --after is a log index, which the node applies, or a time, which the loop below filters by.
     start = None if after is None else parse_position(after, "--after")
     if isinstance(start, int) and start < -1:
         raise UsageError(f"--after: {start} is not a log index or -1", "exo events --after 10m")
-    since = start if isinstance(start, datetime) else None
-    index = None if isinstance(start, datetime) else start
+    after_time = start if isinstance(start, datetime) else None
+    after_index = None if isinstance(start, datetime) else start
     # Read from the oldest record, unless an index is given or only new events are wanted.
-    reads_whole_log = index is None and (since is not None or not follow)
-    request = rpc.events(follow=follow, after=index, whole=reads_whole_log)
+    reads_whole_log = after_index is None and (after_time is not None or not follow)
+    request = rpc.events(follow=follow, after=after_index, whole=reads_whole_log)
+
     n_failed = 0
     with host.connect() as client:
         for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream(request):
             if message.get("type") != "record":
                 continue
-            if since is not None and datetime.fromisoformat(message["record"]["at"]) <= since:
+            if after_time is not None and datetime.fromisoformat(message["record"]["at"]) <= after_time:
                 continue
-            since = None  # Later records follow even if the clock was set back.
+            after_time = None  # Stop filtering: later records may have earlier times if the clock was set back.
             if types and message["record"]["event"]["type"] not in types:
                 continue
-            if argv is None:
+            if hook_argv is None:
                 host.console.json_line(message["record"])
-            elif not _run_event_hook(host, argv, message["record"]):
+            elif not _run_event_hook(host, hook_argv, message["record"]):
                 n_failed += 1
     if n_failed:
         raise FailedError(
-            f"{argv[0] if argv else ''} failed for {format_count(n_failed, 'event')}", "exo events --help"
+            f"{hook_argv[0] if hook_argv else ''} failed for {format_count(n_failed, 'event')}", "exo events --help"
         )
 
 
@@ -85,7 +88,8 @@ def event_types() -> list[str]:
     """Return the names of all event types."""
     from exo_cli.engine.core.events import Event
 
-    return [event_class.__name__ for event_class in get_args(get_args(Event)[0])]
+    event_union = get_args(Event)[0]  # Event is Annotated[union, discriminator].
+    return [event_class.__name__ for event_class in get_args(event_union)]
 
 
 def _check_types(types: list[str]) -> None:

@@ -35,7 +35,7 @@ def show_help(
     host = Host.of(ctx)
     pages = _find_man_pages()
     if not about:
-        topics = sorted(name for name, page in pages.items() if page.suffix != ".1")
+        topics = sorted(name for name, page in pages.items() if page.suffix != ".1")  # Section 1 has the commands.
         host.console.data(f"{ctx.find_root().get_help()}\n\nTopics:\n  {'  '.join(topics)}")
         return
     name = "-".join(about).removeprefix("exo-")
@@ -43,9 +43,9 @@ def show_help(
     if is_alias:
         name = ALIASES[name].replace(" ", "-")
     if (page := pages.get(name)) is None:
-        similar = [f"exo help {candidate}" for candidate in get_close_matches(name, pages, n=2)]
+        spelling_hints = [f"exo help {candidate}" for candidate in get_close_matches(name, pages, n=2)]
         plugin_hints = [f"exo {candidate.name} --help" for candidate in host.plugins() if candidate.name == name]
-        raise NotFoundError(f"no manual page for {name!a}", *(plugin_hints or similar or ["exo help"]))
+        raise NotFoundError(f"no manual page for {name!a}", *(plugin_hints or spelling_hints or ["exo help"]))
     if host.console.on_terminal and (man := shutil.which("man")):
         raise typer.Exit(subprocess.run([man, str(page)], check=False).returncode)
     host.console.text(roff_to_text(page.read_text(encoding="utf-8")))

@@ -89,14 +89,15 @@ def image(
     _check_sampling(size, guidance)
     _check_destination(host, out, count)
     text = _read_prompt(host, prompt, edit)
-    source = None if edit is None else _read_source(edit)
+    source_image = None if edit is None else _read_source_image(edit)
     first_seed = secrets.randbits(31) if seed is None else seed
-    paths = dict[int, str]()
+    paths_by_number = dict[int, str]()
 
     def on_event(event: rpc.GenerationEvent) -> None:
+        """Save each finished image, skipping partial ones, and show the progress of the rest."""
         if event["type"] == "image" and not event["partial"]:
             suffix = f"-{event['number'] + 1}" if count > 1 else ""
-            paths[event["number"]] = _save(base64.b64decode(event["data"]), out, suffix)
+            paths_by_number[event["number"]] = _save_image(base64.b64decode(event["data"]), out, suffix)
         elif event["type"] == "progress":
             _show_progress(host, event, count)
         elif event["type"] == "waiting":
@@ -107,7 +108,7 @@ def image(
             rpc.image(
                 model=model and normalize_model_name(model),
                 prompt=text,
-                image=source,
+                image=source_image,
                 n=count,
                 size=size,
                 steps=steps,
@@ -123,12 +124,13 @@ def image(
     if out != "-":
         items: list[documents.Image] = [
             {"path": path, "seed": (first_seed + number) % 2**32, "model": reply["item"]["model"]}
-            for number, path in paths.items()
+            for number, path in paths_by_number.items()
         ]
         host.show_list(IMAGE, {"revision": reply.get("revision"), "items": items})
 
 
 def _check_sampling(size: str, guidance: float | None) -> None:
+    """Raise UsageError for an invalid --size, or a --guidance of NaN, which passes the option's range check."""
     from exo_cli.engine.core.images import parse_image_size
 
     if guidance is not None and math.isnan(guidance):
@@ -140,7 +142,7 @@ def _check_sampling(size: str, guidance: float | None) -> None:
 
 
 def _check_destination(host: Host, out: str | None, count: int) -> None:
-    """Reject an unusable --out before minutes are spent on the image."""
+    """Raise UsageError if the images cannot be written to --out, before minutes are spent on generating them."""
     hint = f"{_EXAMPLE} --out lighthouse.png"
     if out == "-":
         if count > 1 or host.format not in TABLE_FORMATS:
@@ -166,7 +168,7 @@ def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
     return replace_invalid_utf8(prompt.strip())
 
 
-def _read_source(file: str) -> str:
+def _read_source_image(file: str) -> str:
     """Read the image to edit and return it in base64. Raises BadDataError if it is no image or too large."""
     from exo_cli.engine.core.images import MAX_IMAGE_CHARS
 
@@ -182,6 +184,7 @@ def _read_source(file: str) -> str:
 
 
 def _show_progress(host: Host, event: rpc.GenerationEvent, count: int) -> None:
+    """Show the denoising steps of the current image, and then that the image is being decoded."""
     label = f"image {event['number'] + 1} of {count}" if count > 1 else "image"
     if not event["steps"]:
         host.console.progress(f"generating {label}")
@@ -191,8 +194,11 @@ def _show_progress(host: Host, event: rpc.GenerationEvent, count: int) -> None:
         host.console.progress(f"decoding {label}")
 
 
-def _save(png: bytes, out: str | None, suffix: str) -> str:
-    """Write an image and return its path. Only a file named by --out is ever replaced."""
+def _save_image(png: bytes, out: str | None, suffix: str) -> str:
+    """Write a PNG and return its path, or `-` for stdout.
+
+    With `out`, replace that file, adding `suffix` to its stem. Otherwise create the first unused image-N.png.
+    """
     if out == "-":
         sys.stdout.buffer.write(png)
         sys.stdout.buffer.flush()

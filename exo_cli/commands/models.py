@@ -114,12 +114,14 @@ def add(
     host = Host.of(ctx)
     if file is not None and modelfile is not None:
         raise UsageError("--file cannot be used with --modelfile", "exo models add --help")
-    parsed = Modelfile("") if modelfile is None else load_modelfile(modelfile, host.console.info)
+    parsed_modelfile = Modelfile("") if modelfile is None else load_modelfile(modelfile, host.console.info)
     if file is None:
-        params = dict(parsed.params)
+        params = dict(parsed_modelfile.params)
     else:
         document = load_json(file, "--file", _EXPORT_HINT)
         params = _parse_preset_document(document)
+
+    # Command-line options override the values from either file.
     overrides = {
         "name": name,
         "from": source and normalize_model_name(source),
@@ -131,10 +133,11 @@ def add(
         params["logit_bias"] = [_parse_logit_bias(bias) for bias in logit_bias]
     if sampling := build_sampling_params(ctx.params):
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
+
     for key, option in (("name", "NAME"), ("from", "--from")):
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
-    with parsed.locate_errors(params):
+    with parsed_modelfile.locate_errors(params):
         reply = call_model_rpc(host, rpc.add_preset(**params, replace=replace))
     host.show_field(views.MODEL, reply, "model")
 
@@ -232,15 +235,15 @@ def list_models(
 ) -> None:
     """List the models on a machine (same as exo models)."""
     host = Host.of(ctx)
-    sort = sort or (ctx.parent.params.get("sort") if ctx.parent else None)
+    sort = sort or (ctx.parent.params.get("sort") if ctx.parent else None)  # as in `exo models --sort size list`
     if not cluster:
         _print_models(host, sort, prefix, cache=cache)
         return
     reply = host.call(rpc.cluster_models(), deadline_seconds=60)
-    reply["items"] = _hide_cached(host, _select_models(reply["items"], sort, prefix), cache=cache)
+    reply["items"] = _hide_conversions(host, _select_models(reply["items"], sort, prefix), cache=cache)
     host.show_list(views.NODE_MODEL, reply, "no models")
-    for name in reply.get("silent") or ():
-        host.console.info(f"no response from {name}")
+    for unresponsive_node in reply.get("silent") or ():
+        host.console.info(f"no response from {unresponsive_node}")
 
 
 def _select_models(items: Sequence[_CopyT], order: str | None, prefix: str | None) -> list[_CopyT]:
@@ -260,25 +263,25 @@ def _select_models(items: Sequence[_CopyT], order: str | None, prefix: str | Non
     return items
 
 
-def _is_cached(item: rpc.ModelCopy) -> bool:
+def _is_cached_conversion(item: rpc.ModelCopy) -> bool:
     """Return whether an item is the mlx engine's conversion of a GGUF file, which cannot be run by its name."""
     return item.get("source") == "cache"
 
 
-def _hide_cached(host: Host, items: list[_CopyT], *, cache: bool) -> list[_CopyT]:
-    """Drop the cached conversions, except on request or from JSON, where `source` tells them apart."""
-    return items if cache or host.json_output else [item for item in items if not _is_cached(item)]
+def _hide_conversions(host: Host, items: list[_CopyT], *, cache: bool) -> list[_CopyT]:
+    """Drop cached GGUF conversions from a list, unless --cache is set or the output is JSON, which marks them."""
+    return items if cache or host.json_output else [item for item in items if not _is_cached_conversion(item)]
 
 
 def _print_models(host: Host, order: str | None, prefix: str | None = None, *, cache: bool = False) -> None:
-    """List the stored models with their warnings. On a terminal, also say how much space hidden conversions take."""
+    """List the stored models with their warnings. On a terminal, also print the size of unlisted GGUF conversions."""
     reply = call_model_rpc(host, rpc.models())
     items = _select_models(reply["items"], order, prefix)
-    reply["items"] = _hide_cached(host, items, cache=cache)
+    reply["items"] = _hide_conversions(host, items, cache=cache)
     host.show_list(views.MODEL, reply, "no models")
     has_hidden_items = len(reply["items"]) < len(items)
     if host.console.on_terminal and has_hidden_items:
-        size = format_bytes(sum(item.get("on_disk_bytes") or 0 for item in items if _is_cached(item)))
+        size = format_bytes(sum(item.get("on_disk_bytes") or 0 for item in items if _is_cached_conversion(item)))
         host.console.info(f"cached conversions of GGUF files take {size}: exo models list --cache")
     for item in reply["items"]:
         _print_warning(host, item)
@@ -343,14 +346,14 @@ def pull(
 def _for_each_model(
     ctx: typer.Context, names: Sequence[str], action: Callable[[str], rpc.ItemResult[rpc.Model]], field: str = ""
 ) -> None:
-    """Run `action` on each model, even after one fails, and print each result or its `field`.
+    """Run `action` on each model and print its result, or only the result's `field` if one is named.
 
-    With several models, JSON output is one list.
+    With several models, failures are raised together at the end, and JSON results are printed as one list.
     """
     host = Host.of(ctx)
     errors = list[ExoError]()
     results: rpc.ListResult[rpc.Model] = {"revision": None, "items": []}
-    is_list = len(names) > 1 and host.format is Format.JSON
+    prints_json_list = len(names) > 1 and host.format is Format.JSON
     for name in dict.fromkeys(map(normalize_model_name, names)):
         try:
             reply = action(name)
@@ -361,19 +364,20 @@ def _for_each_model(
                 raise
             errors.append(error)
             continue
-        if is_list:
+        if prints_json_list:
             results = {"revision": reply.get("revision"), "items": [*results["items"], reply["item"]]}
         elif field:
             host.show_field(views.MODEL, reply, field)
         else:
             host.show_item(views.MODEL, reply)
-    if is_list:
+    if prints_json_list:
         host.show_list(views.MODEL, results)
     if errors:
         host.fail_all(errors)
 
 
 def _pull_model(host: Host, name: str, revision: str | None) -> rpc.ItemResult[rpc.Model]:
+    """Download a model at `revision`, if given. Raises UsageError if the name already has an @REVISION."""
     if revision is not None:
         if "@" in name:
             raise UsageError(f"{name!a} already specifies a revision", f"exo models pull {quote(name)}")
@@ -401,17 +405,19 @@ def search(
     query = " ".join(words or ())
     # On a terminal, show the catalog's matches without waiting for Hugging Face.
     shows_catalog_first = query and host.console.on_terminal and host.format is Format.TABLE
-    shown = []
+    previewed = []
     if shows_catalog_first:
-        shown = call_model_rpc(host, rpc.search_models(words=query, catalog_only=True))["items"]
-    if shown:
-        host.show_list(views.MODEL_SEARCH_RESULT, {"items": shown})
+        previewed = call_model_rpc(host, rpc.search_models(words=query, catalog_only=True))["items"]
+    if previewed:
+        host.show_list(views.MODEL_SEARCH_RESULT, {"items": previewed})
         host.console.data("")
+
     reply = call_model_rpc(host, rpc.search_models(words=query))
-    shown_ids = {item["model"] for item in shown}
+    shown_ids = {item["model"] for item in previewed}
     reply["items"] = [item for item in reply["items"] if item["model"] not in shown_ids]
-    if reply["items"] or not (shown and reply.get("note")):
-        host.show_list(views.MODEL_SEARCH_RESULT, reply, "no more on Hugging Face" if shown else "no models found")
+    # A note says why the results are incomplete, in which case "no more on Hugging Face" would be untrue.
+    if reply["items"] or not (previewed and reply.get("note")):
+        host.show_list(views.MODEL_SEARCH_RESULT, reply, "no more on Hugging Face" if previewed else "no models found")
     if reply.get("note"):
         host.console.info(str(reply["note"]))
 
@@ -443,23 +449,24 @@ def fit(
     host = Host.of(ctx)
     if recommended and (list_all or words):
         raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
-    is_summary = host.console.on_terminal and host.format is Format.TABLE and not host.fields
+    is_terminal_table = host.console.on_terminal and host.format is Format.TABLE and not host.fields
     wants_list = list_all or bool(words)
-    if recommended or (is_summary and not wants_list):
-        was_printed = _print_recommendations(host, as_summary=is_summary, is_required=recommended)
+    if recommended or (is_terminal_table and not wants_list):
+        was_printed = _print_recommendations(host, as_summary=is_terminal_table, is_required=recommended)
         if was_printed:
             return
-    _print_fits(host, words or (), as_summary=is_summary and bool(words) and not list_all)
+    shows_best_matches = is_terminal_table and bool(words) and not list_all
+    _print_fits(host, words or (), as_summary=shows_best_matches)
     if host.format is Format.PLAIN and not wants_list:
         host.console.info("for recommendations: exo models fit --recommended")
 
 
 def _print_fits(host: Host, words: Sequence[str], *, as_summary: bool) -> None:
-    """List the catalog models that fit, or those that match `words`. A summary shows only the best matches."""
+    """List the catalog models that match `words`, or else all that fit. `as_summary` keeps only the best matches."""
     reply = call_model_rpc(host, rpc.fit_models(words=" ".join(words)))
     if words and not reply["items"]:
         _report_no_match(host, words)
-        if host.console.on_terminal and host.format is Format.TABLE:
+        if host.console.on_terminal and host.format is Format.TABLE:  # Other outputs still get their empty list.
             return
     if as_summary:
         _print_best_matches(host, words, reply["items"])
@@ -477,7 +484,7 @@ def _report_no_match(host: Host, words: Sequence[str]) -> None:
 
 
 def _print_best_matches(host: Host, words: Sequence[str], items: list[rpc.ModelFit]) -> None:
-    """Print the recommendation if the keyword is a purpose, and then as many matches as fit on a screen."""
+    """Print one screen of the best matches, after the recommended model if `words` name a purpose such as vision."""
     if purpose := recommendations.find_purpose(words):
         choices = call_model_rpc(host, rpc.recommend_models(purpose=purpose))["items"]
         if choices:
@@ -491,7 +498,11 @@ def _print_best_matches(host: Host, words: Sequence[str], items: list[rpc.ModelF
 
 
 def _print_recommendations(host: Host, *, as_summary: bool, is_required: bool) -> bool:
-    """Print the recommendations. Unless they are required, return False if there are none or the node is too old."""
+    """Print the recommended models, as prose if `as_summary` and else as a list. Return whether they were printed.
+
+    If there are none, or the node is too old to recommend any, return False so that the caller can list all models.
+    With `is_required`, print the empty result or raise the node's error instead.
+    """
     try:
         reply = call_model_rpc(host, rpc.recommend_models())
     except UsageError as error:
@@ -566,19 +577,19 @@ def verify(
     reply = call_model_rpc(host, rpc.verify_model(model=normalize_model_name(model)))
     host.show_item(views.MODEL, reply)
     item = reply["item"]
-    if damaged := item.get("damaged"):
+    if corrupt_files := item.get("damaged"):
         raise BadDataError(
-            f"{damaged[0]} in {item.get('path')} is corrupt", f"exo models rm {quote(item.get('model'))}"
+            f"{corrupt_files[0]} in {item.get('path')} is corrupt", f"exo models rm {quote(item.get('model'))}"
         )
-    if missing := item.get("missing"):
+    if missing_files := item.get("missing"):
         if not item.get("layers"):
             raise BadDataError(
-                f"{item.get('path')} is missing {missing[0]}", f"exo models pull {quote(item.get('model'))}"
+                f"{item.get('path')} is missing {missing_files[0]}", f"exo models pull {quote(item.get('model'))}"
             )
         # Not an error: only one shard's layers were requested.
         host.console.info(f"only some layers are downloaded; get the rest with: exo models pull {item.get('model')}")
-    if unknown := item.get("unknown"):
-        host.console.info(f"{format_count(len(unknown), 'file')} not verified: no known checksum")
+    if unverified_files := item.get("unknown"):
+        host.console.info(f"{format_count(len(unverified_files), 'file')} not verified: no known checksum")
 
 
 @app.command()
@@ -591,7 +602,7 @@ def rm(ctx: typer.Context, model: ModelsArgument, output: OutputOption = None, e
 
 
 def _remove_model(host: Host, model: str) -> rpc.ItemResult[rpc.Model]:
-    """Delete a model. If the node answers with the model's full name instead, ask whether to delete that."""
+    """Delete a model or preset. The node rejects an abbreviation; on a terminal, confirm the full name and retry."""
     try:
         reply = call_model_rpc(host, rpc.remove_model(model=model))
     except NotFoundError as error:
@@ -600,7 +611,7 @@ def _remove_model(host: Host, model: str) -> rpc.ItemResult[rpc.Model]:
             raise
         confirm.require_confirmation(host.console, f"Delete {name}?", subject=f"to delete {name}", hint=error.hints[0])
         reply = call_model_rpc(host, rpc.remove_model(model=str(name)))
-    if base_model := reply["item"].get("kept"):
+    if base_model := reply["item"].get("kept"):  # Only a preset was deleted.
         host.console.info(f"kept the files of {base_model}")
     return reply
 

@@ -29,7 +29,8 @@ def build_place_params(
 ) -> JsonObject:
     """Build the parameters of the `place` RPC from a model or plan file, and the values of the other flags.
 
-    `implicit` names the values that were not on the command line. In a conflict they are ignored instead of rejected.
+    `flags["every"]` is --all. `implicit` names the flags that were not on the command line, such as config defaults.
+    If one of these conflicts with another flag, it is ignored instead of rejected.
 
     Raises:
         UsageError: an option is invalid or conflicts with another.
@@ -50,22 +51,25 @@ def build_place_params(
 
 
 def _drop_conflicts(model: str | None, plan: str | None, flags: JsonObject, implicit: Collection[str]) -> JsonObject:
-    """Unset the implicit values that `--plan` or `--layers` overrides. Raises UsageError for a typed one."""
-    given = {"model": "MODEL"} if model else {}  # the flag of each option that is set
-    given |= {key: option.flag_for(flags[key]) for key, option in _OPTIONS.items() if option.is_set(flags[key])}
+    """Return `flags` with None for the options that conflict with --plan (all) or --layers (the choice of nodes).
+
+    Only `implicit` options, such as config defaults, are dropped. One typed on the command line raises UsageError.
+    """
+    set_flags = {"model": "MODEL"} if model else {}  # the flag of each option that is set, by option name
+    set_flags |= {key: option.flag_for(flags[key]) for key, option in _OPTIONS.items() if option.is_set(flags[key])}
     if flags["every"]:
-        given["every"] = "--all"
+        set_flags["every"] = "--all"
     if plan:
-        winner = "--plan"
-        conflicts = list(given)
-    elif "layers" in given:
-        winner = given["layers"]
-        conflicts = [key for key in given if key in {"nodes", "min_nodes"}]
+        overriding_flag = "--plan"
+        conflicts = list(set_flags)
+    elif "layers" in set_flags:
+        overriding_flag = set_flags["layers"]
+        conflicts = [key for key in set_flags if key in {"nodes", "min_nodes"}]
     else:
         return flags
     for key in conflicts:
         if key not in implicit:
-            raise UsageError(f"{given[key]} cannot be used with {winner}", _HELP_HINT)
+            raise UsageError(f"{set_flags[key]} cannot be used with {overriding_flag}", _HELP_HINT)
     return flags | dict.fromkeys(conflicts)
 
 
@@ -144,12 +148,12 @@ def place(
 
 
 def _show_plans(host: Host, reply: rpc.Placement) -> None:
-    """Print a dry run: one plan's memory per node, or every candidate plan. JSON output has the full details."""
-    if (items := reply.get("items")) is not None:
+    """Print a dry run: the chosen plan's memory per node, or with --all every candidate (exit 9 if none fits)."""
+    if (items := reply.get("items")) is not None:  # --all; `why_not` is None for a candidate that fits
         _print_warnings(host, cast("rpc.Instance", reply))
         is_default_table = host.format in TABLE_FORMATS and not host.fields
         if is_default_table and host.console.on_terminal:
-            reply = {**reply, "items": [{**entry, "why_not": _give_verdict(entry)} for entry in items]}
+            reply = {**reply, "items": [{**entry, "why_not": _format_verdict(entry)} for entry in items]}
         elif is_default_table:
             reply = {**reply, "items": _select_script_rows(items)}
         host.show_list(views.PLACEMENT_OPTION, reply)
@@ -167,46 +171,50 @@ def _show_plans(host: Host, reply: rpc.Placement) -> None:
         _print_pools(host, item)
 
 
-def _give_verdict(option: rpc.PlanOption) -> str | None:
+def _format_verdict(option: rpc.PlanOption) -> str | None:
+    """Say that a candidate plan was chosen, or why it does not fit, or why it lost to another that fits."""
     return "chosen" if option.get("is_chosen") else option.get("why_not") or option.get("lost_because")
 
 
-def _select_script_rows(options: Sequence[rpc.PlanOption]) -> list[rpc.PlanOption]:
-    """Keep what scripts expect: one row per strategy and node count, for the engine and format that come first."""
+def _select_script_rows(candidates: Sequence[rpc.PlanOption]) -> list[rpc.PlanOption]:
+    """Reduce the candidate plans to the rows that scripts expect in a pipe: the first for each strategy and node count.
+
+    Only candidates with the same model and engine as the very first one are considered.
+    """
     rows: dict[object, rpc.PlanOption] = {}
-    for option in options:
-        if all(option.get(key) == options[0].get(key) for key in ("model", "engine")):
-            rows.setdefault((option.get("strategy"), option.get("n_nodes")), option)
+    for candidate in candidates:
+        if all(candidate.get(key) == candidates[0].get(key) for key in ("model", "engine")):
+            rows.setdefault((candidate.get("strategy"), candidate.get("n_nodes")), candidate)
     return list(rows.values())
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
     """Report a placement and wait for it. Text output prints the ID at once; JSON output comes after the wait."""
-    item = reply["item"]
+    instance = reply["item"]
     if host.format not in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")
-    _print_warnings(host, item)
-    if item.get("context_tokens"):
-        host.console.info(views.format_placement(host.with_names(item)))
-        _print_pools(host, item)
-    if item.get("pending_reason"):
-        host.console.info(f"to place it with other options, first run: exo delete {item['instance_id']}")
-    if wait and item.get("status") != "ready":
-        reply["item"] = host.wait_until_ready(client, item, timeout)
+    _print_warnings(host, instance)
+    if instance.get("context_tokens"):
+        host.console.info(views.format_placement(host.with_names(instance)))
+        _print_pools(host, instance)
+    if instance.get("pending_reason"):
+        host.console.info(f"to place it with other options, first run: exo delete {instance['instance_id']}")
+    if wait and instance.get("status") != "ready":
+        reply["item"] = host.wait_until_ready(client, instance, timeout)
     if host.format in MACHINE_FORMATS:
         host.show_field(views.INSTANCE, reply, "instance_id")
 
 
 def _report_other_instances(host: Host, client: Client, model: str, item: rpc.Instance) -> None:
-    """Say if a new instance shares the model's requests with others, which its options do not affect."""
+    """If the instance was just created, warn that older ones with other options also serve the model's requests."""
     if item.get("changed") != "created":
         return
     # The model is placed, so a failure of this query must not fail the command.
     with contextlib.suppress(ExoError):
-        matches = client.call(rpc.instances(model=model)).get("matches", [])
-        if others := " ".join(instance_id for instance_id in matches if instance_id != item["instance_id"]):
+        instance_ids = client.call(rpc.instances(model=model)).get("matches", [])
+        if other_ids := " ".join(instance_id for instance_id in instance_ids if instance_id != item["instance_id"]):
             host.console.info("this model was already placed with other options, and requests may go to any instance")
-            host.console.info(f"to use only the new one, run: exo delete {others}")
+            host.console.info(f"to use only the new one, run: exo delete {other_ids}")
 
 
 def _print_pools(host: Host, item: rpc.Instance) -> None:

@@ -26,11 +26,11 @@ SLOW_IMPORT_MS = 200.0
 
 
 def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
-    """Build a column. A pipe gets the released form of a renamed value, which scripts match."""
-    released = RELEASED_KEYS["Plugin"].get(key)
-    cell = views.field_formatter(released.key if released else key)
-    labels = released.standard_values if released else {}
-    return views.Column(header, cell, wide=wide, elastic=key == "summary", value_labels=labels)
+    """Build the column for a field. If the field was renamed, pipes keep its old values, which scripts match."""
+    old_field = RELEASED_KEYS["Plugin"].get(key)
+    format_value = views.field_formatter(old_field.key if old_field else key)
+    labels = old_field.standard_values if old_field else {}
+    return views.Column(header, format_value, wide=wide, elastic=key == "summary", value_labels=labels)
 
 
 COLUMNS = (
@@ -70,15 +70,16 @@ def doctor(
     plugins = [plugin for plugin in host.plugins() if name in {None, plugin.name}]
     if name is not None and not plugins:
         raise _unknown_plugin_error(name)
-    probes = [_probe_import(plugin) if plugin.source == "entry point" else {} for plugin in plugins]
+    # Only an entry point is a Python module that can be imported.
+    import_results = [_probe_import(plugin) if plugin.source == "entry point" else {} for plugin in plugins]
     if name:
-        tracebacks = "".join(probe.get("trace", "") for probe in probes)
+        tracebacks = "".join(result.get("trace", "") for result in import_results)
         for line in tracebacks.splitlines():
             host.console.info(line)
-    items = list(map(_health_item, plugins, probes))
+    items = list(map(_health_item, plugins, import_results))
     host.show_list(PLUGIN_HEALTH, {"items": items}, "no plugins")
-    if failed := [item["name"] for item in items if item["error"]]:
-        raise InternalError(f"cannot load plugins: {', '.join(failed)}", "exo plugin list -o wide", code="plugin")
+    if failed_names := [item["name"] for item in items if item["error"]]:
+        raise InternalError(f"cannot load plugins: {', '.join(failed_names)}", "exo plugin list -o wide", code="plugin")
 
 
 @app.command("exec", context_settings={"allow_interspersed_args": False})
@@ -115,9 +116,10 @@ def _plugin_item(plugin: PluginInfo) -> Plugin:
     }
 
 
-def _health_item(plugin: PluginInfo, probe: JsonObject) -> Plugin:
-    milliseconds = probe.get("import_ms")
-    error = probe.get("error")
+def _health_item(plugin: PluginInfo, import_result: JsonObject) -> Plugin:
+    """Build a row of `exo plugin doctor` from the result of `_probe_import`, which is empty if that was skipped."""
+    milliseconds = import_result.get("import_ms")
+    error = import_result.get("error")
     if milliseconds is None:
         status = "not checked"
     elif milliseconds > SLOW_IMPORT_MS:
@@ -135,7 +137,7 @@ def _health_item(plugin: PluginInfo, probe: JsonObject) -> Plugin:
 
 @waiting_for("a plugin to load")
 def _probe_import(plugin: PluginInfo) -> JsonObject:
-    """Import a plugin in a subprocess, and return its `import_ms`, `error` and `trace`, or only an `error`."""
+    """Import a plugin in a subprocess. Return `import_ms`, `error` and `trace`; on a crash or timeout, only `error`."""
     try:
         process = subprocess.run(
             [sys.executable, "-P", "-m", "exo_cli.plugins.loader", plugin.name, plugin.target],

@@ -1,6 +1,7 @@
 """`exo runners`: list, diagnose, restart and forget runner processes, and print their logs."""
 
 import re
+from collections.abc import Iterable
 from typing import Annotated
 
 import typer
@@ -57,9 +58,9 @@ def list_runners(
 
 
 def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None:
-    """List or watch the runners, and warn about their fallbacks."""
+    """List or watch the runners, and warn about those in a degraded mode (a fallback, such as having no GPU)."""
     if watching:
-        watch_resource(host, views.RUNNER, "runners", reconnect_seconds)
+        watch_resource(host, views.RUNNER, "runners", reconnect_seconds)  # does not return
     reply = host.call(rpc.runners())
     if host.format in TABLE_FORMATS and not host.fields:
         for item in reply["items"]:  # Show host names even in a pipe, where other tables keep the IDs.
@@ -93,13 +94,16 @@ def why(
     """
     host = Host.of(ctx)
     reply = host.call(rpc.why(id=_normalize_selector(subject)))
-    if not host.allows_summary:
+    if not host.allows_summary:  # JSON, names or --fields
         host.show_list(replay.PLANNER_REASON, reply)
     elif not reply["items"]:
         host.console.info("no model is placed")
     elif host.format is Format.TABLE and host.console.on_terminal:
         reasons = reply["items"]
-        lines = replay.format_planner_reasons(reasons) if rules else summarize_runners(reasons, *_list_subjects(host))
+        if rules:
+            lines: Iterable[str] = replay.format_planner_reasons(reasons)
+        else:
+            lines = summarize_runners(reasons, *_fetch_runners_and_instances(host))
         for line in lines:
             host.console.prose(sanitize(host.console.names.substitute_message(line)))
     else:
@@ -107,7 +111,7 @@ def why(
             host.console.data(line)
 
 
-def _list_subjects(host: Host) -> tuple[list[rpc.Runner], list[rpc.Instance]]:
+def _fetch_runners_and_instances(host: Host) -> tuple[list[rpc.Runner], list[rpc.Instance]]:
     with host.connect() as client:
         return client.call(rpc.runners())["items"], client.call(rpc.instances())["items"]
 
@@ -134,7 +138,7 @@ def logs(
             if event.get("type") == "line":
                 has_output = True
                 host.console.text(f"{event.get('text', '')}\n")
-            elif event.get("type") == "selected":
+            elif event.get("type") == "selected":  # RUNNER matches several ranks, and the node has picked one.
                 host.console.info(f"showing {event['runner_id']}; other ranks: {', '.join(event['others'])}")
     if not has_output:
         host.console.info("no log output")
@@ -161,7 +165,7 @@ def restart(
         try:
             reply = client.call(rpc.restart(runner_id=_normalize_selector(runner), **host.command_metadata()))
         except ExoError as error:
-            # Suggest one restart at a time so that a replica stays available.
+            # If RUNNER is ambiguous, suggest restarting each match separately, so that a replica stays available.
             if isinstance(candidates := error.details.get("candidates"), list):
                 error.hints = tuple(f"exo runners restart {quote(candidate)}" for candidate in candidates)
             raise

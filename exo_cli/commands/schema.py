@@ -24,16 +24,17 @@ def schema(
 ) -> None:
     """Print the JSON Schema of an output document, or list the document kinds."""
     host = Host.of(ctx)
-    standard_names = {released: standard_kind(released) for released in schemas.list_kinds()}
-    kinds = dict[str, str]()  # the standard name, by either name in lowercase
-    for released, standard in standard_names.items():
-        kinds[standard.lower()] = standard
-        kinds[released.lower()] = standard
+    # Some kinds were renamed after their release. Accept either name in any case, but print only the current one.
+    current_names = {old_name: standard_kind(old_name) for old_name in schemas.list_kinds()}
+    by_alias = dict[str, str]()
+    for old_name, current_name in current_names.items():
+        by_alias[current_name.lower()] = current_name
+        by_alias[old_name.lower()] = current_name
     if kind is None:
-        for candidate in sorted(standard_names.values()):
+        for candidate in sorted(current_names.values()):
             host.console.data(candidate)
-    elif (name := kinds.get(kind.lower())) is not None:
+    elif (name := by_alias.get(kind.lower())) is not None:
         host.console.text(schemas.read_schema(name))
     else:
-        similar = [f"exo schema {kinds[candidate]}" for candidate in get_close_matches(kind.lower(), kinds, n=2)]
+        similar = [f"exo schema {by_alias[candidate]}" for candidate in get_close_matches(kind.lower(), by_alias, n=2)]
         raise NotFoundError(f"unknown kind {kind!a}", *(similar or ["exo schema"]))

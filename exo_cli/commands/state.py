@@ -48,7 +48,7 @@ def state(
 
 @waiting_for("the log to be replayed")
 def _replay_state(host: Host, at: int | str) -> object:
-    """Replay the local log up to `at`. Raises UsageError for another node, NotFoundError for a missing record."""
+    """Return the state at a log index or time by replaying the local log. Raises UsageError or NotFoundError."""
     from exo_cli.engine.replay import replay
 
     if host.endpoint.socket_path != str(host.paths.control_socket):

@@ -37,17 +37,18 @@ def status(
     reply = _poll_until_healthy(host, wait or 0.0)
     item = reply["item"]
     if host.allows_summary:
-        summary = _label_summary(item) if host.console.on_terminal else item
+        summary = _humanize_status(item) if host.console.on_terminal else item
         table = Table(("", ""), tuple(_summary_rows(summary)), roles={1: Role.MESSAGE})
         host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(STATUS, reply)
-    if (check or wait is not None) and item.get("health") != "ok":
+    requires_health = check or wait is not None
+    if requires_health and item.get("health") != "ok":
         _raise_unhealthy(item)
 
 
 def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rpc.Status]:
-    """Return the first healthy status, or the last one before the timeout. Name each problem that is waited for."""
+    """Return the first healthy status, or the latest at the timeout. Print each fault once while waiting."""
     deadline = time.monotonic() + timeout_seconds
     announced = set[tuple[str, str | None]]()
     while True:
@@ -63,7 +64,7 @@ def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rp
         time.sleep(min(POLL_SECONDS, remaining_seconds))
 
 
-def _label_summary(item: rpc.Status) -> rpc.Status:
+def _humanize_status(item: rpc.Status) -> rpc.Status:
     """Return the status for a terminal, with short model names and readable reasons for dropped messages."""
     downloads: list[rpc.Download] = [
         {**download, "model": shorten_model_name(str(download.get("model")))}
@@ -102,7 +103,7 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
         label = "starting" if problem.get("starting") else "fault"
         yield label, line
     for link in item.get("broken_links") or ():
-        if link.get("fallback"):
+        if link.get("fallback"):  # A broken link without a fallback address is among the faults above.
             yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"
 
 

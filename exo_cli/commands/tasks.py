@@ -81,7 +81,7 @@ def _print_tasks(host: Host, watching: bool, reconnect_seconds: float, *, finish
         host.show_list(FINISHED_TASK, listing, "no finished tasks")
         return
     if watching:
-        watch_resource(host, views.TASK, "tasks", reconnect_seconds)
+        watch_resource(host, views.TASK, "tasks", reconnect_seconds)  # does not return
     reply = host.call(rpc.tasks())
     if reply["silent"]:
         host.console.info(f"no response from {', '.join(map(str, reply['silent']))}")

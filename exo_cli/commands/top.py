@@ -35,7 +35,7 @@ def fetch_snapshot(client: Client) -> TopSnapshot:
 
 
 def fetch_detail_page(client: Client, page_name: str, subject: TopEntry) -> Sequence[str]:
-    """Fetch the lines of the `logs` or `why` page for a node or runner."""
+    """Fetch the lines of a node's or runner's detail page: its `logs`, or `why` the planner is blocked on it."""
     if page_name == "why":
         return format_planner_reasons(client.call(rpc.why(id=subject.name))["items"])
     if subject.kind == "node":
@@ -72,12 +72,12 @@ class SnapshotPoller:
         while not self._stopped:
             try:
                 client = client or Client(self._endpoint)
-                request = self._page_request
-                if request is None:
+                page_request = self._page_request
+                if page_request is None:
                     snapshot = fetch_snapshot(client)
                 else:
-                    snapshot = replace(self.snapshot, page=fetch_detail_page(client, *request), error="")
-                if request == self._page_request:  # Otherwise the user has switched pages meanwhile.
+                    snapshot = replace(self.snapshot, page=fetch_detail_page(client, *page_request), error="")
+                if page_request == self._page_request:  # Otherwise the user has switched pages meanwhile.
                     self.snapshot = snapshot
             except ExoError as error:
                 self.snapshot = replace(self.snapshot, error=error.message.partition("\n")[0])
@@ -141,7 +141,8 @@ class Dashboard:
                     self._move_selection(0)  # Find the selected item in the latest snapshot.
                     self._draw(screen)
                     key = screen.read_key(_REDRAW_SECONDS)
-                    if key == "gone" or (key == "q" and self._pending_delete is None):
+                    is_eof = key == "gone"
+                    if is_eof or (key == "q" and self._pending_delete is None):  # In a prompt, `q` answers no.
                         return
                     if key:
                         self._handle_key(screen, key)
@@ -149,21 +150,25 @@ class Dashboard:
             self._poller.stop()
 
     def _draw(self, screen: Screen) -> None:
+        """Draw the open detail page, or else the overview, from the latest snapshot."""
         from exo_cli.ui.rich_console import RichConsole
         from exo_cli.ui.top_screen import KEY_HELP, render_detail_page, render_top
 
-        columns, lines = screen.measure()
-        console = RichConsole(columns, color=True)
+        width, height = screen.measure()
+        console = RichConsole(width, color=True)
         console.no_color = not should_use_color(self._host.console.out, self._host.console.color, os.environ)
         snapshot = self._poller.snapshot
         if self._page and self._selected is not None:
             title = f"{self._page}: {self._selected.kind} {self._selected.name}"
-            screen.draw(render_detail_page(console, snapshot, title, lines, is_prose=self._page == "why"))
+            screen.draw(render_detail_page(console, snapshot, title, height, is_prose=self._page == "why"))
         else:
-            screen.draw(render_top(console, snapshot, self._selected, lines, self._status_line or KEY_HELP))
+            screen.draw(render_top(console, snapshot, self._selected, height, self._status_line or KEY_HELP))
 
     def _move_selection(self, step: int) -> None:
-        """Move the selection by `step` rows. It follows its item across refreshes, or resets to the first row."""
+        """Move the selection by `step` rows from the selected item's position in the latest snapshot.
+
+        Select the first row if that item is gone. Do nothing while a detail page is open.
+        """
         if self._page:
             return
         entries = self._poller.snapshot.entries
@@ -207,6 +212,7 @@ class Dashboard:
             self._poller.request_page(page_name or None, self._selected)
 
     def _prompt_delete(self, subject: TopEntry) -> None:
+        """Open a y/N prompt to delete the selected runner's instance, or to cancel the selected task."""
         if subject.kind == "node":
             self._status_line = f"cannot delete a node; use exo node drain {subject.name}"
             return

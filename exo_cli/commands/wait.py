@@ -70,7 +70,7 @@ def wait(
         _check_paths([field_path], targets)
     else:
         goal = goal.lower()
-    if host.path:
+    if host.path:  # -o value=PATH
         _check_paths([host.path], targets)
     params: rpc.WaitParams = {
         "targets": list(dict.fromkeys(map(normalize_model_name, targets))),
@@ -80,7 +80,7 @@ def wait(
         "timeout_seconds": timeout,
         "idle_seconds": IDLE_TIMEOUT_SECONDS if timeout is None else None,
     }
-    if host.console.shows_bars:
+    if host.console.shows_bars:  # Progress bars need the progress of each node.
         params["per_node"] = True
     with host.connect() as client:
         reply = host.follow(ReconnectingClient(client, host.console.info, reconnect_timeout).stream(rpc.wait(**params)))
@@ -92,12 +92,12 @@ def wait(
 
 
 def _check_paths(paths: list[str], targets: list[str]) -> None:
-    """Raise UsageError for a field path that no target has, since it could never match."""
+    """Raise UsageError for a field path that none of the targets' resource kinds has, since it could never match."""
     from exo_cli.schemas import get_kind_fields
     from exo_cli.ui.output import validate_fields
 
     named_kinds = {target.partition("/")[0].capitalize() for target in targets}
-    has_bare_name = not named_kinds.issubset(TARGET_KINDS)  # It could be of any kind.
+    has_bare_name = not named_kinds.issubset(TARGET_KINDS)  # A target without `KIND/` could be of any kind.
     candidate_kinds = [kind for kind in TARGET_KINDS if has_bare_name or kind in named_kinds]
     fields = {field: None for kind in candidate_kinds for field in get_kind_fields(kind, deprecated=True)}
     validate_fields(paths, ["target", "status", *fields], "exo wait --help")

@@ -163,11 +163,11 @@ def chat(
     --json-schema or --tools.
     """
     host = Host.of(ctx)
-    text = " ".join(prompt) if prompt else None
+    prompt_argument = " ".join(prompt) if prompt else None
     files = file or []
     images = image or []
-    is_stdin_free = _is_stdin_unclaimed([text, tools, json_schema, system_file, *files, *images])
-    typed_options = ctx.params.keys() - implicit_options(ctx).keys()
+    is_stdin_free = _is_stdin_unused([prompt_argument, tools, json_schema, system_file, *files, *images])
+    typed_options = ctx.params.keys() - implicit_options(ctx).keys()  # the names of those on the command line
     requested_model = model and normalize_model_name(model)
     conversation = Conversation(
         model=requested_model,
@@ -183,27 +183,29 @@ def chat(
         keep_alive_seconds=parse_keep_alive(keep_alive),
         request_options=chat_options.build_request_options(ctx, host.console.info),
     )
-    _request_logprobs(conversation, top_logprobs)
+    _set_top_logprobs(conversation, top_logprobs)
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
+
     if prompt and model is None and not resume:
         _warn_if_model_name(host, prompt[0])
-    full_prompt = _build_prompt(host, text, files, read_stdin and is_stdin_free)
+    full_prompt = _build_prompt(host, prompt_argument, files, read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in images]
-    saved_path = get_question_path(host)
+    history_path = get_question_path(host)
     if resume:
-        saved_path = find_last_chat(host)
-        resume_last_chat(host, conversation, saved_path, typed_options)
+        history_path = find_last_chat(host)
+        resume_last_chat(host, conversation, history_path, typed_options)
+
     if full_prompt is None or interactive:
         from exo_cli.commands.chat.repl import Repl, run_session
 
         with _connect_session(host, conversation, start) as client:
-            run_session(Repl(host, client, conversation, history, typed_options), full_prompt, text or "")
+            run_session(Repl(host, client, conversation, history, typed_options), full_prompt, prompt_argument or "")
         return
     conversation.add_prompt(full_prompt)
-    _run_single_prompt(host, conversation, start, text or "")
+    _run_single_prompt(host, conversation, start, prompt_argument or "")
     if history:
-        _save_exchange(host, conversation, saved_path, typed_options)
+        _save_exchange(host, conversation, history_path, typed_options)
 
 
 def _warn_if_model_name(host: Host, word: str) -> None:
@@ -212,14 +214,14 @@ def _warn_if_model_name(host: Host, word: str) -> None:
 
 
 def _save_exchange(host: Host, conversation: Conversation, path: Path, typed_options: set[str]) -> None:
-    """Save a one-shot exchange that the user has seen. A script's is saved only on request."""
+    """Save a single prompt and its response for --continue, if stdout is a terminal or --history was passed."""
     if host.console.on_terminal or "history" in typed_options:
         save_last_chat(host, conversation, path)
     elif "resume" in typed_options:
         host.console.info("this exchange was not saved: output to a pipe or file needs --history")
 
 
-def _request_logprobs(conversation: Conversation, count: int | None) -> None:
+def _set_top_logprobs(conversation: Conversation, count: int | None) -> None:
     if count is None:
         return
     if conversation.format == AnswerFormat.TEXT:
@@ -227,7 +229,7 @@ def _request_logprobs(conversation: Conversation, count: int | None) -> None:
     conversation.request_options["top_logprobs"] = count
 
 
-def _is_stdin_unclaimed(files: Sequence[str | None]) -> bool:
+def _is_stdin_unused(files: Sequence[str | None]) -> bool:
     """Return whether no argument or option reads stdin (`-`). Raise UsageError if more than one does."""
     if (count := files.count("-")) > 1:
         raise UsageError("only one argument or option can read stdin (-)", "exo chat --help")
@@ -241,13 +243,15 @@ def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_s
     attachments = read_attachments(host, files)
     has_other_input = argument is not None or bool(files)
     stdin_text = read_stdin_text(host, beside_argument=has_other_input) if read_stdin else None
-    if image_paths := find_image_paths(stdin_text or ""):  # Piped text may come from anyone, so it opens no files.
+    # Piped text is untrusted, so an image that it names is not attached. Only warn about it.
+    if image_paths := find_image_paths(stdin_text or ""):
         path = image_paths[0]
         if os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises for an inaccessible path
             host.console.info(f"warning: only the name of {path} is sent; to attach it, add --image {quote(path)}")
-    parts = [part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part and part.strip()]
-    if parts:
-        prompt = replace_invalid_utf8("\n\n".join(parts))
+
+    nonblank_parts = [part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part and part.strip()]
+    if nonblank_parts:
+        prompt = replace_invalid_utf8("\n\n".join(nonblank_parts))
         if len(prompt.encode()) > MAX_PROMPT_BYTES:
             raise UsageError(PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat")
         return prompt
@@ -257,7 +261,7 @@ def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_s
 
 
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool, typed_text: str) -> None:
-    """Stream one response and add it to the conversation, starting a temporary node if needed."""
+    """Stream one response and add it to the conversation, starting a temporary (solo) node if needed."""
     conversation.start_turn()
     for attempts_left in (2, 1, 0):
         with host.connect_or_start("chat", start=start) as client:
@@ -269,7 +273,7 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
                 _print_solo_node_hint(host, client, conversation)
                 return
             except UnavailableError as error:
-                # Retry, because we may have connected to another chat's solo node just as it was exiting.
+                # Retry if we may have connected to another chat's temporary node just as it was exiting.
                 lost_before_output = error.details.get("reason") == "lost" and not error.details.get("begun")
                 can_retry = lost_before_output and client.hello.get("solo") and attempts_left > 0
                 if not can_retry:
@@ -287,7 +291,7 @@ def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation
 
 @contextmanager
 def _connect_session(host: Host, conversation: Conversation, start: bool) -> Iterator[Client]:
-    """Prepare the terminal, the node and the model of an interactive session."""
+    """Yield a node connection for an interactive session, with stdin on a terminal and any named model placed."""
     if not host.console.stdin_is_tty:  # The first prompt was piped in, so read the rest from stderr's terminal.
         if not host.console.err.isatty():
             raise UsageError("--interactive requires a terminal", "exo chat --help")
@@ -299,7 +303,7 @@ def _connect_session(host: Host, conversation: Conversation, start: bool) -> Ite
         )
     with host.connect_or_start("chat", start=start) as client:
         preload_model(host, client, conversation)
-        is_preloaded = client.hello.get("solo") and conversation.auto_place
+        is_preloaded = client.hello.get("solo") and conversation.auto_place  # Only a temporary node preloads.
         if conversation.model is not None and not is_preloaded:
             instances = require_model(host, client, conversation)
             if conversation.keep_alive_seconds is not None and instances:

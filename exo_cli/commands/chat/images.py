@@ -34,15 +34,15 @@ def read_image(file: str, option: str) -> JsonObject:
 
 
 def find_image_paths(text: str) -> list[str]:
-    """Return the image files that a text names, as typed or dropped on a terminal: quoted, escaped or as URLs.
+    """Return the distinct image paths in a text. They may be quoted, escaped or file:// URLs, as from drag and drop.
 
-    A file that does not exist is included only if it is written as an explicit path.
+    A file that does not exist is included only if its path starts with `/`, `./`, `../` or `~/`.
     """
     paths = dict[str, None]()
     lines = (line for line in text.split("\n") if re.search(_EXTENSION, line, re.IGNORECASE))
     scanned_text = "\n".join(lines)[:_MAX_SCANNED_CHARACTERS]
     for match in _IMAGE_PATH.finditer(scanned_text):
-        path = match["quoted"] or re.sub(r"\\(.)", r"\1", match["bare"])
+        path = match["quoted"] or re.sub(r"\\(.)", r"\1", match["bare"])  # A bare path has backslash escapes.
         if path.startswith("file://"):
             path = unquote(path.removeprefix("file://"))
         expanded = os.path.expanduser(path)  # noqa: PTH111 - pathlib raises for unknown users and odd names

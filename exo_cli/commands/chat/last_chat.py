@@ -47,7 +47,10 @@ def get_question_path(host: Host) -> Path:
 
 
 def find_last_chat(host: Host, *, prefers_session: bool = False) -> Path:
-    """Return the file of the latest conversation, or of the latest session if there is one and it is preferred."""
+    """Return the file to resume: the last single question if there is one, since it is newer, else the last session.
+
+    `prefers_session` reverses that order. If neither file exists, return the session's path.
+    """
     session = get_session_path(host)
     question = get_question_path(host)
     paths = (session, question) if prefers_session else (question, session)
@@ -63,7 +66,7 @@ def collect_settings(conversation: Conversation) -> JsonObject:
 def build_snapshot(conversation: Conversation) -> JsonObject:
     """Return the document that `save_last_chat` writes."""
     model = conversation.requested_model
-    if model is None or model.startswith("i-"):  # An instance ID would not outlive its instance.
+    if model is None or model.startswith("i-"):  # An instance ID (i-...) is useless once the instance is deleted.
         model = conversation.served_model
     snapshot: JsonObject = {"model": model, "messages": list(conversation.messages)}
     if settings := collect_settings(conversation):
@@ -81,16 +84,17 @@ def save_last_chat(host: Host, conversation: Conversation, path: Path) -> None:
         ensure_dir(host.paths.state)
         with open_atomic(path, replace=True) as file:
             file.write(content)
-        if path == get_session_path(host):
+        if path == get_session_path(host):  # The session is now the latest conversation.
             get_question_path(host).unlink(missing_ok=True)
     except (OSError, ExoError) as error:
         host.console.info(f"warning: not saved for --continue: {error}")
 
 
 def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_options: Collection[str]) -> None:
-    """Load the conversation in `path` into `conversation`, and say which it is.
+    """Load the conversation saved in `path` into `conversation`, and print a recap of it.
 
-    Its model, system prompt and settings override those from the config, but not `typed_options`.
+    The saved model, system prompt and settings override the config. They do not override `typed_options`, the names of
+    the options on the command line.
 
     Raises:
         NotFoundError: no conversation is saved.
@@ -101,12 +105,14 @@ def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_o
     except OSError:
         raise NotFoundError("--continue: no conversation is saved; only those at a terminal are", "exo chat") from None
     fields, messages = load_saved_chat(path, host.console.info, "--continue", ("model", "settings"))
-    system_prompt = conversation.system_prompt
+
+    own_system_prompt = conversation.system_prompt  # Loading the saved messages replaces it.
     conversation.messages = messages
     conversation.unanswered_prompt = None
     is_system_typed = "system" in typed_options or "system_file" in typed_options
-    if system_prompt and (is_system_typed or not conversation.system_prompt):
-        conversation.set_system_prompt(system_prompt)
+    if own_system_prompt and (is_system_typed or not conversation.system_prompt):
+        conversation.set_system_prompt(own_system_prompt)
+
     model = fields.get("model")
     if isinstance(model, str) and "model" not in typed_options:
         conversation.model = conversation.requested_model = model
@@ -115,7 +121,8 @@ def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_o
         settings = {}
     for key, value in settings.items():
         is_overridden = key in typed_options or _CONFLICTING_OPTIONS.get(key) in typed_options
-        if not isinstance(value, _SETTING_TYPES.get(key, ())):
+        is_valid = isinstance(value, _SETTING_TYPES.get(key, ()))  # False for an unknown key
+        if not is_valid:
             host.console.info(f"warning: {path}: ignoring the setting {key!a:.40}")
         elif not is_overridden:
             _restore_setting(conversation, key, value)
@@ -133,7 +140,7 @@ def _restore_setting(conversation: Conversation, key: str, value: Any) -> None:
 
 
 def _format_recap(conversation: Conversation, age_seconds: float) -> list[str]:
-    """Identify a conversation by its age, model, settings and the start of its last two messages."""
+    """Return the lines that describe a resumed conversation: its age, model, settings and last two messages."""
     count = format_count(len(conversation.messages), "message")
     lines = [f"resumed a conversation of {count} from {_format_age(age_seconds)}"]
     if conversation.model:
@@ -149,7 +156,7 @@ def _format_recap(conversation: Conversation, age_seconds: float) -> list[str]:
 
 
 def _format_age(seconds: float) -> str:
-    for unit, length in (("day", 86400), ("hour", 3600), ("minute", 60)):
-        if seconds >= length:
-            return f"{format_count(int(seconds // length), unit)} ago"
+    for unit, unit_seconds in (("day", 86400), ("hour", 3600), ("minute", 60)):
+        if seconds >= unit_seconds:
+            return f"{format_count(int(seconds // unit_seconds), unit)} ago"
     return "just now"

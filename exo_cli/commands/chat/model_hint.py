@@ -12,10 +12,10 @@ def is_model_name(prompt: str, last_model: str | None) -> bool:
     from exo_cli.engine.store.catalogue import load_catalog
 
     name = _normalize(prompt)
-    known = {_normalize(alias) for entry in load_catalog().values() for alias in (entry.name, entry.repository)}
+    catalog_names = {_normalize(alias) for entry in load_catalog().values() for alias in (entry.name, entry.repository)}
     # Without a version or tag, a family name such as "llama" could be a real prompt.
     is_versioned = len(name) >= 4 and re.search(r"[\d:-]", prompt) is not None
-    return name in known or (is_versioned and any(alias.startswith(name) for alias in known))
+    return name in catalog_names or (is_versioned and any(alias.startswith(name) for alias in catalog_names))
 
 
 def _normalize(name: str) -> str:

@@ -44,9 +44,11 @@ _PROMPT = "> "
 
 @dataclass(slots=True)
 class Repl:
-    """An interactive session. `own_files` hold this conversation, so /save replaces them without asking.
+    """The state of an interactive session.
 
+    `own_files` are the files that this conversation was saved to or loaded from, which /save replaces without asking.
     `typed_options` are the names of the options on the command line, which /resume does not override.
+    `gate` lets Ctrl-C raise KeyboardInterrupt only while it is open.
     """
 
     host: Host
@@ -74,7 +76,7 @@ def run_session(repl: Repl, first_prompt: str | None = None, typed_text: str = "
 
 
 def _run_step(repl: Repl, step: Callable[[], object]) -> None:
-    """Run a step that Ctrl-C can cancel, and report its error."""
+    """Call `step` with Ctrl-C enabled. Print an ExoError and swallow an interrupt, so that the session goes on."""
     try:
         try:
             repl.gate.is_open = True
@@ -89,7 +91,7 @@ def _run_step(repl: Repl, step: Callable[[], object]) -> None:
 
 @contextmanager
 def _open_input(repl: Repl) -> Iterator[Callable[[str], str]]:
-    """Open the line editor, or fall back to plain lines if there is no terminal to draw it on."""
+    """Yield a function that prompts for one entry: a line editor, or plain `input` if there is no capable terminal."""
     console = repl.host.console
     terminal = console.out if console.on_terminal else console.err
     if not terminal.isatty() or os.environ.get("TERM") == "dumb":
@@ -97,18 +99,19 @@ def _open_input(repl: Repl) -> Iterator[Callable[[str], str]]:
         return
     from exo_cli.ui.line_editor import CommandCompleter, InputHistory, open_editor
 
-    commands = {name: command.description for name, command in SLASH_COMMANDS.items()}
-    commands |= {alias: commands[name] for alias, name in _ALIASES.items()}
-    commands |= {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
+    descriptions = {name: command.description for name, command in SLASH_COMMANDS.items()}
+    descriptions |= {alias: descriptions[name] for alias, name in _ALIASES.items()}
+    descriptions |= {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
     history = InputHistory(repl.host.paths.state / "chat-history.json", lambda: repl.save_history)
     file_commands = [name for name, command in SLASH_COMMANDS.items() if "FILE" in command.argument]
-    completer = CommandCompleter(commands, file_commands)
+    completer = CommandCompleter(descriptions, file_commands)
     color = should_use_color(terminal, console.color, os.environ)
     with open_editor(terminal, history, completer, color=color) as edit:
         yield partial(_read_edited_line, repl.gate, edit)
 
 
 def _read_edited_line(gate: InterruptGate, edit: Callable[[str], str], prompt: str) -> str:
+    """Read an entry with the line editor, ignoring SIGINT meanwhile."""
     gate.is_open = False  # A signal while the editor starts or stops would leave it unusable.
     try:
         return edit(prompt)
@@ -117,6 +120,7 @@ def _read_edited_line(gate: InterruptGate, edit: Callable[[str], str], prompt: s
 
 
 def _read_plain_line(host: Host, prompt: str) -> str:
+    """Prompt on stderr and read a line from stdin. On Ctrl-C or Ctrl-D, end the prompt's line and re-raise."""
     try:
         host.console.err.write(prompt)
         host.console.err.flush()
@@ -131,7 +135,7 @@ def _handle_entry(repl: Repl) -> None:
     entry = replace_invalid_utf8(repl.read_entry(_PROMPT))
     name, argument = _split_word(entry)
     is_known_command = _ALIASES.get(name, name) in SLASH_COMMANDS
-    # A path or pasted code can start with a slash too.
+    # One line that starts with `/word` is a command even if unknown. A path or several pasted lines are a prompt.
     looks_like_command = re.fullmatch(r"/\w*", name) and "\n" not in entry.strip()
     if is_known_command or looks_like_command:
         _run_slash_command(repl, name, argument)
@@ -143,18 +147,19 @@ def _handle_entry(repl: Repl) -> None:
 
 
 def _split_word(text: str) -> tuple[str, str]:
+    """Split a text into its first word and the rest. Either may be empty."""
     word, rest, *_ = (*text.strip().split(maxsplit=1), "", "")
     return word, rest
 
 
 def _read_message(repl: Repl, entry: str) -> str:
-    """Return the message that starts with `entry`, reading on to the closing triple quotes if it opens them."""
+    """Return the message that starts with `entry`. If it opens triple quotes, read more entries until they close."""
     text = entry.strip()
     body = text.removeprefix(_MULTILINE_DELIMITER)
-    # Pasted code keeps its indentation, and may begin with a docstring.
+    # Quotes that close before the end of the entry are content, such as a docstring in pasted code.
     has_inner_quotes = _MULTILINE_DELIMITER in body.removesuffix(_MULTILINE_DELIMITER)
     if not text.startswith(_MULTILINE_DELIMITER) or has_inner_quotes:
-        is_pasted = "\n" in text
+        is_pasted = "\n" in text  # Pasted code keeps the indentation of its first line.
         return entry.lstrip("\n").rstrip() if is_pasted else text
     parts = [body]
     with suppress(EOFError):
@@ -172,27 +177,27 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     client = repl.client
     conversation = repl.conversation
     conversation.start_turn()
-    previous_message = host.interrupt_message
+    previous_interrupt_message = host.interrupt_message
     try:
         attach_named_images(host, client, conversation, typed_text)
-        text = _stream_with_reconnect(host, client, conversation)
-        repl.gate.is_open = False  # The response is complete, so it is kept.
+        response = _stream_with_reconnect(host, client, conversation)
+        repl.gate.is_open = False  # Ignore Ctrl-C from here on, so that a complete response is kept.
     except KeyboardInterrupt:
         conversation.unanswered_prompt = conversation.messages.pop()
-        if host.interrupt_message != previous_message:  # report work that continues in the background
+        if host.interrupt_message != previous_interrupt_message:  # report work that continues in the background
             host.console.info(host.interrupt_message)
-            host.interrupt_message = previous_message
+            host.interrupt_message = previous_interrupt_message
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
         with suppress(ExoError):  # the next request reports the error
             client.reconnect()
     except ExoError as error:
         conversation.unanswered_prompt = conversation.messages.pop()
-        is_full = error.code == "context_overflow" or error.details.get("limit") == "context"
-        if is_full and _list_exchanges(conversation):
+        is_context_full = error.code == "context_overflow" or error.details.get("limit") == "context"
+        if is_context_full and _list_non_system_messages(conversation):
             error.hints = (Hint("/clear", "start a new conversation"), *error.hints)
         host.console.error(error, as_json=host.json_output)
     else:
-        conversation.messages.append({"role": "assistant", "content": text})
+        conversation.messages.append({"role": "assistant", "content": response})
         conversation.unanswered_prompt = None
         if repl.save_history:
             save_last_chat(host, conversation, get_session_path(host))
@@ -205,7 +210,8 @@ def _stream_with_reconnect(host: Host, client: Client, conversation: Conversatio
     try:
         return stream_response(host, client, conversation)
     except ExoError as error:
-        if error.details.get("reason") != "lost" or error.details.get("begun"):
+        lost_before_output = error.details.get("reason") == "lost" and not error.details.get("begun")
+        if not lost_before_output:
             raise
     client.reconnect()
     return stream_response(host, client, conversation)
@@ -220,18 +226,19 @@ def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
     command = SLASH_COMMANDS.get(_ALIASES.get(name, name))
     if command is None:
         raise UsageError(f"unknown command {name}", "/help")
-    before = build_snapshot(repl.conversation)
-    exchanges = _list_exchanges(repl.conversation)
+
+    old_snapshot = build_snapshot(repl.conversation)
+    old_messages = _list_non_system_messages(repl.conversation)
     output = command.handler(repl, argument)
-    # A setting that follows the last response belongs to that conversation too.
-    is_same_conversation = exchanges and exchanges == _list_exchanges(repl.conversation)
-    if repl.save_history and is_same_conversation and build_snapshot(repl.conversation) != before:
+    # A conversation is saved after each response. Save a later change of settings too, but not a /clear or /load.
+    is_same_conversation = old_messages and old_messages == _list_non_system_messages(repl.conversation)
+    if repl.save_history and is_same_conversation and build_snapshot(repl.conversation) != old_snapshot:
         save_last_chat(repl.host, repl.conversation, get_session_path(repl.host))
     for line in (output or "").splitlines():
         repl.host.console.info(line)
 
 
-def _list_exchanges(conversation: Conversation) -> list[JsonObject]:
+def _list_non_system_messages(conversation: Conversation) -> list[JsonObject]:
     return [message for message in conversation.messages if message["role"] != "system"]
 
 
@@ -276,13 +283,14 @@ def _regenerate(repl: Repl, _argument: str) -> None:
         conversation.unanswered_prompt = None
 
 
-def _system_messages(conversation: Conversation) -> list[JsonObject]:
+def _list_system_messages(conversation: Conversation) -> list[JsonObject]:
     return [message for message in conversation.messages if message["role"] == "system"]
 
 
 def _clear_history(repl: Repl, _argument: str) -> str:
+    """Drop all messages except the system prompt, and any pending attachments."""
     conversation = repl.conversation
-    conversation.messages = _system_messages(conversation)
+    conversation.messages = _list_system_messages(conversation)
     conversation.unanswered_prompt = None
     conversation.pending_images = []
     conversation.pending_files = []
@@ -297,6 +305,7 @@ def _attach_image(repl: Repl, argument: str) -> str:
 
 
 def _attach_file(repl: Repl, argument: str) -> str:
+    """Attach a text file to the next prompt. An image is attached as by /image, except SVG, which is text."""
     path = parse_path_argument(argument, "/file notes.txt")
     if is_image_name(str(path)) and path.suffix != ".svg":
         return _attach_image(repl, argument)
@@ -312,21 +321,21 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
     if not argument:
         return conversation.model or conversation.served_model or "the model is selected at the first prompt"
     name = normalize_model_name(argument)
-    trial = replace(conversation, model=name, requested_model=name)  # A failure leaves the session as it was.
-    trial.start_turn()
-    previous_message = repl.host.interrupt_message
+    switched = replace(conversation, model=name, requested_model=name)  # a copy, in case the switch fails
+    switched.start_turn()
+    previous_interrupt_message = repl.host.interrupt_message
     try:
-        instances = require_model(repl.host, repl.client, trial)
+        instances = require_model(repl.host, repl.client, switched)
     except KeyboardInterrupt:
         repl.host.console.info(repl.host.interrupt_message)
-        repl.client.reconnect()
+        repl.client.reconnect()  # The interrupted request may have stopped mid-frame.
         raise
     finally:
-        repl.host.interrupt_message = previous_message
-    if trial.has_images and not any("vision" in instance.get("capabilities", ()) for instance in instances):
+        repl.host.interrupt_message = previous_interrupt_message
+    if switched.has_images and not any("vision" in instance.get("capabilities", ()) for instance in instances):
         raise UsageError(f"{argument} cannot see the images in this conversation", "/clear")
-    conversation.model = trial.model
-    conversation.requested_model = trial.requested_model
+    conversation.model = switched.model
+    conversation.requested_model = switched.requested_model
     return f"now chatting with {argument}"
 
 
@@ -348,11 +357,11 @@ def _show_or_set_system_prompt(repl: Repl, argument: str) -> str:
 
 
 def _save_conversation(repl: Repl, argument: str) -> str:
-    """Save the messages to a file. Ask before overwriting one that does not hold this conversation."""
+    """Save the messages to a file. Ask before overwriting, unless this conversation was saved to or loaded from it."""
     path = parse_path_argument(argument, "/save chat.json")
     # Path.is_file raises for an inaccessible path, which `save_transcript` reports.
-    is_foreign = os.path.isfile(path) and path.resolve() not in repl.own_files  # noqa: PTH113
-    if is_foreign and not _confirm(repl, f"{path} already exists; overwrite it?"):
+    is_unrelated_file = os.path.isfile(path) and path.resolve() not in repl.own_files  # noqa: PTH113
+    if is_unrelated_file and not _confirm(repl, f"{path} already exists; overwrite it?"):
         return "not saved"
     save_transcript(path, repl.conversation.messages)
     repl.own_files.add(path.resolve())
@@ -379,14 +388,15 @@ def _load_conversation(repl: Repl, argument: str) -> str:
     repl.conversation.unanswered_prompt = None
     repl.own_files.clear()
     with suppress(OSError):
-        if path.is_file() and path.read_bytes() == encode_transcript(messages):  # otherwise saving could lose fields
+        # Let /save overwrite this file without asking only if it is in exo's own format, so that no fields are lost.
+        if path.is_file() and path.read_bytes() == encode_transcript(messages):
             repl.own_files.add(path.resolve())
     return f"loaded {format_count(len(messages), 'message')}"
 
 
 def parse_path_argument(argument: str, hint: str) -> Path:
     """Parse a file name. It may be shell-quoted, as when a file is dragged onto the terminal."""
-    with suppress(ValueError):
+    with suppress(ValueError):  # Unless the argument is exactly one shell word, take it literally.
         [argument] = shlex.split(argument)
     if not argument or "\0" in argument:
         raise BadDataError("invalid file name" if argument else "missing file name", hint)
@@ -399,26 +409,26 @@ def parse_path_argument(argument: str, hint: str) -> Path:
 def _set_parameter(repl: Repl, argument: str) -> str:
     """Set a sampling parameter or the stop sequences from `NAME VALUE`, and return a confirmation."""
     conversation = repl.conversation
-    name, text = _split_word(argument)
+    name, value_text = _split_word(argument)
     key = find_parameter(name)
     hint = "/set parameter temperature 0.2"
     if key == "context_tokens":
         raise UsageError("the context length is set when a model is placed", "exo place MODEL --context TOKENS")
-    if not text or key is None or key not in {*SAMPLING_OPTIONS, "stop"}:
+    if not value_text or key is None or key not in {*SAMPLING_OPTIONS, "stop"}:
         raise UsageError(f"expected a value for one of {', '.join(SAMPLING_OPTIONS)}, stop", hint)
     try:
         if key == "stop":
-            conversation.stop = [word for word in shlex.split(text) if word]
-            return f"stop set to {text}"
-        target, value = parse_sampling_parameter(key, text)
+            conversation.stop = [word for word in shlex.split(value_text) if word]
+            return f"stop set to {value_text}"
+        sampling_key, value = parse_sampling_parameter(key, value_text)
     except ValueError as error:
         raise UsageError(f"{key}: {str(error).lower()}", hint) from None
     if value is None:
-        conversation.sampling.pop(target, None)
-        return f"{target} reset to its default"
-    conversation.sampling[target] = value
-    shown_value = text if target == key else value  # Some of Ollama's special values set another parameter.
-    return f"{target} set to {shown_value}"
+        conversation.sampling.pop(sampling_key, None)
+        return f"{sampling_key} reset to its default"
+    conversation.sampling[sampling_key] = value
+    shown_value = value_text if sampling_key == key else value  # Some of Ollama's special values set another parameter.
+    return f"{sampling_key} set to {shown_value}"
 
 
 def _set_format(repl: Repl, argument: str) -> str:

@@ -35,7 +35,10 @@ def read_attachments(host: Host, files: Sequence[str], option: str = "--file") -
 
 
 def read_stdin_text(host: Host, *, beside_argument: bool) -> str | None:
-    """Return the text on stdin, or None if stdin is not redirected. Raises like `read_attachments`."""
+    """Return the text on stdin, or None if stdin is not redirected. Raises like `read_attachments`.
+
+    Set `beside_argument` if there is other input. Then only a pipe or regular file is read, as others may never end.
+    """
     data = host.console.read_stdin(MAX_PROMPT_BYTES + 1, beside_argument=beside_argument)
     return None if data is None else _decode_prompt(data, "-", "")
 
@@ -60,6 +63,7 @@ def read_prompt_file(file: str, option: str) -> str:
 
 
 def _decode_prompt(data: bytes, file: str, option: str) -> str:
+    """Decode prompt text that was read from `file` for `option`. Raises UsageError if it exceeds the size limit."""
     # Check before decoding, which can shrink truncated data to below the limit.
     if len(data) > MAX_PROMPT_BYTES:
         raise UsageError(

@@ -69,6 +69,7 @@ class Conversation:
         return "\n".join(str(message["content"]) for message in self.messages if message["role"] == "system")
 
     def add_prompt(self, text: str) -> None:
+        """Append a user message, and move the pending files and images into it."""
         images = self.pending_images
         self.pending_images = []
         text = "\n\n".join([text, *self.pending_files])
@@ -99,7 +100,11 @@ _MAX_MODEL_NAME_BYTES = 4096
 
 
 def preload_model(host: Host, client: Client, conversation: Conversation) -> None:
-    """Offer a choice if there is no model to use. On a temporary (solo) node, place it and wait for it."""
+    """Prepare the model before the first request, unless --no-place was given.
+
+    If no model is named, the user may be asked to choose one. A temporary (solo) node also loads the model now; any
+    other node is left alone.
+    """
     if conversation.model is None and conversation.auto_place:
         purpose = "vision" if conversation.has_images else "chat"
         if choice := host.offer_model(client, purpose, load_last_model(host)):
@@ -108,7 +113,7 @@ def preload_model(host: Host, client: Client, conversation: Conversation) -> Non
     if not client.hello.get("solo") or not conversation.auto_place:
         return
     instances = client.call(rpc.instances()).get("items") or []
-    instances = [item for item in instances if "completion" in item.get("capabilities", ["completion"])]
+    instances = [item for item in instances if _can_chat(item)]
     if conversation.model is None and instances:
         _wait_ready(host, client, conversation, instances[0])
     else:
@@ -116,7 +121,10 @@ def preload_model(host: Host, client: Client, conversation: Conversation) -> Non
 
 
 def require_model(host: Host, client: Client, conversation: Conversation) -> list[rpc.Instance]:
-    """Return the instances that would serve the conversation, placing its model first if there is none.
+    """Return the instances that would serve the conversation, preferring ready ones. Place its model if there is none.
+
+    If the conversation names no model and several are placed, switch it to the last used model, or return [] if no
+    model was used before.
 
     Raises:
         ExoError: the model is unknown, cannot be placed or cannot chat.
@@ -130,7 +138,7 @@ def require_model(host: Host, client: Client, conversation: Conversation) -> lis
         if len(placed_models) == 1:
             return instances
         if (last_model := load_last_model(host)) is None:
-            return []  # The request will ask for a choice.
+            return []  # The node will reject the request as ambiguous.
         conversation.requested_model = conversation.model = last_model
         return require_model(host, client, conversation)
     model = conversation.model or load_last_model(host) or DEFAULT_MODEL
@@ -143,11 +151,16 @@ def require_model(host: Host, client: Client, conversation: Conversation) -> lis
 def _find_instances(client: Client, model: str | None) -> list[rpc.Instance]:
     """Return the instances that can chat and that match `model`, or all that can chat if it is None."""
     reply = client.call(rpc.instances(model=model))
-    chat_instances = [item for item in reply["items"] if "completion" in item.get("capabilities", ["completion"])]
+    chat_instances = [item for item in reply["items"] if _can_chat(item)]
     if model is None:
         return chat_instances
     matching_ids = reply.get("matches", ())
     return [item for item in chat_instances if item["instance_id"] in matching_ids or model in _list_names(item)]
+
+
+def _can_chat(instance: rpc.Instance) -> bool:
+    """Return whether an instance generates text. One that lists no capabilities is assumed to."""
+    return "completion" in instance.get("capabilities", ["completion"])
 
 
 def _list_names(item: rpc.Instance) -> list[str | None]:
@@ -155,7 +168,10 @@ def _list_names(item: rpc.Instance) -> list[str | None]:
 
 
 def attach_named_images(host: Host, client: Client, conversation: Conversation, text: str) -> None:
-    """Attach the image files that the user's own text names to the last message, or warn that they are only text."""
+    """Attach the image files whose paths appear in `text` to the last message.
+
+    If a file is unreadable or the model has no vision, warn instead. `text` must be typed by the user, never piped.
+    """
     images = dict[str, JsonObject]()
     for path in find_image_paths(text):
         try:
@@ -167,6 +183,7 @@ def attach_named_images(host: Host, client: Client, conversation: Conversation, 
     images = {path: image for path, image in images.items() if image not in attached}
     if not images:
         return
+    # If the message already has images, the request needs a vision model anyway, so skip the check.
     instances = [] if attached else require_model(host, client, conversation)
     if attached or any("vision" in instance.get("capabilities", ()) for instance in instances):
         message["images"] = [*attached, *images.values()]
@@ -178,9 +195,10 @@ def attach_named_images(host: Host, client: Client, conversation: Conversation, 
 
 
 def recover_from_rejection(host: Host, client: Client, conversation: Conversation, rejection: ExoError) -> None:
-    """Prepare a rejected request for retry by selecting the last used model or placing the missing one.
+    """Fix the cause of a rejected request so that it can be retried, or re-raise the rejection.
 
-    Place `DEFAULT_MODEL` if no model was ever named. Raise if the rejection has another cause or placement is disabled.
+    If several models could serve it (`several_models`), select the last used one. If none can (`no_instance`), place
+    the named, last used or default model, or raise NotFoundError if placement is disabled.
     """
     model = conversation.model or load_last_model(host)
     if model is None and rejection.code == "no_instance":
@@ -215,17 +233,19 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
     while True:
         try:
             capability = "vision" if conversation.has_images else "completion"
+            # `again` makes the keep-alive default to that of the model's previous instance.
             request = rpc.place(model=model, evict=True, again=True, capability=capability, **host.command_metadata())
+            # "Unload when idle" is left out here, and set after the response instead.
             if conversation.keep_alive_seconds not in {None, rpc.UNLOAD_WHEN_IDLE_SECONDS}:
                 request.params["keep_alive_seconds"] = conversation.keep_alive_seconds
             item = call_place(client, request, host.console.info)["item"]
         except (UsageError, NotFoundError) as error:
             raise _suggest_other_command(error, model) from None
         except InfeasibleError as rejection:
-            in_use = rejection.details.get("in_use")
-            if not isinstance(in_use, list):
+            busy_models = rejection.details.get("in_use")
+            if not isinstance(busy_models, list):
                 raise
-            names = ", ".join(map(str, cast("list[object]", in_use)))
+            names = ", ".join(map(str, cast("list[object]", busy_models)))
             if conversation.remaining_seconds == 0:
                 message = (
                     f"could not place {model} within {conversation.timeout_seconds:g} s: memory is in use by {names}"
@@ -243,10 +263,10 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
 
 
 def _suggest_other_command(error: ExoError, model: str | None) -> ExoError:
-    """If the model is misspelled, point to a chat with the right one. If it cannot chat, point to its command."""
+    """Return `error` with hints for a wrong `model`: a misspelling, a saved chat, or an embedding or image model."""
     if suggestions := cast("list[str]", error.details.get("suggestions")):
         error.hints = tuple(f"exo chat -m {quote(name)}" for name in suggestions)
-    if model and is_transcript(model):  # Ollama's /save makes a model.
+    if model and is_transcript(model):  # Ollama users expect /save to have created a model.
         error.message = f"{model} is a saved conversation, not a model"
         error.hints = (Hint.advice(f"start a session with exo chat, and type /load {quote(model)}"),)
     capabilities = cast("list[str]", error.details.get("capabilities") or [])
@@ -293,7 +313,7 @@ def stream_response(host: Host, client: Client, conversation: Conversation) -> s
         try:
             return _stream_response_once(host, client, conversation)
         except ExoError as error:
-            if error.details.get("begun"):
+            if error.details.get("begun"):  # Part of the response is already printed.
                 raise
             recover_from_rejection(host, client, conversation, error)
     return _stream_response_once(host, client, conversation)
@@ -313,7 +333,7 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
             stop=conversation.stop,
             timeout_seconds=remaining_seconds,
             client=PRODUCT,
-            user_id=f"session {os.getsid(0)}",  # Each terminal gets a share, however many commands it runs.
+            user_id=f"session {os.getsid(0)}",  # Fair scheduling treats all commands of a terminal as one user.
             report_progress=host.console.can_redraw or None,
             **conversation.request_options,
         ),
@@ -329,29 +349,31 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
         error = _to_option_error(error, conversation)
         error = _suggest_other_command(error, conversation.model)
         if isinstance(error, WaitTimeoutError) and conversation.timeout_seconds is not None:
+            longer_timeout = 2 * conversation.timeout_seconds or 60  # Doubling would not help a timeout of 0.
             error = WaitTimeoutError(
                 f"response timed out after {conversation.timeout_seconds:g} s (including model loading)",
-                f"exo chat --timeout {2 * conversation.timeout_seconds or 60:g}",
+                f"exo chat --timeout {longer_timeout:g}",
             )
         error.details["begun"] = writer.has_output
         raise error from None
     finally:
         host.console.end_progress()
         writer.end()
-    item = result["item"]
-    writer.finish(item)
-    warning = item["usage"].get("warning")
+
+    generation = result["item"]
+    writer.finish(generation)
+    warning = generation["usage"].get("warning")
     if warning and warning != conversation.last_warning:
         conversation.last_warning = warning
         host.console.info(f"warning: {warning}")
     if conversation.keep_alive_seconds is not None:
-        set_keep_alive(host, client, item["instance_id"], conversation.keep_alive_seconds)
+        set_keep_alive(host, client, generation["instance_id"], conversation.keep_alive_seconds)
     try:
-        if item.get("finish_reason") == "length":
-            _report_truncation(host, item, writer, conversation)
+        if generation.get("finish_reason") == "length":
+            _report_truncation(host, generation, writer, conversation)
     finally:
         if conversation.stats:
-            host.console.info(views.format_chat_stats(item))
+            host.console.info(views.format_chat_stats(generation))
     return writer.text
 
 
@@ -362,16 +384,20 @@ def set_keep_alive(host: Host, client: Client, instance_id: str, seconds: int) -
 
 
 def _to_option_error(error: ExoError, conversation: Conversation) -> ExoError:
-    """Rewrite a node's "FIELD: problem" validation error to name the command-line option."""
+    """Rewrite a node's "FIELD: problem" validation error to name the command-line option. Return others as is."""
     field, _, reason = error.message.partition(": ")
     name = field.partition(".")[0]
-    if not isinstance(error, UsageError) or error.hints or name not in {"stop", *conversation.request_options}:
+    is_chat_option = name in {"stop", *conversation.request_options}
+    if not isinstance(error, UsageError) or error.hints or not is_chat_option:
         return error
     return UsageError(f"--{name.replace('_', '-')}: {reason}", "exo chat --help", code=error.code)
 
 
 def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, conversation: Conversation) -> None:
-    """Say which limit ended the response. Raise BadStateError if it left no answer, or JSON that may be incomplete."""
+    """Print which token limit cut a response off, or raise BadStateError if that makes the response unusable.
+
+    It is unusable if it has no answer, or if JSON or a tool call may be incomplete.
+    """
     usage = item["usage"]
     options = conversation.request_options
     tokens = usage.get("tokens", 0)
@@ -388,6 +414,7 @@ def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, c
         context_tokens = usage.get("prompt_tokens", 0) + tokens
         hint = f"exo place {quote(model)} --context {2 * context_tokens}"
     notice = f"stopped at {tokens} tokens ({cause})"
+
     if not writer.text and not writer.calls:
         problem = "no answer"
     elif "json_schema" in options:
@@ -407,6 +434,7 @@ _MIN_PREFILL_PROGRESS_TOKENS = 256
 
 
 def _show_prefill(host: Host, event: rpc.GenerationEvent) -> None:
+    """Show a progress bar for the prompt tokens that were not in the prefix cache, if there are enough of them."""
     done = event.get("prefilled_tokens", 0)
     total = event.get("prompt_tokens", 0)
     cached = event.get("cached_tokens", 0)
@@ -423,7 +451,7 @@ def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, 
         case "waiting":
             writer.pause()
             host.console.progress(str(event.get("text", "")))
-        case "started" if writer.has_output:  # The request migrated. Its chunks keep their ID.
+        case "started" if writer.has_output:  # The request migrated. Keep the metadata, so chunks keep their ID.
             host.console.end_progress()
         case "started":
             host.console.end_progress()
@@ -432,7 +460,7 @@ def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, 
             writer.metadata = event
             conversation.served_model = event.get("model")
             model = conversation.requested_model
-            if not model or model.startswith("i-"):  # An instance ID would not outlive its instance.
+            if not model or model.startswith("i-"):  # An instance ID (i-...) is useless after its deletion.
                 model = str(event.get("model"))
             save_last_model(host, model)
         case "prefill" if not writer.has_output:

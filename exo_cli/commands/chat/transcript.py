@@ -34,7 +34,11 @@ def load_transcript(path: Path, warn: Callable[[str], None]) -> list[JsonObject]
 def load_saved_chat(
     path: Path, warn: Callable[[str], None], option: str, known_fields: Sequence[str] = ()
 ) -> tuple[JsonObject, list[JsonObject]]:
-    """Like `load_transcript`, but also return the fields beside the messages. `option` names the caller in errors."""
+    """Load a JSON list of messages, or an object with `messages`. Return the object's other fields and the messages.
+
+    Warn about keys that are ignored: fields not in `known_fields`, and unknown keys of messages. `option` names the
+    flag or slash command in errors. Raises NotFoundError or BadDataError.
+    """
     file = str(path.absolute())
     hint = f"head -c 500 {quote_path(path)}"
     match parse_json(read_text(file, option, MAX_REQUEST_BYTES), file, hint, option=option):
@@ -45,14 +49,14 @@ def load_saved_chat(
         case _:
             raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
     messages = []
-    keys = [key for key in fields if key not in known_fields]
+    keys_to_check = [key for key in fields if key not in known_fields]
     for number, entry in enumerate(entries, 1):
         try:
             messages.append(_parse_message(entry))
         except ValueError as error:
             raise BadDataError(f"{path} is not a saved conversation: message {number}: {error}", hint) from None
-        keys += [key for key, value in entry.items() if value]
-    for warning in format_unknown_keys(str(path), list(map(str, keys)), _MESSAGE_KEYS):
+        keys_to_check += [key for key, value in entry.items() if value]
+    for warning in format_unknown_keys(str(path), list(map(str, keys_to_check)), _MESSAGE_KEYS):
         warn(warning)
     return fields, messages
 
@@ -68,7 +72,10 @@ def is_transcript(file: str) -> bool:
 
 
 def _parse_message(entry: object) -> JsonObject:
-    """Validate a message now, since an invalid one would make the node reject every later request."""
+    """Convert a saved entry to a message with a role, text and any images. Raises ValueError if it is invalid.
+
+    An invalid message in the history would make the node reject every later request.
+    """
     match entry:
         case {"role": "tool"} | {"tool_calls": [_, *_]}:
             raise ValueError("interactive sessions do not support tool calls")
@@ -88,6 +95,7 @@ def _parse_message(entry: object) -> JsonObject:
 
 
 def _extract_text(content: object) -> str:
+    """Return the text of OpenAI-style content: null, a string, or a list of text parts. Raises ValueError."""
     match content:
         case None:
             return ""

@@ -62,7 +62,7 @@ def install(
         return
     with _open_builds(host) as builds:
         installer.install_first(packages, builds)
-        if not _is_node_running():  # It may still run an older build.
+        if not _is_node_running():  # A running node may still use an older build.
             builds.remove_unused()
     _suggest_restart(host)
 
@@ -94,6 +94,7 @@ def uninstall(ctx: typer.Context) -> None:
 
 @contextmanager
 def _open_builds(host: Host) -> Iterator["InstalledBuilds"]:
+    """Open the directory of installed llama.cpp builds, and convert an OSError in the block to an ExoError."""
     from exo_cli.engine.store.llama_builds import InstalledBuilds
 
     builds = InstalledBuilds(host.paths)
@@ -107,13 +108,13 @@ def _open_builds(host: Host) -> Iterator["InstalledBuilds"]:
 def _is_node_running() -> bool:
     try:
         check_no_node_running()
-    except (ConflictError, UnavailableError):  # The second means that it is unresponsive.
+    except (ConflictError, UnavailableError):  # UnavailableError: the node runs but does not respond.
         return True
     return False
 
 
 def _suggest_restart(host: Host) -> None:
-    """Say what must happen before the node uses the current build."""
+    """Suggest a restart if the node would not use the newly activated build: it is running, or pins another one."""
     from exo_cli.cmdutil.hardware_checks import load_start_options
 
     setting = resolve_setting(load_start_options(host).llama_server)

@@ -43,19 +43,22 @@ def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]
         raise FailedError(build.fault)
     if backend != "cpu" and not build.devices:
         raise FailedError(_explain_missing_gpu(folder, backend))
+
     inventory = discover_devices(replace(options, llama_server=build.setting, client=False))
-    if backend != "cpu" and not options.devices and not _list_driven_cards(inventory):
-        current = discover_devices(replace(options, llama_server=AUTO, client=False))
-        if cards := _list_driven_cards(current):
-            raise FailedError(f"it does not find {cards[0]}, which the current build drives")
-    names = {gpu.device_id: gpu.llamacpp_name for gpu in inventory.gpus if gpu.llamacpp_name}
-    for trial in trio.run(run_llamacpp_trials, names, inventory.environment):
+    # Unless the user chose the devices, reject a GPU build that finds no discrete GPU where the current build does.
+    if backend != "cpu" and not options.devices and not _list_usable_discrete_gpus(inventory):
+        current_inventory = discover_devices(replace(options, llama_server=AUTO, client=False))
+        if lost_gpus := _list_usable_discrete_gpus(current_inventory):
+            raise FailedError(f"it does not find {lost_gpus[0]}, which the current build drives")
+
+    llamacpp_names = {gpu.device_id: gpu.llamacpp_name for gpu in inventory.gpus if gpu.llamacpp_name}
+    for trial in trio.run(run_llamacpp_trials, llamacpp_names, inventory.environment):
         if trial["status"] != "ok":
             raise FailedError(f"the self-test failed on {trial['device']}: {trial['detail']}")
-    return ["cpu", *names]
+    return ["cpu", *llamacpp_names]
 
 
-def _list_driven_cards(inventory: DeviceInventory) -> list[str]:
+def _list_usable_discrete_gpus(inventory: DeviceInventory) -> list[str]:
     return [gpu.name for gpu in inventory.gpus if gpu.llamacpp_name and not gpu.shares_ram]
 
 

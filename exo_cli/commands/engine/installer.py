@@ -29,18 +29,18 @@ from exo_cli.engine.system.software.llama_server import AUTO, SERVER_NAME, choos
 
 
 def rank_backends(gpus: Sequence[Gpu], *, has_engine: bool, has_rocm: bool) -> list[str]:
-    """Return the backends to try, the best first. `cpu` is omitted if the machine has a GPU and a working engine."""
+    """Return the llama.cpp backends to try, the best first. `has_engine` says that a working build is installed."""
     if sys.platform == "darwin":
         return ["metal"]
     visible = [gpu for gpu in gpus if not gpu.is_hidden]
     backends = list[str]()
-    if any(gpu.uuid for gpu in visible):  # Only NVIDIA's own driver reports one.
+    if any(gpu.uuid for gpu in visible):  # Only NVIDIA's own driver reports a UUID.
         backends.append("cuda")
     if has_rocm and any(gpu.vendor == "AMD" for gpu in visible):
         backends.append("rocm")
     if visible:
         backends.append("vulkan")
-    if not visible or not has_engine:
+    if not visible or not has_engine:  # On a machine with a GPU, never replace a working build with a CPU-only one.
         backends.append("cpu")
     return backends
 
@@ -54,42 +54,45 @@ class Installer:
         self._source: ReleaseSource | Path = Path()
 
     def select_release(self, tag: str, mirror: str | None, backend: str) -> list[Package]:
-        """Return the packages to try, in order."""
+        """Make release `tag` the source, and return its packages for `backend`, or for each suitable one if `auto`.
+
+        The packages are in the order to try them. Raises NotFoundError if the release has none.
+        """
         self._source = ReleaseSource(tag, mirror, self._console.info)
-        offered = self._source.fetch_packages()
+        release_packages = self._source.fetch_packages()
         backends = [backend]
         if backend == AUTO:
             build = choose_build(AUTO)
-            # Unlike CUDA's, the ROCm archive has no runtime.
+            # The ROCm archive, unlike the CUDA one, needs a runtime that is already installed.
             has_rocm = Path("/opt/rocm").is_dir() or find_library("amdhip64") is not None
             backends = rank_backends(list_gpus(), has_engine=build is not None and not build.fault, has_rocm=has_rocm)
         packages = list[Package]()
         for name in backends:
-            matches = [package for package in offered if name in (package.backend, package.variant)]
+            matches = [package for package in release_packages if name in (package.backend, package.variant)]
             if matches:
                 packages.append(matches[0])
         if not packages:
-            available = ", ".join(package.variant for package in offered) or "none"
+            available = ", ".join(package.variant for package in release_packages) or "none"
             message = f"the release {tag} has no {backends[0]!a} build for this machine; it has: {available}"
             raise NotFoundError(message, "exo engine install --help")
         return packages
 
     def select_archive(self, archive: Path) -> Package:
-        """Return the package of an archive on disk, verified if the release's metadata lies beside it."""
+        """Make a local archive the source and return its package. Verify it if the release's metadata is beside it."""
         self._source = archive.absolute().parent
         metadata = archive.parent / METADATA_FILE
         if not archive.exists():
             raise NotFoundError(f"--archive: {archive} does not exist", f"ls {quote(archive.parent)}")
         try:
             package = read_local_package(archive)
-            published = parse_assets(metadata.read_bytes(), str(metadata)) if metadata.exists() else None
+            published_assets = parse_assets(metadata.read_bytes(), str(metadata)) if metadata.exists() else None
         except OSError as error:
             raise path_error(Path(error.filename or archive), error, "cannot read") from None
         for asset in package.assets:
-            if published is None:
+            if published_assets is None:
                 self._console.info(f"warning: no {METADATA_FILE} to verify {asset.name}; its SHA-256 is {asset.sha256}")
             else:
-                verify_asset(asset, published)
+                verify_asset(asset, published_assets)
         return package
 
     def describe(self, packages: Sequence[Package]) -> Iterator[str]:
@@ -100,27 +103,30 @@ class Installer:
             yield from (f"  {location}/{asset.name} ({format_bytes(asset.size_bytes)})" for asset in package.assets)
 
     def install_first(self, packages: Sequence[Package], builds: InstalledBuilds) -> None:
-        """Activate the first package that passes its check. A failed download ends the search."""
-        causes = list[str]()
+        """Install and activate the first package that passes the self-test. Raises FailedError if none does.
+
+        A download error is raised at once, without trying the remaining packages.
+        """
+        failures = list[str]()
         for package in packages:
-            if causes:
-                self._console.info(f"warning: {causes[-1]}")
+            if failures:  # Say why the previous package was skipped.
+                self._console.info(f"warning: {failures[-1]}")
             folder = builds.folder / package.folder_name
             try:
                 if folder.exists():
                     self._check(package, folder)
                 else:
-                    create_once(folder, partial(self._create, package))
+                    create_once(folder, partial(self._unpack_and_check, package))
             except UnfitBuildError as error:
-                causes.append(f"the {package.variant} build does not work here: {error}")
+                failures.append(f"the {package.variant} build does not work here: {error}")
                 continue
             builds.activate(folder.name)
             self._console.success(f"installed llama.cpp {package.tag} for {package.variant}")
             self._console.data(str(folder / SERVER_NAME))
             return
-        raise FailedError(f"the engine is unchanged: {'; '.join(causes)}", *_suggest_remedies(packages, builds))
+        raise FailedError(f"the engine is unchanged: {'; '.join(failures)}", *_suggest_remedies(packages, builds))
 
-    def _create(self, package: Package, folder: Path) -> None:
+    def _unpack_and_check(self, package: Package, folder: Path) -> None:
         """Download the package's archives if they are remote, unpack them into `folder` and test the build."""
         folder.mkdir()
         downloads = folder.with_name("downloads")
@@ -146,6 +152,7 @@ class Installer:
 
 
 def _suggest_remedies(packages: Sequence[Package], builds: InstalledBuilds) -> Iterator[str]:
+    """Yield hints on what to try after every package has failed its check."""
     if any((builds.folder / package.folder_name).exists() for package in packages):
         yield Hint("exo engine uninstall && exo engine install", "if the installed files are damaged")
     yield Hint("exo doctor", "checks the GPUs and their drivers")

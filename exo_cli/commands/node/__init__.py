@@ -31,7 +31,7 @@ def list_nodes(
     """List the nodes of the cluster."""
     host = Host.of(ctx)
     if watch:
-        watch_resource(host, views.NODE, "nodes", reconnect_timeout)
+        watch_resource(host, views.NODE, "nodes", reconnect_timeout)  # does not return
     host.show_list(views.NODE, host.call(rpc.nodes()), "no nodes")
 
 

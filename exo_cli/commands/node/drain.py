@@ -47,7 +47,7 @@ def drain(
 
 
 def _on_drain_event(host: Host, event: rpc.ProgressEvent) -> None:
-    """Show a drain's progress. Once the node is cordoned, say so, and say on Ctrl-C that it stays cordoned."""
+    """Show a drain's progress. Once the node is cordoned, announce that, and make Ctrl-C say that it stays so."""
     if event.get("type") == "cordoned":
         name = sanitize(str((event.get("item") or {}).get("node_id")))
         host.interrupt_message = (

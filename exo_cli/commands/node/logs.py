@@ -49,17 +49,18 @@ def logs(
         log_lines = _stream_node_logs(host, node, lines, follow)
     else:
         log_lines = _read_local_logs(host, lines, follow)
-    if not host.allows_summary and not follow:
+    is_plain_text = host.allows_summary
+    if not is_plain_text and not follow:
         host.show_list(LOG_LINE, {"items": [_parse_log_line(line) for line in log_lines]})
         return
     for line in log_lines:
-        if host.allows_summary:
+        if is_plain_text:
             host.console.text(f"{line}\n")
         elif host.format is Format.JSON:  # a single JSON document cannot be streamed
             host.show_json_lines([_parse_log_line(line)])
         else:
             host.show_list(LOG_LINE, {"items": [_parse_log_line(line)]})
-            host.headers = False
+            host.headers = False  # Print the header only above the first line.
 
 
 def _parse_log_line(line: str) -> documents.LogLine:
@@ -81,7 +82,7 @@ def _stream_node_logs(host: Host, node: str | None, count: int, follow: bool) ->
 
 
 def _read_local_logs(host: Host, count: int, follow: bool) -> Iterator[str]:
-    """Yield lines from the local log file, which works even if the node is stopped."""
+    """Yield the last `count` lines of the local log file, and with `follow` each new one. Needs no running node."""
     from exo_cli.engine.system.filesystem.log_files import read_lines_after  # imported lazily for start-up time
 
     path = host.paths.output()

@@ -159,7 +159,7 @@ ApiKeyFileOption = Annotated[
 
 def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
     """Build validated node options from the parameters of `exo node start`. Raises UsageError."""
-    lends_nothing = _is_zero_size(params.get("max_memory"))
+    has_zero_memory = _is_zero_size(params.get("max_memory"))  # --max-memory 0 means --client
     options = NodeOptions(
         listen=params["listen"],
         advertise=params["advertise"],
@@ -174,8 +174,8 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         trust_remote_code=params["trust_remote_code"],
         trust_local_users=params.get("trust_local_users", False),
         prefix_cache_bytes=parse_prefix_cache_size(params["save_prefixes"]),
-        max_memory_bytes=None if lends_nothing else parse_max_memory(params.get("max_memory")),
-        client=lends_nothing or params.get("client", False),
+        max_memory_bytes=None if has_zero_memory else parse_max_memory(params.get("max_memory")),
+        client=has_zero_memory or params.get("client", False),
         cpu_dtype=params["cpu_dtype"],
         votes=params["vote"],
         strict=params.get("strict", False),
@@ -199,7 +199,10 @@ def _is_zero_size(text: str | None) -> bool:
 
 
 def collect_typed_options(ctx: Any) -> JsonObject:
-    """Return the node options on the command line, in a form that also works in another directory and PATH."""
+    """Return the node options that the user typed on the command line, as opposed to defaults or config.
+
+    Paths are made absolute, so that the options also work from another directory and with another PATH.
+    """
     typed: JsonObject = {}
     for name in (*REMEMBERED_TYPES, *ONE_OFF_OPTIONS):
         if name in ctx.params and ctx.get_parameter_source(name).name == "COMMANDLINE":
@@ -218,9 +221,9 @@ def collect_typed_options(ctx: Any) -> JsonObject:
 
 
 def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
-    """Return the remembered options, or none if the command line replaces them. Raises ExoError.
+    """Return the options remembered from the last start, and print which are used or dropped. Raises ExoError.
 
-    Report which remembered options are used or dropped.
+    Return {} if the command line replaces them: with --reset, or with any `typed` option that is itself remembered.
     """
     is_replaced = reset or without_one_offs(typed)
     if not is_replaced:
@@ -236,7 +239,10 @@ def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
 
 @contextmanager
 def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
-    """Rewrite an error's `exo node start` hints, which would replace all options, to `exo node restart` hints."""
+    """If the node has other options to keep, rewrite an error's `exo node start` hints to `exo node restart`.
+
+    A start would replace all remembered options, while a restart changes only those that are given.
+    """
     try:
         yield
     except ExoError as error:
@@ -247,7 +253,7 @@ def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
 
 
 def _resolve_llama_server(setting: str | None) -> str | None:
-    """Make a program's path absolute, since a service has another PATH and working directory. Raises UsageError."""
+    """Make a --llama-server path absolute, as a service has another PATH and working directory. Raises UsageError."""
     from exo_cli.engine.system.software.llama_server import AUTO, WHEEL, locate_program
 
     if not setting:
@@ -258,7 +264,7 @@ def _resolve_llama_server(setting: str | None) -> str | None:
 
 
 def _resolve_key_file(file: str | None) -> str | None:
-    """Make the path absolute. An empty one, as from an unset variable, must not turn authentication off."""
+    """Return --api-key-file as an absolute path. Reject "": an unset variable must not turn authentication off."""
     if file == "":
         raise UsageError("--api-key-file is empty", "exo node start --api-key-file FILE")
     return file and str(Path(file).absolute())
@@ -307,7 +313,7 @@ def check_node_options(options: NodeOptions) -> None:
         _check_interface(interface, "--interface")
     _check_preferred_links(options)
     _check_serve_address(options.serve)
-    if options.name is not None and (error := _validate_name(options.name)):
+    if options.name is not None and (error := _find_name_error(options.name)):
         raise UsageError(f"--name {error}", "exo node start --name desk")
     if options.record is not None:
         from exo_cli.engine.node.recorder import check_recording_path
@@ -329,7 +335,7 @@ def check_node_options(options: NodeOptions) -> None:
 
 
 def check_devices(options: NodeOptions) -> None:
-    """Raise the UsageError with which a node in the background would exit."""
+    """Raise UsageError for a bad --device or --llama-server path, before a background node would exit over it."""
     if options.devices or os.sep in (options.llama_server or ""):
         from exo_cli.engine.system.gpu.device_inventory import discover_devices
 
@@ -337,6 +343,7 @@ def check_devices(options: NodeOptions) -> None:
 
 
 def _check_serve_address(address: str | None) -> None:
+    """Raise UsageError unless --serve is unset, `off`, PORT, HOST:PORT or [IPv6]:PORT."""
     if address is None or address == SERVE_OFF:
         return
     match = re.fullmatch(r"(?:[\w.-]+:|\[[0-9a-fA-F:.]+\]:)?([0-9]{1,5})", address, re.ASCII)
@@ -347,7 +354,8 @@ def _check_serve_address(address: str | None) -> None:
 
 def _check_preferred_links(options: NodeOptions) -> None:
     """Raise UsageError if `--prefer-link` names an unknown interface, or if the node has only one address."""
-    has_one_address = options.advertise or (options.listen and not options.listen.startswith(("0.0.0.0:", "[::]:")))
+    listens_on_one_address = options.listen and not options.listen.startswith(("0.0.0.0:", "[::]:"))
+    has_one_address = options.advertise or listens_on_one_address
     for interface in options.preferred_links:
         _check_interface(interface, "--prefer-link")
         if has_one_address:
@@ -373,7 +381,7 @@ def _check_interface(interface: str, option: str) -> None:
         )
 
 
-def _validate_name(name: str) -> str | None:
+def _find_name_error(name: str) -> str | None:
     """Return what is wrong with a node name, or None if it is valid."""
     if not name.strip():
         return "is empty"
@@ -388,7 +396,10 @@ _START_ONLY_PARAMS = {"ctx", "detach", "solo", "check", "output"}
 
 
 def with_node_options(command: Callable[..., None], start: Callable[..., None], omitted: str) -> Callable[..., None]:
-    """Extend a command with the options of `start`, except `omitted`. The command reads them from `ctx.params`."""
+    """Wrap `command` so that Typer also gives it the node options of `start`, except the one named `omitted`.
+
+    The wrapper passes on only the command's own parameters. The command reads the others from `ctx.params`.
+    """
     own_params = inspect.signature(command).parameters
     start_params = inspect.signature(start).parameters
     node_params = [param for name, param in start_params.items() if name not in {*_START_ONLY_PARAMS, omitted}]

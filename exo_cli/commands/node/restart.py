@@ -59,49 +59,56 @@ def restart(
     For the local node, options of exo node start are added to the remembered ones.
     """
     host = Host.of(ctx)
-    typed = collect_typed_options(ctx)
+    cli_options = collect_typed_options(ctx)
     reset = ctx.params["reset"]
-    query = node and node.removeprefix("node/")
+    node_selector = node and node.removeprefix("node/")
     is_local = host.selected_endpoint is None
-    is_local_by_default = is_local and query is None
-    with suggest_restart(has_other_options=bool(typed)):
+    is_local_by_default = is_local and node_selector is None
+
+    # Reject invalid option changes before anything is stopped.
+    with suggest_restart(has_other_options=bool(cli_options)):
         parse_node_options(ctx.params)
     _warn_about_ignored_settings(ctx)
-    if query is not None and (typed or reset):
-        _check_is_own_node(host, query, typed, reset=reset)
-    if is_local and (reset or without_one_offs(typed)):
-        _check_no_service(host, typed, reset=reset)
-        _check_server(host, typed, reset=reset)
+    if node_selector is not None and (cli_options or reset):
+        _check_is_own_node(host, node_selector, cli_options, reset=reset)
+    changes_remembered_options = reset or without_one_offs(cli_options)
+    if is_local and changes_remembered_options:
+        _check_no_service(host, cli_options, reset=reset)
+        _check_server(host, cli_options, reset=reset)
+
+    # Ask the node to restart itself, or start it if it is the local node and is stopped.
     client = connect_if_running() if is_local_by_default else host.connect()
     if client is None:
-        _start_stopped(ctx, _merge_with_remembered(host, typed, reset=reset))
+        _start_stopped_node(ctx, _merge_with_remembered(host, cli_options, reset=reset))
         return
     with client:
         try:
-            old = _request_restart(client, query, typed, reset=reset)
+            target = _request_restart(client, node_selector, cli_options, reset=reset)
         except UsageError as error:
             is_older_local_node = is_local_by_default and error.message.startswith("unknown method")
             if not is_older_local_node:
                 raise
-            _replace_older_node(ctx, client, typed, reset=reset)
+            _replace_older_node(ctx, client, cli_options, reset=reset)
             return
-        is_connected = old["node_id"] == client.hello.get("node_id")
-    host.console.progress(f"restarting the node, pid {old['pid']}")
-    mismatch = wait_for_restart(host.endpoint, old, timeout, host.console.info, is_local=is_local and is_connected)
+        is_connected = target["node_id"] == client.hello.get("node_id")  # The node that we talk to is restarting.
+
+    host.console.progress(f"restarting the node, pid {target['pid']}")
+    mismatch = wait_for_restart(host.endpoint, target, timeout, host.console.info, is_local=is_local and is_connected)
     host.console.end_progress()
     if mismatch:
         host.console.info(f"warning: {sanitize(mismatch)}; it rejoins once all nodes run the same version")
     elif is_connected:
         _describe_restarted(host, host.call(rpc.node())["item"], is_local=is_local)
-    host.console.data(f"restarted {sanitize(old['node_id'])}")
+    host.console.data(f"restarted {sanitize(target['node_id'])}")
 
 
-def _merge_with_remembered(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
+def _merge_with_remembered(host: Host, cli_options: JsonObject, *, reset: bool) -> JsonObject:
     remembered = {} if reset else read_options(host.paths)
-    return merge_options(remembered, typed)
+    return merge_options(remembered, cli_options)
 
 
 def _warn_about_ignored_settings(ctx: typer.Context) -> None:
+    """Warn about node options configured under `node.restart`. Only those under `node.start` take effect."""
     host = Host.of(ctx)
     for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
         if source := get_settings(ctx).sources.get(name):
@@ -122,29 +129,30 @@ def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
         host.console.hint(Hint("exo node stop && exo node start --detach", "to switch to this one"))
 
 
-def _request_restart(client: Client, query: str | None, typed: JsonObject, *, reset: bool) -> rpc.Restarting:
-    deadline_seconds = rpc.RESTART_CHECK_SECONDS + 15.0
-    if not typed and not reset:
-        return client.call(rpc.restart_node(node_id=query), deadline_seconds=deadline_seconds)
-    return client.call(rpc.reconfigure_node(options=typed, reset=reset), deadline_seconds=deadline_seconds)
+def _request_restart(client: Client, selector: str | None, cli_options: JsonObject, *, reset: bool) -> rpc.Restarting:
+    """Ask a node to restart. With new options or `reset`, that is the connected node, which also reconfigures."""
+    deadline_seconds = rpc.RESTART_CHECK_SECONDS + 15.0  # The node first checks that it would start again.
+    if not cli_options and not reset:
+        return client.call(rpc.restart_node(node_id=selector), deadline_seconds=deadline_seconds)
+    return client.call(rpc.reconfigure_node(options=cli_options, reset=reset), deadline_seconds=deadline_seconds)
 
 
-def _check_is_own_node(host: Host, query: str, typed: JsonObject, *, reset: bool) -> None:
-    """Raise UsageError unless `query` names the connected node, the only one whose options may change."""
+def _check_is_own_node(host: Host, node_selector: str, cli_options: JsonObject, *, reset: bool) -> None:
+    """Raise UsageError unless the selector names the connected node, the only one whose options may change."""
     with host.connect() as client:
-        node_id = client.call(rpc.node(node_id=query))["item"]["node_id"]
+        node_id = client.call(rpc.node(node_id=node_selector))["item"]["node_id"]
         if node_id != client.hello.get("node_id"):
             flags = ["--reset"] if reset else []
-            hint = shlex.join(["exo", "node", "restart", *flags, *to_arguments(typed)])
+            hint = shlex.join(["exo", "node", "restart", *flags, *to_arguments(cli_options)])
             raise UsageError("a node's options can only be changed on its own machine", Hint(hint, "on that machine"))
 
 
-def _check_no_service(host: Host, typed: JsonObject, *, reset: bool) -> None:
+def _check_no_service(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
     """Raise ConflictError if a service is installed, whose next start would undo a change of options."""
     service = find_service(host)
     if service is None:
         return
-    options = without_one_offs(_merge_with_remembered(host, typed, reset=reset))
+    options = without_one_offs(_merge_with_remembered(host, cli_options, reset=reset))
     command = ["exo", "node", "service", "install"]
     if isinstance(service, LaunchDaemonService):
         command.append("--system")
@@ -154,14 +162,15 @@ def _check_no_service(host: Host, typed: JsonObject, *, reset: bool) -> None:
     raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
 
 
-def _check_server(host: Host, typed: JsonObject, *, reset: bool) -> None:
-    merged = _merge_with_remembered(host, typed, reset=reset)
+def _check_server(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
+    """Raise ExoError if a new --serve or --api-key-file cannot work together with the remembered options."""
+    merged = _merge_with_remembered(host, cli_options, reset=reset)
     options = NodeOptions(serve=merged.get("serve"), api_key_file=merged.get("api_key_file"))
     with suggest_restart(has_other_options=True):
-        check_typed_server(host, options, typed)
+        check_typed_server(host, options, cli_options)
 
 
-def _start_stopped(ctx: typer.Context, options: JsonObject) -> None:
+def _start_stopped_node(ctx: typer.Context, options: JsonObject) -> None:
     """Start the stopped local node through its service, or else in the background with `options`."""
     host = Host.of(ctx)
     if (service := find_service(host)) is None:
@@ -171,19 +180,23 @@ def _start_stopped(ctx: typer.Context, options: JsonObject) -> None:
         parsed = parse_node_options(ctx.params | without_one_offs(options))
         start_detached(host, parsed, ["--reset", *to_arguments(options)])
         return
-    if one_offs := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
-        hint = f"exo node restart && exo node restart {format_options(one_offs)}"
+    # A service cannot be given options that apply to one start only, such as --peer.
+    if single_start_options := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
+        hint = f"exo node restart && exo node restart {format_options(single_start_options)}"
         raise ConflictError(f"the service in {service.file} is stopped, and starts only with its own options", hint)
     service.start(changed=True)
     host.console.info(f"started the service defined in {service.file}")
 
 
-def _replace_older_node(ctx: Any, client: Client, typed: JsonObject, *, reset: bool) -> None:
-    """Stop a node whose release cannot restart itself or remember options, and start it with the same command line."""
+def _replace_older_node(ctx: Any, client: Client, cli_options: JsonObject, *, reset: bool) -> None:
+    """Restart a local node whose version has no restart RPC, by stopping it and starting a new process.
+
+    That version does not remember options either, so they are parsed from its process's command line, unless `reset`.
+    """
     import psutil
 
     host = Host.of(ctx)
-    given = {}
+    old_options = {}
     try:
         argv = psutil.Process(client.hello["pid"]).cmdline()
         arguments = argv[argv.index("start") + 1 :]
@@ -192,7 +205,7 @@ def _replace_older_node(ctx: Any, client: Client, typed: JsonObject, *, reset: b
     if not reset:
         start_command = ctx.parent.command.commands["start"]
         with start_command.make_context("start", arguments, parent=ctx.parent) as start_ctx:
-            given = without_one_offs(collect_typed_options(start_ctx))
+            old_options = without_one_offs(collect_typed_options(start_ctx))
     stop_node(client, 30.0, host.console.progress)
     host.console.end_progress()
-    _start_stopped(ctx, merge_options(given, typed))
+    _start_stopped_node(ctx, merge_options(old_options, cli_options))

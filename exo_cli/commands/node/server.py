@@ -15,8 +15,9 @@ from exo_cli.engine.system.waits import waiting_for
 def check_typed_server(
     host: Host, options: NodeOptions, typed: JsonObject, node_command: str = "exo node start"
 ) -> None:
-    """Raise ExoError if the user has just asked for a server that cannot start. A remembered one is only retried.
+    """Raise ExoError if --serve or --api-key-file is among the `typed` (command-line) options and cannot work.
 
+    A server that comes only from remembered options is not checked, since the node starts anyway and retries it.
     The error's hints name `node_command`.
     """
     if typed.keys().isdisjoint({"serve", "api_key_file"}):
@@ -26,12 +27,14 @@ def check_typed_server(
             host.console.info("warning: --api-key-file has no effect without --serve")
         return
     address, colon, port = str(options.serve).rpartition(":")
-    if _find_running_url().endswith(f":{port}"):  # The node will free that port, so check with any free one.
+    # If the running node's server has the port, a restart will free it. Check with port 0 (any free port) instead.
+    if _find_running_url().endswith(f":{port}"):
         options = replace(options, serve=f"{address}{colon}0")
     check_server(options, host.paths, node_command)
 
 
 def _find_running_url() -> str:
+    """Return the URL of the local node's HTTP server, or "" if there is no node or no server."""
     if (client := connect_if_running()) is None:
         return ""
     with client:

@@ -65,12 +65,13 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     needs neither, and still runs as you.
     """
     host = Host.of(ctx)
-    typed = collect_typed_options(ctx)
+    cli_options = collect_typed_options(ctx)
     reset = ctx.params["reset"]
-    options = parse_node_options(ctx.params | recall_options(host, typed, reset=reset))
+    options = parse_node_options(ctx.params | recall_options(host, cli_options, reset=reset))
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
     check_devices(options)
+
     reset_flag = ["--reset"] if reset else []
     spec = build_service_spec(host.paths, [*reset_flag, *_pin_llama_server(options).argv], os.environ)
     service = create_service(sys.platform, spec, os.environ, system=system)
@@ -84,11 +85,12 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     if show:
         host.console.text(service.content.decode())
         return
-    if not service.file.exists():
+
+    if not service.file.exists():  # a first installation, not an update
         if (installed := find_installed_service(sys.platform, spec, os.environ)) is not None:
             raise ConflictError(f"a service is already defined in {installed.file}", "exo node service uninstall")
         check_no_node_running()  # a manually started node would hold the lock
-    check_typed_server(host, options, typed, "exo node service install")
+    check_typed_server(host, options, cli_options, "exo node service install")
     is_new = install_service(service)
     host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
     if options.serves_http:
@@ -117,7 +119,7 @@ def _pin_llama_server(options: NodeOptions) -> NodeOptions:
     """Replace `auto` with the path of the llama-server on this shell's PATH, since a service has another PATH."""
     from exo_cli.engine.system.software.llama_server import choose_build, find_installed_program
 
-    if find_installed_program():  # The service finds that by itself, and must follow an upgrade.
+    if find_installed_program():  # A build from `exo engine install` needs no PATH, and pinning would miss upgrades.
         return options
     build = choose_build(options.llama_server)
     if build and build.program and not build.fault:

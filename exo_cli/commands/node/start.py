@@ -115,30 +115,31 @@ def start(
     the node accepts only local connections.
     """
     host = Host.of(ctx)
-    typed = collect_typed_options(ctx)
-    remembered = {} if solo else recall_options(host, typed, reset=reset)
+    cli_options = collect_typed_options(ctx)
+    # --solo starts a temporary node for one command, which neither uses nor changes the remembered options.
+    remembered = {} if solo else recall_options(host, cli_options, reset=reset)
     with suggest_restart(has_other_options=bool(remembered)):
         options = parse_node_options(ctx.params | remembered)
         if detach:
             check_no_node_running()
-            check_typed_server(host, options, typed)
+            check_typed_server(host, options, cli_options)
             reset_flag = ["--reset"] if reset else []
-            start_detached(host, options, [*reset_flag, *to_arguments(typed)])
+            start_detached(host, options, [*reset_flag, *to_arguments(cli_options)])
             return
         from exo_cli.engine.node.node import run_node
 
-        if check:  # a node is about to restart with these options
+        if check:  # Only validate the options, for a running node that is about to restart with them.
             check_devices(options)
             return
-        given = remembered | without_one_offs(typed)
+        options_to_remember = remembered | without_one_offs(cli_options)
 
         def on_ready(info: rpc.Node) -> None:
             if not solo:
-                _remember_options(host, given)
+                _remember_options(host, options_to_remember)
             _print_ready(host, info)
 
         host.interrupt_message = "stopped"
-        run_node(options, on_ready, given)
+        run_node(options, on_ready, options_to_remember)
 
 
 def _remember_options(host: Host, options: JsonObject) -> None:
@@ -158,25 +159,25 @@ def _print_ready(host: Host, info: rpc.Node) -> None:
 
 
 def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> None:
-    """Start a background node with `arguments`, and print its details.
+    """Start a background node with the command-line `arguments`, and print its details and warnings.
 
-    `options` is what the node will make of those arguments, the settings and the remembered options.
+    `options` are the effective options, including config and remembered ones. They serve only to check the devices.
     """
     check_devices(options)
-    item = start_detached_node(host.paths.output(), *arguments)
+    node = start_detached_node(host.paths.output(), *arguments)
     warn_if_logout_isolates(host.paths, host.console.info)
-    for address, reason in item["peer_errors"].items():
+    for address, reason in node["peer_errors"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
-    if item.get("chaos"):
-        host.console.info(f"warning: --chaos {item['chaos']} is on: this node drops or delays messages")
+    if node.get("chaos"):
+        host.console.info(f"warning: --chaos {node['chaos']} is on: this node drops or delays messages")
     if host.allows_summary:
-        _print_ready(host, item | {"log_dir": None})
-    fields: JsonObject = {key: item.get(key) for key in _STARTUP_FIELDS}
-    if "server" in item:
+        _print_ready(host, node | {"log_dir": None})
+    fields: JsonObject = {key: node.get(key) for key in _STARTUP_FIELDS}
+    if "server" in node:
         with Client(local_endpoint()) as client:
             fields["server"] = report_server(host, client)
     if host.allows_summary:
-        host.console.data(f"{item['node_id']} {item['pid']}")
+        host.console.data(f"{node['node_id']} {node['pid']}")
     else:
         host.show_item(views.NODE, {"item": fields})
 

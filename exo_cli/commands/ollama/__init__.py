@@ -39,7 +39,7 @@ class CommandRunner(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One use of an alias."""
+    """One invocation of an alias. `run(name, *args)` runs a built-in exo command."""
 
     host: Host
     run: CommandRunner
@@ -47,21 +47,21 @@ class Call:
 
 
 def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
-    """Run the alias that `ctx` names, with the unparsed `ctx.args`."""
+    """Run the Ollama command that `ctx` names: split `ctx.args`, handle --help and usage errors, call its handler."""
     host = Host.of(ctx)
     name = str(ctx.info_name)
     alias = ALIAS_SPECS[name]
     arguments = split_arguments(name, ctx.args, alias.options)
-    if not {"-h", "--help"}.isdisjoint(arguments.options):
+    if "-h" in arguments.options or "--help" in arguments.options:
         host.console.data(f"Usage: exo {name} {alias.usage}\n\n  {alias.summary}")
         host.console.data(f"\n  Also accepts the options in: exo {ALIASES[name]} --help")
         return
     if len(arguments.positional) not in alias.n_arguments:
         hints = ["exo ps", Hint("exo node stop", "stops the node")] if name == "stop" else [f"exo {name} --help"]
-        required_usage = alias.usage.partition(" [-")[0]
+        required_usage = alias.usage.partition(" [-")[0]  # without the optional flags
         raise UsageError(f"usage: exo {name} {required_usage}", *hints)
     flags = [word.partition("=")[0] for word in arguments.options]
-    if "--endpoint" in flags:  # The alias queries the node before the command parses this.
+    if "--endpoint" in flags:  # Apply it now: a handler may query the node before the built-in command parses it.
         index = flags.index("--endpoint")
         _, _, inline_value = arguments.options[index].partition("=")
         select_endpoint(ctx, inline_value or arguments.options[index + 1])
@@ -72,28 +72,31 @@ def _run(call: Call) -> None:
     """Translate `ollama run` to `exo chat`, or to `exo embed` for embeddings, or to `exo place` for an empty prompt."""
     arguments = call.arguments
     model, *prompt = arguments.positional
-    options = list(arguments.options)
+    exo_options = list(arguments.options)
     ollama_options = arguments.own
-    if "--dimensions" in ollama_options or "--truncate" in ollama_options:
+    has_embedding_options = "--dimensions" in ollama_options or "--truncate" in ollama_options
+    if has_embedding_options:
         if "--dimensions" in ollama_options:
-            options.append(f"--dimensions={ollama_options['--dimensions']}")
+            exo_options.append(f"--dimensions={ollama_options['--dimensions']}")
         if ollama_options.get("--truncate") == "false":
-            options.append("--no-truncate")
+            exo_options.append("--no-truncate")
         texts = [" ".join(prompt)] if prompt else []
-        call.run("embed", f"--model={model}", *options, "--", *texts)
+        call.run("embed", f"--model={model}", *exo_options, "--", *texts)
         return
+
     if "--keepalive" in ollama_options:
-        options.append(f"--keep-alive={_translate_keep_alive(ollama_options['--keepalive'])}")
+        exo_options.append(f"--keep-alive={_translate_keep_alive(ollama_options['--keepalive'])}")
     if prompt == [""] and not _has_piped_input():  # Ollama's way to load a model
-        call.run("place", *options, "--", model)
+        call.run("place", *exo_options, "--", model)
         return
-    if think := ollama_options.get("--think"):
-        options.append({"true": "--think", "false": "--no-think"}.get(think, f"--reasoning-effort={think}"))
-    switches = {"--verbose": "--stats", "--nowordwrap": "--raw", "--hidethinking": "--hide-thinking"}
-    options += [flag for ollama_flag, flag in switches.items() if arguments.is_on(ollama_flag)]
+
+    if think := ollama_options.get("--think"):  # true, false or an effort level
+        exo_options.append({"true": "--think", "false": "--no-think"}.get(think, f"--reasoning-effort={think}"))
+    exo_flags = {"--verbose": "--stats", "--nowordwrap": "--raw", "--hidethinking": "--hide-thinking"}
+    exo_options += [flag for ollama_flag, flag in exo_flags.items() if arguments.is_on(ollama_flag)]
     try:
-        call.run("chat", f"--model={model}", *options, "--", *prompt)
-    except UsageError as error:
+        call.run("chat", f"--model={model}", *exo_options, "--", *prompt)
+    except UsageError as error:  # If the model turns out to be an embedding model, embed the prompt instead.
         is_embedding_model = error.details.get("capabilities") == ["embedding"]
         if not is_embedding_model or _has_piped_input() or not prompt:
             raise
@@ -132,29 +135,33 @@ _SHOW_OPTIONS = {
 
 
 def _show(call: Call) -> None:
-    """Translate `ollama show`: print one part of a preset as Ollama does, or else run `exo models show`."""
+    """Translate `ollama show` to `exo models show`.
+
+    --system, --parameters or --modelfile selects one part of a preset. That part is printed as Ollama prints it, unless
+    an output format was requested.
+    """
     [model] = call.arguments.positional
     options = call.arguments.options
     for flag in call.arguments.own:
-        if flag not in _SHOW_OPTIONS:
+        if flag not in _SHOW_OPTIONS:  # --template or --license
             hint = f'ls "$(exo models path {quote(model)})"'
             raise UsageError(f"{flag}: a model's {flag.removeprefix('--')} is among its files", hint)
-    parts = [flag for flag in call.arguments.own if flag != "--verbose" and call.arguments.is_on(flag)]
-    if len(parts) > 1:
-        raise UsageError(f"{parts[0]} cannot be used with {parts[1]}", f"exo show {quote(model)} --modelfile")
+    part_flags = [flag for flag in call.arguments.own if flag != "--verbose" and call.arguments.is_on(flag)]
+    if len(part_flags) > 1:
+        raise UsageError(f"{part_flags[0]} cannot be used with {part_flags[1]}", f"exo show {quote(model)} --modelfile")
     has_format = call.host.json_output or any(word.startswith(("-o", "--output", "--fields")) for word in options)
-    if parts and not has_format:
+    if part_flags and not has_format:
         console = call.host.console
         if isinstance(console.out, io.TextIOWrapper) and not console.on_terminal:
             console.out.reconfigure(encoding="utf-8")  # Input files are read as UTF-8 in any locale.
-        console.text(_format_part(call.host, model, parts[0]))
+        console.text(_format_part(call.host, model, part_flags[0]))
     else:
-        selection = _SHOW_OPTIONS[parts[0]] if parts else []
+        selection = _SHOW_OPTIONS[part_flags[0]] if part_flags else []
         call.run("models", "show", *selection, *options, "--", model)
 
 
 def _format_part(host: Host, model: str, flag: str) -> str:
-    """Format a part of a preset as `create` or `--system-file` reads it."""
+    """Return a preset's --system, --modelfile or --parameters text, which `--system-file` or `exo create` can read."""
     from exo_cli.commands.models import find_model
     from exo_cli.config.modelfile import format_modelfile, format_parameters
 
@@ -166,14 +173,15 @@ def _format_part(host: Host, model: str, flag: str) -> str:
 
 
 def _find_instances(host: Host, name: str) -> list[str]:
+    """Return the IDs of the instances that match a model name, or else of those that serve a preset of that name."""
     reply = list_instances(host, name)
     return reply.get("matches") or [item["instance_id"] for item in reply["items"] if name in item.get("presets", ())]
 
 
 def _find_instances_of_files(host: Host, name: str) -> list[str]:
-    """Return the instances of a stored model, whether they were placed by its name or by its path."""
+    """Return the IDs of the instances that use a stored model's files, whether placed by its name or by its path."""
     names = [name]
-    stored = _find_stored(host, name)
+    stored = _find_stored_model(host, name)
     if stored and stored.get("source") != "preset":  # A preset's path is that of its base model.
         names += filter(None, (stored["model"], stored.get("path")))
     instance_ids = list[str]()
@@ -182,7 +190,7 @@ def _find_instances_of_files(host: Host, name: str) -> list[str]:
     return list(dict.fromkeys(instance_ids))
 
 
-def _find_stored(host: Host, name: str) -> rpc.Model | None:
+def _find_stored_model(host: Host, name: str) -> rpc.Model | None:
     return next(iter(call_model_rpc(host, rpc.models(model=name))["items"]), None)
 
 
@@ -203,9 +211,10 @@ def _for_each_model(action: Callable[[Call, str], None]) -> Callable[[Call], Non
 
 
 def _stop(call: Call, name: str) -> None:
+    """Delete a model's instances (`ollama stop`). Raises NotFoundError if the model is neither loaded nor stored."""
     if instance_ids := _find_instances(call.host, name) or _find_instances_of_files(call.host, name):
         call.run("delete", *call.arguments.options, *instance_ids)
-    elif _find_stored(call.host, name):
+    elif _find_stored_model(call.host, name):
         call.host.console.info(f"{name} is not loaded")
     else:
         raise NotFoundError(f"model {name!a} not found", "exo ps")
@@ -213,10 +222,10 @@ def _stop(call: Call, name: str) -> None:
 
 def _remove(call: Call, name: str) -> None:
     """Delete a model's files. If the model is in use, delete its instances and try again."""
-    if "/" not in name:
+    if "/" not in name:  # an Ollama-style name, such as llama3.2:1b
         name = name.removesuffix(":latest")
-        if ":" in name and (stored := _find_stored(call.host, name)):
-            name = stored["model"]  # Any other tag is as exact as a full name.
+        if ":" in name and (stored := _find_stored_model(call.host, name)):
+            name = stored["model"]  # `models rm` wants a full name, and a tag other than `latest` is just as exact.
     try:
         call.run("models", "rm", *call.arguments.options, "--", name)
     except ConflictError:
@@ -244,8 +253,9 @@ def _create(call: Call) -> None:
         bits_option = " --bits 8" if "8" in quantization else ""
         hint = f"exo models convert {quote(source)}{bits_option} --to {quote(target)}"
         raise UsageError("a preset cannot quantize its model", hint)
-    previous = _find_preset(call.host, name)
-    backup = previous and call.host.back_up_preset(previous)
+
+    old_preset = _find_preset(call.host, name)
+    backup = old_preset and call.host.back_up_preset(old_preset)
     call.run("models", "add", "--replace", f"--modelfile={file}", *call.arguments.options, "--", name)
     if backup:
         call.host.console.info(f"replaced the preset {name}")
@@ -256,7 +266,7 @@ def _create(call: Call) -> None:
 
 def _find_preset(host: Host, name: str) -> rpc.Model | None:
     with suppress(NotFoundError, UsageError):  # `models add` reports an invalid name.
-        item = _find_stored(host, name)
+        item = _find_stored_model(host, name)
         if item and item.get("source") == "preset" and item["model"] == name:
             return item
     return None

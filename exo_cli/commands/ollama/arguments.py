@@ -25,24 +25,26 @@ def split_arguments(alias: str, words: Sequence[str], own_options: Mapping[str, 
 
     `own_options` says whether each of Ollama's options takes a separate value.
     """
+    # Find the built-in command, such as `models pull`, in the completion table. An option's kind is None for a flag.
     command = TABLE
     for name in ALIASES[alias].split():
         command = command["commands"][name]
     takes_value = {flag: kind is not None for flag, (_, kind) in command["options"].items()} | dict(own_options)
+
     arguments = Arguments()
     remaining = iter(words)
     for word in remaining:
-        flag, has_value, value = word.partition("=")
+        flag, equals_sign, inline_value = word.partition("=")
         if word == "--":
             arguments.positional += remaining
         elif word == "-" or not word.startswith("-"):
             arguments.positional.append(word)
-        elif has_value or not takes_value.get(flag):
+        elif equals_sign or not takes_value.get(flag):  # one word: `--option=value` or a bare flag
             if flag in own_options:
-                arguments.own[flag] = value if has_value else "true"
+                arguments.own[flag] = inline_value if equals_sign else "true"
             else:
                 arguments.options.append(word)
-        else:
+        else:  # two words: `--option value`
             next_word = next(remaining, None)
             if next_word is None:
                 raise UsageError(f"option {flag!a} requires an argument", f"exo {alias} --help")

@@ -16,7 +16,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
 def list_instances(host: Host, model: str | None = None) -> rpc.InstanceList:
-    """List the instances. There are none if this machine runs no node and no other was selected."""
+    """Fetch the instances. If the default local node is not running, return an empty list instead of raising."""
     try:
         return host.call(rpc.instances(model=model))
     except UnavailableError as error:
@@ -27,13 +27,13 @@ def list_instances(host: Host, model: str | None = None) -> rpc.InstanceList:
 
 def format_processor(item: rpc.Instance) -> str:
     """Format where a model's memory is: `100% GPU`, or `48%/52% CPU/GPU`."""
-    if not (total := item.get("reserved_bytes")):
+    if not (total_bytes := item.get("reserved_bytes")):
         return "-"
-    on_gpu = item.get("gpu_bytes", 0)
-    if not 0 < on_gpu < total:
-        return "100% GPU" if on_gpu else "100% CPU"
-    percent = min(99, max(1, round(100 * on_gpu / total)))
-    return f"{100 - percent}%/{percent}% CPU/GPU"
+    gpu_bytes = item.get("gpu_bytes", 0)
+    if not 0 < gpu_bytes < total_bytes:
+        return "100% GPU" if gpu_bytes else "100% CPU"
+    gpu_percent = min(99, max(1, round(100 * gpu_bytes / total_bytes)))  # A split never shows as 0% or 100%.
+    return f"{100 - gpu_percent}%/{gpu_percent}% CPU/GPU"
 
 
 def format_expiry(item: rpc.Instance) -> str:
@@ -44,10 +44,10 @@ def format_expiry(item: rpc.Instance) -> str:
         return "forever"
     if not (expires_at := item.get("expires_at")):
         return "-"
-    seconds = datetime.fromisoformat(expires_at).timestamp() - time.time()  # noqa: TID251 - the CLI is the shell
-    for unit, length in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):
-        if seconds >= 2 * length:
-            return f"{format_count(round(seconds / length), unit)} from now"
+    seconds_left = datetime.fromisoformat(expires_at).timestamp() - time.time()  # noqa: TID251 - the CLI is the shell
+    for unit, unit_seconds in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):
+        if seconds_left >= 2 * unit_seconds:  # the largest unit that gives at least 2, so that rounding loses little
+            return f"{format_count(round(seconds_left / unit_seconds), unit)} from now"
     return "when idle"
 
 
