@@ -22,6 +22,7 @@ def main() -> int:
             pass  # fall through so that the app reports the write error
         else:
             return 0
+
     import gc
     import signal
 
@@ -43,7 +44,7 @@ def _open_missing_stdio() -> None:
     """
     import os
 
-    for fd, flags in enumerate((os.O_RDONLY, os.O_RDONLY, os.O_WRONLY)):
+    for fd, flags in enumerate((os.O_RDONLY, os.O_RDONLY, os.O_WRONLY)):  # stdin, stdout, stderr
         try:
             os.fstat(fd)
         except OSError:
@@ -58,6 +59,7 @@ def _open_missing_stdio() -> None:
 
 
 def _list_plugin_commands() -> list[tuple[str, str]]:
+    """Return the name and summary of each active plugin, for shell completion."""
     from exo_cli import plugins
 
     return [

@@ -71,7 +71,7 @@ _NODE_START_TIMEOUT_SECONDS = 60.0
 _PLAN_KEYS = frozenset(
     {"memory", "reservations", "shares", "links", "encrypted", "max_concurrent_requests", "tokens_per_second"}
 )
-"""The keys of a placed instance that do not hold for its replacement."""
+"""The keys of an instance item that describe its plan, and become stale if another instance replaces it."""
 API_VERSION = 1
 PRODUCT = f"exo/{__version__}"
 # When several targets fail, the command exits with the first of these codes that occurred.
@@ -149,18 +149,22 @@ class Host(OutputPrinter):
             return client.call(request, deadline_seconds=deadline_seconds)
 
     def _list_nodes(self) -> list[rpc.Node]:
-        """Fetch the nodes for their names, on a new connection because the command's may be streaming."""
+        """Return the cluster's nodes, or [] on error. Uses a new connection, as the command's may be streaming."""
         try:
             return self.call(rpc.nodes(), deadline_seconds=2).get("items") or []
         except ExoError:
             return []
 
     def connect_or_start(self, purpose: str, *, start: bool = True) -> Client:
-        """Connect to the node. If none is running or was specified, start one that exits with its last client."""
+        """Connect to the node. If none is running, no endpoint was selected and `start` is true, start one first.
+
+        That node (a solo node) exits with its last client. `purpose`, such as `chat`, appears in the notice.
+        """
         try:
             return self.connect()
         except UnavailableError as error:
-            if self.endpoint.source is not None or error.details.get("reason") != "absent" or not start:
+            is_default_node_absent = self.endpoint.source is None and error.details.get("reason") == "absent"
+            if not is_default_node_absent or not start:
                 raise
         from exo_cli.engine.client.daemon import start_solo
 
@@ -180,14 +184,15 @@ class Host(OutputPrinter):
         return port_holder(port)
 
     def back_up_preset(self, preset: rpc.Model) -> Path:
-        """Save a preset as `exo models add -f` reads it, in a new file in the state directory."""
+        """Save a preset to a JSON file in the state directory and return its path. `exo models add -f` reads it."""
         import hashlib
         import json
         from urllib.parse import quote as quote_url
 
         document = json.dumps({"item": preset}, indent=1).encode()
-        name = f"{quote_url(preset['model'], safe='')}-{hashlib.sha256(document).hexdigest()[:8]}.json"
-        path = ensure_dir(self.paths.state / "replaced-presets") / name
+        escaped_name = quote_url(preset["model"], safe="")
+        digest = hashlib.sha256(document).hexdigest()[:8]
+        path = ensure_dir(self.paths.state / "replaced-presets") / f"{escaped_name}-{digest}.json"
         with open_atomic(path, replace=True) as file:
             file.write(document)
         return path
@@ -226,21 +231,21 @@ class Host(OutputPrinter):
         from exo_cli.engine.client.placement import call_place
 
         request: rpc.PlaceParams = {**self.command_metadata(), **params}
-        item = call_place(client, rpc.place(**request), self.console.info)["item"]
-        for instance_id in item.get("evicted") or ():
+        instance = call_place(client, rpc.place(**request), self.console.info)["item"]
+        for instance_id in instance.get("evicted") or ():
             self.console.info(f"evicting idle instance {instance_id}")
-        warnings = item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning")
+        warnings = instance.get("prefix_warning"), instance.get("conversion_warning"), instance.get("mmap_warning")
         for warning in filter(None, warnings):
             self.console.info(f"warning: {views.format_cell(warning)}")
-        for line in views.format_hardware_warnings(item):
+        for line in views.format_hardware_warnings(instance):
             self.console.info(line)
-        self.console.info(views.format_placement(self.with_names(item)))
-        return item
+        self.console.info(views.format_placement(self.with_names(instance)))
+        return instance
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 
     def wait_instance(self, client: Client, instance_id: str, goal: str, timeout_seconds: float | None) -> rpc.Instance:
-        """Wait until an instance is `ready` or `deleted` and return it. Progress goes to stderr.
+        """Wait until an instance reaches `goal` (`ready` or `deleted`) and return it. Progress goes to stderr.
 
         If `timeout_seconds` is None, the wait fails after 10 minutes without progress.
         """
@@ -251,7 +256,10 @@ class Host(OutputPrinter):
         return self.follow(stream).get("item") or {"instance_id": instance_id}
 
     def wait_until_ready(self, client: Client, item: rpc.Instance, timeout_seconds: float | None) -> rpc.Instance:
-        """Wait until a placed instance is ready and return the updated item. Progress goes to stderr."""
+        """Wait until the placed instance `item` is ready, report that on stderr, and return the updated item.
+
+        If its plan fails and the cluster places the model again, the result describes the replacement instance.
+        """
         instance_id = item["instance_id"]
         previous_message = self.interrupt_message
         if not client.hello.get("solo"):  # a solo node and its instances exit with the client
@@ -265,12 +273,14 @@ class Host(OutputPrinter):
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
         self.interrupt_message = previous_message
+
         was_replaced = ready.get("replaced_because") and ready.get("instance_id") != instance_id
         if was_replaced:
             item = cast("rpc.Instance", {key: value for key, value in item.items() if key not in _PLAN_KEYS})
             for line in views.format_replacement(self.with_names(ready)):
                 self.console.info(line)
         item = {**item, **ready}
+
         if self.console.can_redraw:
             model = shorten_model_name(str(item.get("model")))
             nodes = ", ".join(item.get("nodes") or ())
@@ -283,7 +293,7 @@ class Host(OutputPrinter):
         return item
 
     def with_names(self, item: rpc.Instance) -> rpc.Instance:
-        """Return an instance for a message on stderr, with its short model name and host names."""
+        """Return a copy of an instance for display: `model` is shortened, and `nodes` is a string of host names."""
         nodes = ", ".join(map(self.console.names.substitute, item.get("nodes") or ()))
         return {**item, "model": shorten_model_name(str(item.get("model"))), "nodes": cast("Any", nodes)}
 
@@ -298,7 +308,7 @@ class Host(OutputPrinter):
             self.console.end_progress()
 
     def show_progress(self, event: rpc.ProgressEvent) -> None:
-        """Display a progress event or a warning, and ignore other events."""
+        """Display a `progress`, `waiting` or `warning` event on stderr, and ignore other events."""
         if event.get("type") == "waiting":
             self._show_wait_notice(event.get("text", ""))
         if event.get("type") == "warning":
@@ -307,7 +317,7 @@ class Host(OutputPrinter):
             return
         item = event.get("item") or {}
         if self.console.shows_bars:
-            # `position` tells the targets of one wait apart.
+            # A wait can have several targets. Replace the rows of the one at `position`, and redraw all rows.
             self._progress_rows[event.get("position")] = build_progress_rows(event, self.console.names)
             self.console.progress_rows([row for rows in self._progress_rows.values() for row in rows])
             return
@@ -318,6 +328,7 @@ class Host(OutputPrinter):
         self.console.progress(views.format_instance_progress(_shorten_model(item)))
 
     def _show_wait_notice(self, text: str) -> None:
+        """Show what the node is waiting for, below the progress bars if there are any."""
         if self.console.shows_bars:
             rows = [row for rows in self._progress_rows.values() for row in rows]
             self.console.progress_rows([*rows, ProgressRow(self.console.names.substitute(text))])
@@ -338,7 +349,8 @@ def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
     try:
         client = host.connect()
     except UnavailableError as error:
-        if host.selected_endpoint is not None or error.details.get("reason") != "absent":
+        is_default_node_absent = host.selected_endpoint is None and error.details.get("reason") == "absent"
+        if not is_default_node_absent:
             raise
         # Lazy: this import takes a second and is unnecessary when a node is running.
         from exo_cli.engine.rpc.handlers import models as handlers_models
@@ -357,7 +369,8 @@ def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
 
 
 def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:
-    model = item.get("instance_id") and item.get("model")
+    """Return a progress item with a shortened model name if it is about an instance, and otherwise unchanged."""
+    model = item.get("model") if item.get("instance_id") else None
     return {**item, "model": shorten_model_name(model)} if model else item
 
 
@@ -392,7 +405,7 @@ def catalog_name(model: str) -> str:
 
 
 def find_context_length(host: Host, model: str) -> int | None:
-    """Return the longest context of a model that is stored or in the catalog, with or without a node."""
+    """Return a model's maximum context length from the model store, else from the catalog, else None."""
     from exo_cli.engine.store.catalogue import load_catalog
     from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 
@@ -419,22 +432,22 @@ def parse_keep_alive(given: str | None) -> int | None:
 
 
 def _set_output(ctx: typer.Context, value: str | None) -> None:
-    """Apply the value of `--output` to the host, and check the field path of `value=PATH`."""
+    """Store the value of `--output` on the host, and validate the field path of `value=PATH`."""
     host = Host.of(ctx)
     if value is None:
         is_group = hasattr(ctx.command, "commands")
-        if host.path and not is_group:  # -o preceded the command name
+        if host.path and not is_group:  # `-o value=PATH` preceded the command name, which is only now known.
             _check_fields(ctx, host, "output", [host.path])
         return
-    name, _, path = value.partition("=")
-    needs_path = name == Format.VALUE
-    if name not in set(Format) or bool(path) != needs_path:
+    format_name, _, field_path = value.partition("=")
+    needs_path = format_name == Format.VALUE
+    if format_name not in set(Format) or bool(field_path) != needs_path:
         choices = ", ".join(f"{fmt}=PATH" if fmt is Format.VALUE else fmt for fmt in Format)
         raise typer.BadParameter(f"{value!a} is not one of {choices}")
-    host.output = Format(name)
-    host.path = path.removeprefix(".")
+    host.output = Format(format_name)
+    host.path = field_path.removeprefix(".")
     host.json_output = host.output in {Format.JSON, Format.JSONL}
-    _check_fields(ctx, host, "output", [host.path] if path else [])
+    _check_fields(ctx, host, "output", [host.path] if field_path else [])
 
 
 def _set_fields(ctx: typer.Context, value: str | None) -> None:
@@ -451,19 +464,19 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
 
 
 def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence[str]) -> None:
-    """Raise UsageError if a field is unknown or the output format does not support `--fields`."""
+    """Raise UsageError if a field path given to `option` is unknown, or the output format excludes `--fields`."""
     if paths:
         from exo_cli.ui.output import validate_fields
 
         command = _command_name(ctx)
-        source = option_source(ctx, option)
-        if source:
+        setting_source = option_source(ctx, option)
+        if setting_source:
             hint = "exo config explain"
         elif any(param.name == "fields" for param in ctx.command.params):
             hint = f"exo {command} --fields help"
         else:
             hint = f"exo help {command}"
-        source_note = f" (from {source})" if source else ""
+        source_note = f" (from {setting_source})" if setting_source else ""
         validate_fields(paths, _available_fields(ctx, deprecated=True), hint, source_note)
     if host.fields and host.output in {Format.JSON, Format.NAME, Format.VALUE}:
         raise UsageError(f"--fields requires table or jsonl output, not -o {host.output}", "exo help output")
@@ -480,16 +493,16 @@ def _command_name(ctx: typer.Context) -> str:
 
 
 def select_endpoint(ctx: typer.Context, value: str | None) -> None:
-    """Apply the value of `--endpoint`. Raises UsageError."""
+    """Validate the value of `--endpoint` and store it as the host's selected endpoint. Raises UsageError."""
     if value is None:
         return
     source = option_source(ctx, "endpoint") or "--endpoint"
     if source == "EXO_ENDPOINT" and Host.of(ctx).selected_endpoint is not None:
-        return  # --endpoint preceded the command name and takes precedence
+        return  # An --endpoint before the command name overrides the variable.
     address = f"unix:{value}" if value.startswith("/") else value
     if not address.startswith("unix:/"):
-        host, _, port = address.rpartition(":")
-        is_tcp_address = host and port.isdecimal() and int(port) < 65536
+        hostname, _, port = address.rpartition(":")
+        is_tcp_address = hostname and port.isdecimal() and int(port) < 65536
         if not is_tcp_address:
             raise UsageError(
                 f"invalid endpoint {value!a} (from {source}): expected HOST:PORT or unix:/PATH", "exo node show"

@@ -74,15 +74,15 @@ def _install_fast_converter(parameter: Any) -> None:
 
 
 def convert_value(parameter: Any, raw: Any) -> Any:
-    """Convert a raw value to the parameter's type, or return `DEFER_TO_TYPER`."""
+    """Convert a raw value to the parameter's type, or return `DEFER_TO_TYPER` for typer to convert or reject it."""
     if raw is None:
         if parameter.required:
             return DEFER_TO_TYPER
         return () if _is_variadic(parameter) else None
     value_type = parameter.type_descriptor.annotation
     if _is_variadic(parameter):
-        is_string_list = value_type == list[str] and raw and not isinstance(raw, str)
-        return tuple(raw) if is_string_list else DEFER_TO_TYPER
+        is_nonempty_string_list = value_type == list[str] and raw and not isinstance(raw, str)
+        return tuple(raw) if is_nonempty_string_list else DEFER_TO_TYPER
     if value_type is str or value_type is bool:
         return raw if isinstance(raw, value_type) else DEFER_TO_TYPER
     if value_type is int or value_type is float:
@@ -122,6 +122,7 @@ def _parse_seconds(raw: str) -> float:
 
 
 def _parse_choice(raw: Any, choices: tuple[Any, ...]) -> Any:
+    """Return the choice (an enum member or a plain value) that `raw` names, or else `DEFER_TO_TYPER`."""
     for choice in choices:
         if raw == (choice.value if isinstance(choice, enum.Enum) else choice):
             return choice
@@ -183,7 +184,7 @@ def _declare_common_options(
 
 @cache
 def load_builtin_command(name: str, target: str | None = None) -> Any:
-    """Import a built-in command and add the common options to it and its subcommands."""
+    """Import a built-in command and add the common options. `target` overrides its `module:attribute`."""
     module, _, attribute = (target or BUILTIN_COMMANDS[name].target).partition(":")
     command = typer.main.get_command(getattr(importlib.import_module(module), attribute))
     command.name = name
@@ -193,12 +194,13 @@ def load_builtin_command(name: str, target: str | None = None) -> Any:
 
 def _add_common_options(command: Any) -> None:
     """Add the options of `_declare_common_options`, and exo's help format, to every command of a tree."""
+    # Have typer build the option objects from a throwaway command.
     template = typer.Typer(rich_markup_mode=None, add_completion=False)
     template.command()(_declare_common_options)
     parameters = typer.main.get_command(template).params
     for parameter in parameters:
-        parameter.expose_value = False
-    without_fields = parameters[1:]
+        parameter.expose_value = False  # Do not pass it to the command's function.
+    without_fields = parameters[1:]  # --fields is declared first.
 
     def add_to_subtree(subcommand: Any, path: str) -> None:
         install_help(subcommand, path)
@@ -230,14 +232,16 @@ class LazyGroup(TyperGroup):
         return None
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Check the settings, then find the command: a built-in one, else a plugin, else one of Ollama's."""
+        """Check the settings, then look up `args[0]` as a built-in command, a plugin, then an Ollama alias."""
         name = args[0]
         rest = args[1:]
         check_settings(ctx, name, rest)
-        if name == "doctor" or name not in CONFIG_EXEMPT_COMMANDS:
+        warns_of_unknown_settings = name == "doctor" or name not in CONFIG_EXEMPT_COMMANDS
+        if warns_of_unknown_settings:
             warnings = get_settings(ctx).format_warnings(lambda: [plugin.name for plugin in _active_plugins(ctx)])
             for warning in warnings:
                 Host.of(ctx).console.info(warning)
+
         if name in BUILTIN_COMMANDS:
             return name, load_builtin_command(name), rest
         for plugin in _active_plugins(ctx):
@@ -357,8 +361,8 @@ def create_host() -> Host:
 
 
 def main(argv: list[str]) -> int:
-    """Run a command line and return its exit code. SIGINT and SIGPIPE terminate the process."""
-    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
+    """Run a command line, report any error and return the exit code. SIGINT and SIGPIPE terminate the process."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # `__main__` removed the handler during imports.
         signal.signal(signal.SIGINT, signal.default_int_handler)
     host = create_host()
     host.json_output = _wants_json(argv)
@@ -380,7 +384,7 @@ def main(argv: list[str]) -> int:
         if _is_cwd_deleted():
             return _report_error(host, FailedError("the current directory no longer exists", "cd ~"))
         hint = _write_error_hint(error, argv)
-        if hint is None:
+        if hint is None:  # Not a failed write, so it is a bug.
             return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
         _discard_stdout()
         target = "output" if error.filename is None else str(error.filename)
@@ -427,25 +431,27 @@ def run_command(host: Host, argv: list[str]) -> int:
 def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     """Convert a typer parse error to a UsageError, naming the config source of the value if it has one."""
     context: Any = getattr(error, "ctx", None)
-    text = error.format_message()
-    path = context.command_path if context else _find_command_path(argv)
-    if text.startswith("Usage:"):  # A group without a subcommand reports its whole help as the error.
-        text = "Missing command"
-    text = text.replace("Value error, ", "").replace("Input should be ", "should be ")
+    typer_message = error.format_message()
+    command_path = context.command_path if context else _find_command_path(argv)
+    if typer_message.startswith("Usage:"):  # A group without a subcommand reports its whole help as the error.
+        typer_message = "Missing command"
+    # Drop pydantic's phrasing.
+    typer_message = typer_message.replace("Value error, ", "").replace("Input should be ", "should be ")
     parameter = getattr(error, "param", None)
-    source = option_source(context, parameter.name) if context and parameter else None
-    message = text[:1].lower() + text[1:].rstrip(".")
-    is_unknown_option = hasattr(error, "possibilities")
+    setting_source = option_source(context, parameter.name) if context and parameter else None
+    message = typer_message[:1].lower() + typer_message[1:].rstrip(".")
+
+    is_unknown_option = hasattr(error, "possibilities")  # Only NoSuchOption has this attribute.
     if context and is_unknown_option:
         from exo_cli.cmdutil.suggestions import suggest_options
 
         hints = suggest_options(context, error.option_name, argv)
-        return UsageError(f"no such option: {error.option_name}", *hints, f"{path} --help")
-    if list(argv) == ["-v"]:  # Ollama's spelling
+        return UsageError(f"no such option: {error.option_name}", *hints, f"{command_path} --help")
+    if list(argv) == ["-v"]:  # In Ollama, this prints the version.
         return UsageError(message, "exo --version", "exo --help")
-    if source:
-        return UsageError(f"{message} (from {source})", "exo config explain", f"{path} --help")
-    return UsageError(message, f"{path} --help")
+    if setting_source:
+        return UsageError(f"{message} (from {setting_source})", "exo config explain", f"{command_path} --help")
+    return UsageError(message, f"{command_path} --help")
 
 
 def _find_command_path(argv: Sequence[str]) -> str:
@@ -467,8 +473,10 @@ def _wants_json(argv: Sequence[str]) -> bool:
     for index, arg in enumerate(argv):
         if arg == "--":
             return False
-        value = argv[index + 1] if arg in {"-o", "--output"} and index + 1 < len(argv) else None
-        if value in {"json", "jsonl"} or arg in {"-ojson", "-ojsonl", "--output=json", "--output=jsonl"}:
+        next_arg = argv[index + 1] if index + 1 < len(argv) else None
+        if arg in {"-o", "--output"} and next_arg in {"json", "jsonl"}:
+            return True
+        if arg in {"-ojson", "-ojsonl", "--output=json", "--output=jsonl"}:
             return True
     return False
 
@@ -483,7 +491,7 @@ def _report_error(host: Host, error: ExoError) -> int:
 
 
 def attach_crash_report(error: InternalError, cause: BaseException) -> InternalError:
-    """Write the traceback to a crash report and add the report's path to the error."""
+    """Write the traceback of `cause` to a crash report, delete the oldest reports, and add the path to `error`."""
     import traceback
 
     report = [f"exo {__version__}, Python {sys.version}, {sys.platform}\n", *traceback.format_exception(cause)]
@@ -494,8 +502,8 @@ def attach_crash_report(error: InternalError, cause: BaseException) -> InternalE
         path.touch(mode=0o600)
         path.write_text("".join(report), errors="backslashreplace")
         oldest_first = sorted(directory.glob("crash-*.log"), key=lambda file: file.stat().st_mtime)
-        for old in oldest_first[:-MAX_CRASH_REPORTS]:
-            old.unlink()
+        for old_report in oldest_first[:-MAX_CRASH_REPORTS]:
+            old_report.unlink()
     except (OSError, ExoError) as write_error:
         error.message += f"\ncannot write crash report: {write_error}"
     else:
@@ -505,12 +513,12 @@ def attach_crash_report(error: InternalError, cause: BaseException) -> InternalE
 
 
 def _write_error_hint(error: OSError, argv: Sequence[str]) -> str | None:
-    """Return a hint for a failed output write, or None if the error has another cause."""
+    """Return a hint if `error` comes from a full or failing disk or an unwritable stdout, and otherwise None."""
     if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EIO}:
         return "df -h"
     with suppress(OSError, ValueError):
-        access = fcntl.fcntl(sys.stdout.fileno(), fcntl.F_GETFL) & os.O_ACCMODE
-        if error.errno == errno.EBADF and access == os.O_RDONLY:
+        stdout_mode = fcntl.fcntl(sys.stdout.fileno(), fcntl.F_GETFL) & os.O_ACCMODE
+        if error.errno == errno.EBADF and stdout_mode == os.O_RDONLY:  # `__main__` reopens a closed stdout read-only.
             return f"{shlex.join(['exo', *argv])} > output.txt"
     return None
 

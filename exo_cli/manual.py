@@ -48,9 +48,9 @@ def markdown_to_man(markdown: str, name: str, header: str) -> str:
 
 def _render_blocks(text: str) -> Iterator[str]:
     """Yield the roff lines for each Markdown block, leaving fenced code unformatted."""
-    starts_section = True
+    follows_heading = True  # A heading starts a paragraph by itself, so no .PP is needed.
     for index, piece in enumerate(re.split(r"^```.*\n", text, flags=re.MULTILINE)):
-        is_code = index % 2 == 1
+        is_code = index % 2 == 1  # Splitting at the fences alternates prose and code.
         if is_code:
             yield from (".PP", ".nf", *map(escape_roff, piece.rstrip().split("\n")), ".fi")
             continue
@@ -61,15 +61,15 @@ def _render_blocks(text: str) -> Iterator[str]:
             elif block.startswith("|"):
                 yield from _render_table(block)
             else:
-                if not starts_section:
+                if not follows_heading:
                     yield ".PP"
                 yield from map(_render_inline, block.split("\n"))
-            starts_section = is_heading
+            follows_heading = is_heading
 
 
 def _render_table(block: str) -> Iterator[str]:
     """Render a two-column table as tagged paragraphs under the first column's header."""
-    rows = [re.split(r"(?<!\\) \| ", line.strip("| ")) for line in block.split("\n")]
+    rows = [re.split(r"(?<!\\) \| ", line.strip("| ")) for line in block.split("\n")]  # `\|` is not a separator.
     header = rows[0]
     body = rows[2:]  # after the row of dashes
     yield f".SS {escape_roff(header[0])}"
@@ -78,15 +78,15 @@ def _render_table(block: str) -> Iterator[str]:
 
 
 def _render_inline(line: str) -> str:
-    """Render a line of prose as roff, with inline code in bold."""
-    out = ""
-    end = 0
+    """Render a line of Markdown as roff: inline code becomes bold, and a link becomes its text."""
+    roff = ""
+    previous_end = 0
     for match in _INLINE.finditer(line):
         code, link_text = match.groups()
-        out += escape_roff(line[end : match.start()])
-        out += f"\\fB{escape_roff(code)}\\fR" if code else escape_roff(link_text)
-        end = match.end()
-    return out + escape_roff(line[end:])
+        roff += escape_roff(line[previous_end : match.start()])
+        roff += f"\\fB{escape_roff(code)}\\fR" if code else escape_roff(link_text)
+        previous_end = match.end()
+    return roff + escape_roff(line[previous_end:])
 
 
 REPO_ROOT = Path(__file__).parents[1]
@@ -96,6 +96,8 @@ REGENERATE_COMMAND = "python -m exo_cli.manual write"
 SCRIPTING_GUIDE = REPO_ROOT / "docs/guides/scripting.md"
 TOPIC_PAGES = sorted(REPO_ROOT.glob("man/man[57]/*"))
 TOPICS = sorted(page.stem.removeprefix("exo-") for page in TOPIC_PAGES)
+# How to complete a value: a named source of candidates ("" for none), a tuple of choices, a list of choices that
+# can be joined with commas, or None for a flag that takes no value.
 CompletionKind = str | tuple[str, ...] | list[str] | None
 # Completion candidates by metavar.
 COMPLETION_KINDS: dict[str, CompletionKind] = {
@@ -117,7 +119,7 @@ _KINDS_BY_FLAG: dict[str, CompletionKind] = {
     "--llama-server": "file",
     "--adapter": "file",
 }
-# Commands that take only some values of a kind.
+# For each command that accepts only some models or nodes, the narrower kind that replaces the general one.
 _NARROWER_KINDS = {
     "chat": {"model": "completion-model"},
     "launch": {"model": "completion-model"},
@@ -127,6 +129,7 @@ _NARROWER_KINDS = {
     **{f"models {name}": {"model": "stored"} for name in ("show", "path", "verify", "rm")},
     "node uncordon": {"node": "cordoned"},
 }
+# The (completion kind, is variadic) of each argument of the Ollama-compatible commands.
 _ALIAS_ARGUMENTS = {
     "run": [("completion-model", False)],
     "pull": [("catalog", True)],
@@ -208,7 +211,7 @@ SETTINGS = {tuple(key for key, _ in config_options(table))}
 
 
 def _build_alias_table() -> dict[str, object]:
-    """Build the completion entries of Ollama's commands."""
+    """Build the completion entries of the Ollama-compatible commands, keyed by name."""
     from exo_cli.commands.ollama import ALIAS_SPECS
 
     table = dict[str, object]()
@@ -219,6 +222,8 @@ def _build_alias_table() -> dict[str, object]:
             options[flag] = ("As in Ollama", value_kind if takes_value else None)
         first_sentence = alias.summary.partition(".")[0]
         table[name] = {"help": first_sentence, "options": options, "arguments": _ALIAS_ARGUMENTS[name]}
+
+    # Unlike the aliases, `ps` is a typer command of its own.
     ps = load_builtin_command("ps", "exo_cli.commands.ollama.ps:app")
     _, root_context = build_root_command()
     context = typer.Context(ps, info_name="ps", parent=root_context)
@@ -230,8 +235,8 @@ def _format_literal(value: object, indent: str) -> str:
     """Format a value as a Python literal with one key per line, to keep diffs small."""
     if not isinstance(value, dict) or not value:
         return repr(value)
-    inner = indent + " "
-    rows = [f"{inner}{key!r}: {_format_literal(item, inner)},\n" for key, item in value.items()]
+    inner_indent = indent + " "
+    rows = [f"{inner_indent}{key!r}: {_format_literal(item, inner_indent)},\n" for key, item in value.items()]
     return "{\n" + "".join(rows) + indent + "}"
 
 
@@ -239,11 +244,11 @@ def _build_completion_node(command: Any, context: Any) -> dict[str, Any]:
     """Build the completion entry of a command: its help, subcommands, options and arguments."""
     option_entries = dict[str, tuple[str, CompletionKind]]()
     command_name = context.command_path.partition(" ")[2]
-    fields = [*get_command_fields(command_name), "help"]
+    field_choices = [*get_command_fields(command_name), "help"]
     for option in visible_options(command, context):
-        kind = fields if option.name == "fields" else _completion_kind(option, context)
-        for name in _option_flags(option, long_last=False):
-            option_entries[name] = ((option.help or "").rstrip("."), kind)
+        kind = field_choices if option.name == "fields" else _completion_kind(option, context)
+        for flag in _option_flags(option, long_last=False):
+            option_entries[flag] = ((option.help or "").rstrip("."), kind)
     subcommands = {
         name: _build_completion_node(child, child_context)
         for name, child, child_context in iter_subcommands(command, context)
@@ -261,25 +266,26 @@ def _build_completion_node(command: Any, context: Any) -> dict[str, Any]:
 
 
 def _option_flags(option: Any, *, long_last: bool) -> list[str]:
-    """Return an option's flags in a stable order; typer builds those of --help from a set."""
+    """Return an option's flags with the long ones last or first. typer's own order for --help is not stable."""
     return sorted((*option.opts, *option.secondary_opts), key=lambda flag: flag.startswith("--") is long_last)
 
 
 def _completion_kind(parameter: Any, context: Any) -> CompletionKind:
-    """Return how to complete a parameter's value: its choices, the name of a type, or None for a flag."""
+    """Return the `CompletionKind` of a parameter, from its choices, else its flag, metavar or numeric type."""
     if getattr(parameter, "is_flag", False):
         return None
-    fallback = ""
+    kind_from_type = ""
     if parameter.type_descriptor.annotation in {int, float}:
-        fallback = "time" if parameter.metavar == "TIME" else "number"
+        kind_from_type = "time" if parameter.metavar == "TIME" else "number"
     kind = (
         parameter_choices(parameter)
         or _KINDS_BY_FLAG.get(parameter.opts[0])
-        or COMPLETION_KINDS.get(parameter.metavar or "", fallback)
+        or COMPLETION_KINDS.get(parameter.metavar or "", kind_from_type)
     )
     if isinstance(kind, str):
         command_name = context.command_path.partition(" ")[2]
-        return _NARROWER_KINDS.get(command_name, {}).get(kind, kind)
+        narrower_kinds = _NARROWER_KINDS.get(command_name, {})
+        return narrower_kinds.get(kind, kind)
     return kind
 
 
@@ -287,9 +293,12 @@ def _completion_kind(parameter: Any, context: Any) -> CompletionKind:
 
 
 def render_command_page(command: Any, context: Any, path: tuple[str, ...]) -> str:
-    """Render the man page of one command."""
+    """Render the man page of the command at `path`, such as `("exo", "node", "list")`, as roff."""
     name = "-".join(path)
-    subcommands = [(entry, child) for entry, child, _ in iter_subcommands(command, context)]
+    subcommands = {word: child for word, child, _ in iter_subcommands(command, context)}
+    arguments = [_render_argument(argument) for argument in visible_arguments(command, context)]
+    options = [_render_option(option, context) for option in visible_options(command, context)]
+    commands = [_render_subcommand(name, word, command_summary(child)) for word, child in subcommands.items()]
     lines = [
         f'.\\" Generated by {escape_roff(REGENERATE_COMMAND)}; do not edit.',
         f'.TH {name.upper()} 1 {_page_date()} "exo {__version__}" "exo Manual"',
@@ -300,17 +309,15 @@ def render_command_page(command: Any, context: Any, path: tuple[str, ...]) -> st
         *(escape_roff(piece) for piece in command.collect_usage_pieces(context)),
         ".SH DESCRIPTION",
         *format_paragraphs(command.help or command_summary(command)),
-        *_render_section("ARGUMENTS", [_render_argument(entry) for entry in visible_arguments(command, context)]),
-        *_render_section("OPTIONS", [_render_option(entry, context) for entry in visible_options(command, context)]),
-        *_render_section(
-            "COMMANDS", [_render_subcommand(name, entry, command_summary(child)) for entry, child in subcommands]
-        ),
+        *_render_section("ARGUMENTS", arguments),
+        *_render_section("OPTIONS", options),
+        *_render_section("COMMANDS", commands),
         *_render_section("EXAMPLES", _render_examples(" ".join(path[1:]))),
         ".SH EXIT STATUS",
         "0 on success. For other codes, see",
         ".BR exo\\-exit\\-codes (7).",
         ".SH SEE ALSO",
-        *_render_see_also(path, [entry for entry, _ in subcommands]),
+        *_render_see_also(path, list(subcommands)),
     ]
     return "\n".join(lines) + "\n"
 
@@ -358,7 +365,7 @@ def _format_default(option: Any, context: Any) -> str:
         return option.show_default
     default = option.get_default(context)
     if option.is_flag:
-        if not option.secondary_opts:  # It has no --no-... form.
+        if not option.secondary_opts:  # Only a flag with a --no-... form shows its default.
             return ""
         default_flags = option.opts if default else option.secondary_opts
         return str(default_flags[0])
@@ -366,23 +373,23 @@ def _format_default(option: Any, context: Any) -> str:
         return ""
     if isinstance(default, float) and default.is_integer():
         return str(int(default))
-    return str(getattr(default, "value", default))
+    return str(getattr(default, "value", default))  # An enum member shows its value.
 
 
-def _render_subcommand(name: str, command: str, text: str) -> list[str]:
-    return [".TP", f".BR {escape_roff(name)}\\-{escape_roff(command)} (1)", escape_roff(text)]
+def _render_subcommand(parent_page: str, subcommand: str, summary: str) -> list[str]:
+    return [".TP", f".BR {escape_roff(parent_page)}\\-{escape_roff(subcommand)} (1)", escape_roff(summary)]
 
 
 def _render_see_also(path: tuple[str, ...], subcommands: list[str]) -> list[str]:
     """Render references to the parent command and the subcommands. The root page lists the help topics too."""
-    pages = [("-".join((*path, name)), 1) for name in subcommands]
+    pages_and_sections = [("-".join((*path, name)), 1) for name in subcommands]
     if len(path) > 1:
         parent = "-".join(path[:-1])
-        pages.insert(0, (parent, 1))
+        pages_and_sections.insert(0, (parent, 1))
     else:
-        pages += [(topic.stem, int(topic.suffix.removeprefix("."))) for topic in TOPIC_PAGES]
-    references = [f".BR {escape_roff(name)} ({section})" for name, section in pages]
-    return [f"{reference}," for reference in references[:-1]] + references[-1:]
+        pages_and_sections += [(topic.stem, int(topic.suffix.removeprefix("."))) for topic in TOPIC_PAGES]
+    references = [f".BR {escape_roff(name)} ({section})" for name, section in pages_and_sections]
+    return [f"{reference}," for reference in references[:-1]] + references[-1:]  # no comma after the last
 
 
 def render_command_pages() -> dict[str, str]:
@@ -406,8 +413,8 @@ def render_command_pages() -> dict[str, str]:
 def render_generated_files() -> dict[str, str]:
     """Render every generated file, keyed by its path in the repository."""
     schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.render_schema_files().items()}
-    header = f'.TH EXO\\-SCRIPTING 7 {_page_date()} "exo {__version__}" "exo Manual"'
-    scripting = markdown_to_man(SCRIPTING_GUIDE.read_text(encoding="utf-8"), "exo-scripting", header)
+    scripting_header = f'.TH EXO\\-SCRIPTING 7 {_page_date()} "exo {__version__}" "exo Manual"'
+    scripting_page = markdown_to_man(SCRIPTING_GUIDE.read_text(encoding="utf-8"), "exo-scripting", scripting_header)
     setting_keys = [key for key, _ in config_options(_build_completion_node(*build_root_command()))]
     command_pages = render_command_pages()
     topic_pages = {f"man/{page.parent.name}/{page.name}": page.read_text(encoding="utf-8") for page in TOPIC_PAGES}
@@ -416,7 +423,7 @@ def render_generated_files() -> dict[str, str]:
         **schemas,
         **command_pages,
         **render_reference_pages(command_pages | topic_pages, setting_keys),
-        "man/man7/exo-scripting.7": scripting,
+        "man/man7/exo-scripting.7": scripting_page,
         "docs/reference/architectures.md": render_architecture_table(),
     }
 
@@ -434,30 +441,30 @@ def validate_exit_code_page() -> list[str]:
 
 
 def main(argv: list[str]) -> int:
-    """Run `write` or `check` and return the exit code."""
+    """Update the generated files (`write`) or report the outdated ones (`check`), and return the exit code."""
     if argv not in (["write"], ["check"]):
         sys.stderr.write("usage: python -m exo_cli.manual write|check\n")
         return 2
     expected = render_generated_files()
-    patterns = ("man/man1/*.1", "exo_cli/schemas/*.json", "docs/reference/commands/*.md")
-    present = {str(path.relative_to(REPO_ROOT)) for pattern in patterns for path in REPO_ROOT.glob(pattern)}
+    generated_globs = ("man/man1/*.1", "exo_cli/schemas/*.json", "docs/reference/commands/*.md")
+    present = {str(path.relative_to(REPO_ROOT)) for pattern in generated_globs for path in REPO_ROOT.glob(pattern)}
     stale = []
     for path, text in expected.items():
         file = REPO_ROOT / path
         if not file.is_file() or file.read_text(encoding="utf-8") != text:
             stale.append(path)
-    extra = sorted(present - expected.keys())
-    errors = validate_exit_code_page()
-    sys.stderr.writelines(f"{error}\n" for error in errors)
+    obsolete = sorted(present - expected.keys())
+    exit_code_errors = validate_exit_code_page()
+    sys.stderr.writelines(f"{error}\n" for error in exit_code_errors)
     if argv == ["check"]:
-        sys.stderr.writelines(f"{path} is out of date; run: {REGENERATE_COMMAND}\n" for path in stale + extra)
-        return int(bool(stale or extra or errors))
+        sys.stderr.writelines(f"{path} is out of date; run: {REGENERATE_COMMAND}\n" for path in stale + obsolete)
+        return 1 if stale or obsolete or exit_code_errors else 0
     for path in stale:
         (REPO_ROOT / path).parent.mkdir(parents=True, exist_ok=True)
         (REPO_ROOT / path).write_text(expected[path], encoding="utf-8")
-    for path in extra:
+    for path in obsolete:
         (REPO_ROOT / path).unlink()
-    return int(bool(errors))
+    return 1 if exit_code_errors else 0
 
 
 if __name__ == "__main__":

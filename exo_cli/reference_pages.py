@@ -38,7 +38,7 @@ _PLACEHOLDERS = {
 
 
 def render_reference_pages(man_pages: Mapping[str, str], setting_keys: Iterable[str]) -> dict[str, str]:
-    """Render the pages, keyed by their path in the repository. `man_pages` holds roff source, keyed likewise."""
+    """Return the Markdown of each reference page by repository path. `man_pages` maps paths to roff source."""
     pages = _render_commands(man_pages)
     for path, (name, title) in _TOPICS.items():
         pages[name] = _render_page(title, path, roff_to_markdown(man_pages[path]))
@@ -56,12 +56,12 @@ def _render_page(title: str, source: str, *blocks: str) -> str:
 def _render_commands(man_pages: Mapping[str, str]) -> dict[str, str]:
     """Render an index, and one page for each top-level command together with its subcommands."""
     sections: dict[str, list[str]] = {}
-    for path, source in man_pages.items():
+    for path, roff in man_pages.items():
         if match := re.fullmatch(r"man/man1/exo-(.+)\.1", path):
             command, *subcommands = match[1].split("-")
             if subcommands:
                 sections[command].append(f"## exo {command} {' '.join(subcommands)}")
-            text = roff_to_markdown(source, heading="###" if subcommands else "##")
+            text = roff_to_markdown(roff, heading="###" if subcommands else "##")
             sections.setdefault(command, []).append(text)
     pages = {f"commands/{name}": _render_page(f"exo {name}", "the help", *blocks) for name, blocks in sections.items()}
     index = roff_to_markdown(man_pages["man/man1/exo.1"])
@@ -88,12 +88,13 @@ def _describe_diagnostic(template: Diagnostic) -> list[str]:
 
 
 def _render_conditions() -> str:
-    """Render the page that lists every kind of health condition and fallback."""
-    conditions = []
+    """Render the page of health conditions (impairments) and fallbacks (features that a runner does without)."""
+    condition_rows = []
     for kind, condition in CONDITION_TYPES.items():
         outlook = "Needs action" if condition.needs_action else "May pass"
-        conditions.append([f"`{kind}`", *_describe_diagnostic(condition.template), _IMPACTS[condition.impact], outlook])
-    fallbacks = [
+        cause, remedy = _describe_diagnostic(condition.template)
+        condition_rows.append([f"`{kind}`", cause, remedy, _IMPACTS[condition.impact], outlook])
+    fallback_rows = [
         [f"`{kind}`", *_describe_diagnostic(fallback.template), fallback.cost]
         for kind, fallback in FALLBACK_TYPES.items()
     ]
@@ -103,9 +104,9 @@ def _render_conditions() -> str:
         "`exo status` lists the conditions of a cluster, and `exo runners` lists the fallbacks of its models.\n"
         "[Health](../concepts/health.md) explains both.",
         "## Conditions",
-        render_table(["Kind", "Message", "Hint", "Placement", "Outlook"], conditions),
+        render_table(["Kind", "Message", "Hint", "Placement", "Outlook"], condition_rows),
         "## Fallbacks",
-        render_table(["Kind", "The model", "Hint", "Cost"], fallbacks),
+        render_table(["Kind", "The model", "Hint", "Cost"], fallback_rows),
     )
 
 

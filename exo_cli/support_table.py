@@ -59,7 +59,9 @@ def render_table(header: list[str], rows: list[list[str]]) -> str:
 
 
 def _describe_support(architecture: Architecture) -> tuple[str, str, str]:
+    """Return the Batching, Pipeline and Tensor cells of an architecture's row."""
     batching = "yes" if architecture.supports_batching else "no"
+    # Layers that share a cache must stay on one node, so the split check must first find where a stage can start.
     pipeline = _AFTER_CHECK if architecture.may_share_state else "yes"
     tensor = "yes" if architecture.supports_tensor_parallel else "no"
     return batching, pipeline, tensor
@@ -77,6 +79,7 @@ def _render_support() -> str:
 
 
 def _render_features() -> str:
+    """Render the table of the model types that support each optional feature."""
     features = {
         "Image input": [name for name, architecture in ARCHITECTURES.items() if architecture.vision],
         "`--draft mtp`": [name for name, architecture in ARCHITECTURES.items() if architecture.mtp],
@@ -87,7 +90,7 @@ def _render_features() -> str:
 
 
 def _render_vlm_references() -> str:
-    """Render the table of the types that run on mlx-vlm, grouped by the reference that they are verified against."""
+    """Render the table of model types that run on mlx-vlm, by the implementation they are verified against."""
     rows = []
     for reference, label in (("transformers", "transformers"), ("mlx-vlm", "mlx-vlm's own whole model only")):
         names = [name for family in FAMILIES if family.vlm_reference == reference for name in family.model_types]
@@ -96,8 +99,8 @@ def _render_vlm_references() -> str:
 
 
 def _render_verification() -> str:
-    """Render the section on which families agree with transformers, and the exceptions."""
-    aliases = list[str]()
+    """Render the section that lists the model types whose logits match transformers', and the exceptions."""
+    aliases = list[str]()  # model types that reuse a verified family's language model under another name
     for family in FAMILIES:
         if family.is_verified:
             aliases += [name for name in family.model_types if name.removesuffix("_text") != family.name]

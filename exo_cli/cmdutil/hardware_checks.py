@@ -1,4 +1,7 @@
-"""The checks of `exo doctor` for engines, GPUs and WSL2."""
+"""The checks of `exo doctor` for engines, GPUs and WSL2.
+
+`NodeFacts` describes a node's hardware and engines. A GPU is "idle" if no installed engine can use it.
+"""
 
 import os
 from collections.abc import Iterator, Sequence
@@ -36,7 +39,7 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
         yield CheckResult("engine", OK, "none is needed: this machine is a client")
         return
     inventory = discover_devices(NodeOptions(llama_server=options.llama_server))
-    selected = discover_devices(options) if options.devices else inventory
+    selected_inventory = discover_devices(options) if options.devices else inventory
     os.environ.update(inventory.environment)  # The backend probe must see the same llama.cpp.
     facts = probe_node("", cache=host.paths.cache, monitor=MemoryMonitor(inventory))
     backends = probe_backends(host.paths.cache)
@@ -45,14 +48,16 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
         fallback = FALLBACK_TYPES[FallbackKind.CPU_KERNELS]
         detail = f"a model on mlx {fallback.template.cause}: {backends.kernel_fault}; {fallback.cost}"
         yield CheckResult("engine", WARNING, detail, cpu_kernels_install_command())
+
     nodes = _fetch_node_facts(host)
-    local = [node for node in nodes if node.host and facts.host and node.host.host_id == facts.host.host_id]
-    yield from check_gpus(facts, local, [gpu.device_id for gpu in selected.gpus])
+    local_nodes = [node for node in nodes if node.host and facts.host and node.host.host_id == facts.host.host_id]
+    yield from check_gpus(facts, local_nodes, [gpu.device_id for gpu in selected_inventory.gpus])
     for node in nodes:
-        if node in local:
+        if node in local_nodes:
             continue
-        fast_devices = [device for device in node.devices if not may_be_slow(device)]
-        for advice in advise(fast_devices).values():
+        # An integrated GPU may be slower than its CPU, so it gets no warning.
+        worthwhile_gpus = [device for device in node.devices if not may_be_slow(device)]
+        for advice in advise(worthwhile_gpus).values():
             yield CheckResult(
                 "gpu", WARNING, f"on {node.name}, {advice.message}", Hint("exo doctor", f"on {node.name}")
             )
@@ -62,12 +67,13 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
 
 
 def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None) -> Iterator[CheckResult]:
-    """Report the available inference engines and backends. `fault` is the error of the backend probe."""
+    """Report the available engines and backends. `fault` is the backend probe's error; `build` is llama.cpp's."""
     if fault:
         yield CheckResult("engine", FAILED, fault, backend_install_command())
     else:
         names = [name for name in facts.engines if not _is_test_engine(name)]
-        if build and build.fault and not build.program:
+        is_llamacpp_wheel_broken = build and build.fault and not build.program  # The wheel has no program path.
+        if is_llamacpp_wheel_broken:
             names = [name for name in names if name != "llamacpp"]
         yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(facts.backends)}")
         if "mlx" not in facts.engines:
@@ -85,23 +91,30 @@ def _is_test_engine(name: str) -> bool:
 
 
 def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Sequence[str]) -> Iterator[CheckResult]:
-    """Report each GPU in `facts` as the running `nodes` of this machine use it, or as a new node would."""
-    running = {device.device_id: device for node in nodes for device in node.devices}
-    used_ids = running if nodes else selected_ids
-    selected = [device for device in facts.devices if device.device_id in used_ids]
-    advice = advise(selected, "llamacpp" if "llamacpp" in facts.engines else None) | advise(selected)
+    """Yield one result for each GPU in `facts`, which was probed in this shell's environment.
+
+    `nodes` are the nodes running on this machine, whose environment may differ. If there are none, `selected_ids` says
+    which GPUs a new node would use.
+    """
+    node_devices = {device.device_id: device for node in nodes for device in node.devices}
+    used_ids = node_devices if nodes else selected_ids
+    selected_devices = [device for device in facts.devices if device.device_id in used_ids]
+    engine = "llamacpp" if "llamacpp" in facts.engines else None
+    # Advice for a GPU that no engine can use overrides the advice for llama.cpp alone.
+    advice_by_id = advise(selected_devices, engine) | advise(selected_devices)
     for device in facts.devices:
-        used = running.get(device.device_id, device)
-        summary = f"{device.device_id}: {describe_device(device_item(used))}"
-        if device not in selected:
+        node_view = node_devices.get(device.device_id, device)  # the GPU as the running node sees it
+        summary = f"{device.device_id}: {describe_device(device_item(node_view))}"
+        is_idle_only_in_shell = node_view.runs_mlx and device.is_idle
+        if device not in selected_devices:
             yield CheckResult("gpu", OK, f"{device.device_id}: {device.name}, not selected by the node (--device)")
-        elif used.is_idle and not device.is_idle:
+        elif node_view.is_idle and not device.is_idle:
             yield CheckResult("gpu", WARNING, f"{summary}, but a node started here would use it", _RESTART_COMMAND)
-        elif device.device_id in advice and not (used.runs_mlx and device.is_idle):
-            message, commands = advice[device.device_id]
+        elif device.device_id in advice_by_id and not is_idle_only_in_shell:
+            message, commands = advice_by_id[device.device_id]
             yield CheckResult("gpu", OK if may_be_slow(device) else WARNING, message, commands[0])
         else:
-            note = "" if used.runs_mlx or used.is_idle else " (GGUF files only)"
+            note = "" if node_view.runs_mlx or node_view.is_idle else " (GGUF files only)"
             yield CheckResult("gpu", OK, summary + note)
 
 
@@ -126,7 +139,7 @@ def check_wsl_network() -> Iterator[CheckResult]:
 
 
 def load_start_options(host: Host) -> NodeOptions:
-    """Return the hardware options that `exo node start` would use."""
+    """Return the hardware options of `exo node start`: those saved by its last run, or else the settings."""
     configured = _load_configured_options()
     remembered = read_options(host.paths)
     return NodeOptions(
@@ -139,16 +152,17 @@ def load_start_options(host: Host) -> NodeOptions:
 def _load_configured_options() -> NodeOptions:
     """Return the hardware options that `exo node start` would take from the settings."""
     settings = Settings()
-    server = settings.find("node.start.llama-server")
-    device = settings.find("node.start.device")
-    value = device.value if device else []
-    names = map(str, cast("list[object]", value)) if isinstance(value, list) else str(value).split()
-    if server is None:
-        return NodeOptions(devices=tuple(names))
-    is_from_file = not server.source.startswith("EXO_")
-    if is_from_file and os.environ.get(LLAMA_SERVER_ENV):  # The variable overrides a file.
-        return NodeOptions(devices=tuple(names))
-    return NodeOptions(devices=tuple(names), llama_server=str(server.value))
+    server_setting = settings.find("node.start.llama-server")
+    device_setting = settings.find("node.start.device")
+    devices = device_setting.value if device_setting else []
+    # A config file can give a list; a variable gives names separated by spaces.
+    device_names = map(str, cast("list[object]", devices)) if isinstance(devices, list) else str(devices).split()
+    if server_setting is None:
+        return NodeOptions(devices=tuple(device_names))
+    is_from_file = not server_setting.source.startswith("EXO_")
+    if is_from_file and os.environ.get(LLAMA_SERVER_ENV):  # EXO_LLAMA_SERVER overrides a config file.
+        return NodeOptions(devices=tuple(device_names))
+    return NodeOptions(devices=tuple(device_names), llama_server=str(server_setting.value))
 
 
 def _fetch_node_facts(host: Host) -> list[NodeFacts]:

@@ -1,4 +1,4 @@
-"""The link conditions in a node's status, for the commands that diagnose the network."""
+"""Read link conditions (impaired links between nodes) from a node's status, for network diagnostics."""
 
 import time
 
@@ -16,7 +16,10 @@ def list_link_conditions(client: Client) -> list[rpc.Fault]:
 
 
 def confirm_link_conditions(host: Host, client: Client) -> list[rpc.Fault]:
-    """Return the link conditions that outlast new probes, so that a repair made a moment ago counts."""
+    """Poll for up to `RECOVERY_SECONDS` while any link is impaired, and return the conditions that remain.
+
+    The wait lets the nodes probe their links again, so a link that was just repaired is not reported.
+    """
     deadline = time.monotonic() + RECOVERY_SECONDS
     conditions = list_link_conditions(client)
     while conditions and time.monotonic() < deadline:
@@ -28,7 +31,7 @@ def confirm_link_conditions(host: Host, client: Client) -> list[rpc.Fault]:
 
 
 def check_can_be_reached(client: Client) -> None:
-    """Raise FailedError if a link condition keeps a joining node out of its cluster."""
+    """Raise FailedError if the client's node, which is joining a cluster, is at either end of a fatal link fault."""
     for fault in list_link_conditions(client):
         if fault["fatal"] and client.hello.get("node_id") in {fault["id"], fault.get("peer_id")}:
             message = f"{fault['what']}\n  {fault.get('advice')}; the node keeps running, and then joins by itself"

@@ -13,10 +13,10 @@ _TIME_OF_DAY = re.compile(r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?")
 
 
 def parse_position(text: str, option: str, *, after: int | datetime | None = None) -> int | datetime:
-    """Return an index or a time. Raises UsageError.
+    """Parse the value of `option` into a log index or a timezone-aware time. Raises UsageError.
 
-    A local time means its latest occurrence or, at the end of a range, its first one `after` the start. A timestamp
-    without an offset is in UTC.
+    A time of day such as 20:21 is local, and means its most recent occurrence. If `after`, the start of a range, is a
+    time, it means the first occurrence from then on. A timestamp without an offset is in UTC.
     """
     try:
         return int(text)
@@ -46,6 +46,6 @@ def parse_stop_point(text: str, option: str) -> int | str:
 
 
 def _list_occurrences(time_of_day: time_type, near: datetime) -> list[datetime]:
-    """Return a local time on the days around `near`, each with that day's UTC offset."""
+    """Return the local `time_of_day` on the day of `near` and on both adjacent days, with each day's UTC offset."""
     day = near.astimezone().date()
     return [datetime.combine(day + timedelta(days=days), time_of_day).astimezone() for days in (-1, 0, 1)]

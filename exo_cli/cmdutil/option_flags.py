@@ -16,16 +16,16 @@ _HELP_HINT = "exo place --help"
 
 
 def with_option_flags(scope: type) -> Callable[[_CommandT], _CommandT]:
-    """Give a command a flag for each option of `scope`. The command receives them in its `**flags` parameter."""
+    """Decorate a command with a flag for each option that the class `scope` declares. `**flags` gets the values."""
 
     def decorate(command: _CommandT) -> _CommandT:
         parameters = inspect.signature(command).parameters.values()
-        named = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD]
+        own_parameters = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD]
         options = options_of(scope)
         group_order = get_args(HelpGroup)
-        keys = sorted(options, key=lambda key: group_order.index(options[key].group))
-        flags = [_build_parameter(key, options[key]) for key in keys]
-        vars(command)["__signature__"] = inspect.Signature([*named, *flags])  # typer reads it
+        keys_in_help_order = sorted(options, key=lambda key: group_order.index(options[key].group))
+        flag_parameters = [_build_parameter(key, options[key]) for key in keys_in_help_order]
+        vars(command)["__signature__"] = inspect.Signature([*own_parameters, *flag_parameters])  # typer reads it
         return command
 
     return decorate
@@ -37,8 +37,8 @@ def _build_parameter(key: str, option: Option) -> inspect.Parameter:
     value_type: Any = str if is_parsed_later else option.value_type
     if option.choices:
         value_type = Literal[option.choices]
-    can_be_negated = option.value_type is bool and option.default is not False
-    flag = typer.Option(
+    can_be_negated = option.value_type is bool and option.default is not False  # Off by default needs no --no-... form.
+    typer_option = typer.Option(
         f"{option.flag}/{option.flag_for(False)}" if can_be_negated else option.flag,
         help=option.help,
         metavar=option.metavar,
@@ -49,7 +49,7 @@ def _build_parameter(key: str, option: Option) -> inspect.Parameter:
     )
     default = None if option.value_type is tuple else option.default
     return inspect.Parameter(
-        key, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type, flag]
+        key, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type, typer_option]
     )
 
 
@@ -70,10 +70,10 @@ def parse_option_flags(flags: Mapping[str, Any]) -> JsonObject:
 
 
 def parse_option_text(option: Option, value: Any) -> Any:
-    """Parse a duration or model name, as flags and placement files write them. Other values are unchanged."""
+    """Parse an option's value if it is a duration or a model name, and return any other value unchanged."""
     if option.metavar == "TIME":
         return parse_keep_alive(value)
-    # A keyword takes precedence over a directory of the same name.
+    # Keywords, as in `--draft mtp`, are kept: normalizing one could turn it into the path of a directory of that name.
     if option.metavar == "MODEL" and value not in {*option.keywords, ""}:
         return normalize_model_name(value)
     return value
@@ -94,7 +94,7 @@ def parse_layer_split(layers: str) -> JsonObject:
     layer_counts: dict[str, int] = {}
     for entry in layers.split(","):
         name, _, count = entry.strip().removeprefix("node/").partition("=")
-        if not name or not re.fullmatch(r"0*[1-9][0-9]{0,3}", count):
+        if not name or not re.fullmatch(r"0*[1-9][0-9]{0,3}", count):  # 1 to 9999
             raise UsageError(f"--layers: {entry!a} is not NODE=LAYERS with at least one layer", _HELP_HINT)
         if name in layer_counts:
             raise UsageError(f"--layers: {name!a} is listed twice", _HELP_HINT)

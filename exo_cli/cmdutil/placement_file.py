@@ -1,7 +1,7 @@
 """Parse a placement file and compute the changes that make the cluster match it.
 
 Each listed model gets exactly the specified replicas; its other instances are deleted. Unlisted models are left alone
-unless pruning is enabled.
+unless pruning is enabled. A placement is one desired replica; it keeps its ID when its instance is replaced.
 
 Every change carries the placements that its plan assumes, and the master rejects it if they differ. The client then
 plans again, so concurrent runs converge.
@@ -27,8 +27,11 @@ from exo_cli.schemas import documents
 from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
-_ROLLOUT_PROTOCOL, _ROLLOUT_TIMEOUT_SECONDS = 5, 300
-_MAX_PLANS, _BACKOFF_STEP_SECONDS, _MAX_BACKOFF_SECONDS = 60, 0.05, 1.0
+_ROLLOUT_PROTOCOL = 5  # the first protocol version with the `plan_rollout` RPC
+_ROLLOUT_TIMEOUT_SECONDS = 300
+_MAX_PLANS = 60
+_BACKOFF_STEP_SECONDS = 0.05
+_MAX_BACKOFF_SECONDS = 1.0
 _T = TypeVar("_T")
 FILE_OPTIONS = {
     option.flag.removeprefix("--"): (param, option)
@@ -112,7 +115,7 @@ def load_model_specs(file: str) -> list[ModelSpec]:
     if not document:  # otherwise --prune would delete everything after a failed pipe
         raise _file_error("file is empty; use an empty [models] table to declare no models")
     models = document.pop("models", {})
-    if document or not isinstance(models, dict):
+    if document or not isinstance(models, dict):  # `models` is the only top-level key allowed.
         bad_key = next(iter(document), "models")
         raise _file_error(f"{bad_key!a} is not a table of models (e.g. [models.smollm2])")
     return [_parse_model_spec(name, table) for name, table in cast("Mapping[str, object]", models).items()]
@@ -125,7 +128,7 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
     table = cast("dict[str, Any]", raw)
     for key, value in table.items():
         if (expected_type := _KEY_TYPES.get(key)) is None:
-            if isinstance(value, dict):
+            if isinstance(value, dict):  # TOML reads [models.qwen2.5] as the table `5` inside `qwen2`.
                 full_name = _join_dotted_name(f"{name}.{key}", value)
                 raise _file_error(f'a model name that contains a dot must be quoted: [models."{full_name}"]')
             # Not just a warning: ignoring a misspelled `replicas` would delete instances.
@@ -159,7 +162,7 @@ def _file_error(message: str) -> BadDataError:
 
 
 def retry_while_stale(attempt: Callable[[], _T]) -> _T:
-    """Call `attempt`, which makes a plan, again while other clients invalidate that plan. Raises ConflictError."""
+    """Call `attempt`, and retry with backoff if another client changes the placements first. Raises ConflictError."""
     for n_plans in range(1, _MAX_PLANS + 1):
         try:
             return attempt()
@@ -196,10 +199,12 @@ def plan_changes(
 
 
 def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precondition: JsonObject) -> bool:
-    """Have the node simulate the outstanding creations, and set their `delete_first`. Return False if it cannot.
+    """Set each pending creation's `delete_first` to the deletions that must free memory before it.
+
+    The node simulates the rollout to find them. Return False, having set nothing, if it is too old to do so.
 
     Raises:
-        InfeasibleError: they do not fit even after all deletions.
+        InfeasibleError: the new instances do not fit even after all deletions.
     """
     creations = [change for change in changes if change.instance_id is None]
     deletions = {str(change.instance_id): change for change in changes if change.action == "deleted"}
@@ -213,7 +218,7 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precon
     try:
         steps = client.call(request, deadline_seconds=_ROLLOUT_TIMEOUT_SECONDS)["items"]
     except InfeasibleError as error:
-        position = error.details.get("position")
+        position = error.details.get("position")  # the index of the creation that does not fit
         if not isinstance(position, int):
             raise
         raise _explain_infeasible(error, creations[position], changes) from None
@@ -225,14 +230,14 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precon
 def _explain_infeasible(
     error: InfeasibleError, failed: InstanceChange, changes: Sequence[InstanceChange]
 ) -> InfeasibleError:
-    """Name the replica that does not fit. A suggested `exo place` command would not apply the file."""
+    """Reword `error` to name the replica that does not fit. Drop `exo place` hints, which would bypass the file."""
     replicas = [change for change in changes if change.model == failed.model and change.action != "deleted"]
-    number = 1 + next(index for index, change in enumerate(replicas) if change is failed)
-    subject = f"replica {number} of {len(replicas)}" if len(replicas) > 1 else "a model"
-    scope = ", even after its deletions" if any(change.action == "deleted" for change in changes) else ""
+    replica_number = 1 + next(index for index, change in enumerate(replicas) if change is failed)
+    subject = f"replica {replica_number} of {len(replicas)}" if len(replicas) > 1 else "a model"
+    deletion_note = ", even after its deletions" if any(change.action == "deleted" for change in changes) else ""
     hints = [hint for hint in error.hints if not hint.startswith("exo place")]
     return InfeasibleError(
-        f"cannot apply the file{scope}: no room for {subject}: {error.message}",
+        f"cannot apply the file{deletion_note}: no room for {subject}: {error.message}",
         *(hints or [Hint("exo node list", "then lower replicas or context in the file")]),
         code=error.code,
         details=error.details,
@@ -248,17 +253,17 @@ class _SpecPlan(NamedTuple):
 
 
 def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
-    """Have the node plan each spec without placing it. Two names for one model are an error in the file."""
-    names: dict[str, str] = {}
+    """Resolve each spec with a dry run of `place`. Raises BadDataError if a spec is invalid or repeats a model."""
+    spec_name_by_model: dict[str, str] = {}
     plans = []
     for spec in specs:
-        require_option_support(client, spec.params)  # An old node is no fault of the file.
+        require_option_support(client, spec.params)  # Outside the `try`: an old node is not an error in the file.
         # Force the dry run, since deletions may free the memory it needs.
         try:
             plan = call_place(client, rpc.place(**spec.params | {"force": True}, dry_run=True))["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
-        first_name = names.setdefault(plan["model"], spec.name)
+        first_name = spec_name_by_model.setdefault(plan["model"], spec.name)
         if first_name != spec.name:
             raise _file_error(f"{first_name} and {spec.name} are the same model")
         plans.append(_SpecPlan(spec, plan["model"], plan["matching_instances"]))
@@ -266,58 +271,68 @@ def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
 
 
 def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
-    """Compare the specs with the cluster's instances, and return the changes without scheduling the deletions."""
+    """Compare the specs with the cluster's instances, and return the changes with `delete_first` still unset.
+
+    A catalog name can stand for two model IDs, one per weight format (MLX and GGUF). Its spec then manages the
+    instances of both, unless the file lists the other ID separately.
+    """
+    listed = client.call(rpc.instances())["items"]
     # A draining instance and its replacement are one placement, represented by the later one.
-    placements = {item.get("placement_id", item["instance_id"]): item for item in client.call(rpc.instances())["items"]}
-    all_instances = {item["instance_id"]: item for item in placements.values()}
+    by_placement_id = {item.get("placement_id", item["instance_id"]): item for item in listed}
+    all_instances = {item["instance_id"]: item for item in by_placement_id.values()}
     plans = _plan_specs(client, specs)
     spec_names = {plan.model: plan.spec.name for plan in plans}  # by model ID
     changes: list[InstanceChange] = []
     for spec, model, matching_ids in plans:
-        # A catalog name also covers its other format, unless the file lists that.
-        model_ids = list_model_ids(spec.params["model"])
-        if model in model_ids:
-            for model_id in model_ids:
+        format_ids = list_model_ids(spec.params["model"])
+        if model in format_ids:
+            for model_id in format_ids:
                 spec_names.setdefault(model_id, spec.name)
         instances = {key: item for key, item in all_instances.items() if spec_names.get(item["model"]) == spec.name}
-        # The format of a catalog name depends on what is placed. Pin it, so that deletions do not change it.
-        pinned = spec
-        if instances and model in model_ids:
-            pinned = replace(spec, params={**spec.params, "model": model})
-        fitting_ids = [instance_id for instance_id in matching_ids if instance_id in instances]
-        changes += _plan_model_changes(pinned, model, instances, fitting_ids)
+        # The node picks a format by what is already placed. Pin its choice, so that deletions cannot change it.
+        pinned_spec = spec
+        if instances and model in format_ids:
+            pinned_spec = replace(spec, params={**spec.params, "model": model})
+        existing_matches = [instance_id for instance_id in matching_ids if instance_id in instances]
+        changes += _plan_model_changes(pinned_spec, model, instances, existing_matches)
     if prune:
         for instance_id, item in all_instances.items():
             if item["model"] not in spec_names:
                 changes.append(InstanceChange("deleted", item["model"], instance_id, "not in the file"))
-    placement_ids = {item["instance_id"]: key for key, item in placements.items() if item["model"] in spec_names}
+    placement_ids = {item["instance_id"]: key for key, item in by_placement_id.items() if item["model"] in spec_names}
     return ChangeSet(changes, list(spec_names), placement_ids)
 
 
 def _plan_model_changes(
-    spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], fitting_ids: list[str]
+    spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], node_matching_ids: list[str]
 ) -> Iterator[InstanceChange]:
     """Yield the changes for one model: keep matching replicas, create the missing ones and delete the rest.
 
-    `fitting_ids` are the instances that the node considers a match for the spec.
+    `node_matching_ids` are the `instances` that the node considers a match for the spec. They must also have the
+    spec's `reschedule` value, if both have one. A different keep-alive is changed in place.
     """
     reschedule = spec.params.get("reschedule")
-    matching_ids = [key for key in fitting_ids if reschedule in (None, instances[key].get("reschedule", reschedule))]
+    matching_ids = node_matching_ids
+    if reschedule is not None:
+        matching_ids = [key for key in matching_ids if instances[key].get("reschedule", reschedule) == reschedule]
     working_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
     ready_first = sorted(working_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")
     retained_ids = ready_first[: spec.replicas]
+
     wanted_seconds = spec.params.get("keep_alive_seconds")
     for instance_id in retained_ids:
-        current_seconds = instances[instance_id]["keep_alive_seconds"] or 0
-        if wanted_seconds in (None, current_seconds):
+        current_seconds = instances[instance_id]["keep_alive_seconds"] or 0  # 0 means forever
+        if wanted_seconds is None or wanted_seconds == current_seconds:
             yield InstanceChange("unchanged", model, instance_id)
         else:
             reason = f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
             yield InstanceChange("changed", model, instance_id, reason, {"keep_alive_seconds": wanted_seconds})
+
     for index in range(len(retained_ids), spec.replicas):
         # Without `new`, the node would reuse a matching instance.
-        params = {**spec.params, "new": index > 0 or bool(fitting_ids)}
+        params = {**spec.params, "new": index > 0 or bool(node_matching_ids)}
         yield InstanceChange("created", model, None, f"{index} of {spec.replicas} replicas exist", params)
+
     for instance_id, instance in instances.items():
         if instance_id in retained_ids:
             continue

@@ -1,4 +1,7 @@
-"""The client side of `exo doctor --self-test`: progress, the report's tables, and the verdict."""
+"""The client side of `exo doctor --self-test`: progress, the report's tables, and the verdict.
+
+A trial runs one model on one node or split across two. Its `errors` are differences from the reference logprobs.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -13,7 +16,7 @@ from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.table import Role, align_rows
 
 
-def _number(key: str, digits: int) -> Callable[[views.Item], str]:
+def _number_formatter(key: str, digits: int) -> Callable[[views.Item], str]:
     def format_number(item: views.Item) -> str:
         value = get_json_path(item, key)
         return "-" if value is None else f"{value:.{digits}f}"
@@ -26,6 +29,7 @@ def _format_split(trial: rpc.SelfTestTrial) -> str:
 
 
 def _format_drafts(trial: rpc.SelfTestTrial) -> str:
+    """Format accepted/proposed draft tokens: `none` if there were no drafts, `-` if the trial has no count."""
     if (drafts := trial.get("draft_tokens")) is None:
         return "-"
     return f"{trial['accepted_draft_tokens']}/{drafts}" if drafts else "none"
@@ -59,17 +63,18 @@ _TRIAL = views.Kind(
         views.Column("DEVICE", views.field_formatter("device"), hides_if_empty=True),
         views.Column("MODEL", views.field_formatter("model")),
         _STATUS,
-        *(views.Column(mode.upper(), _number(f"errors.{mode}", 3)) for mode in get_args(rpc.SelfTestMode)),
-        views.Column("LIMIT", _number("limit", 2)),
+        *(views.Column(mode.upper(), _number_formatter(f"errors.{mode}", 3)) for mode in get_args(rpc.SelfTestMode)),
+        views.Column("LIMIT", _number_formatter("limit", 2)),
         views.Column("DRAFTS", _format_drafts),
-        views.Column("TOK/S", _number("tokens_per_second", 0)),
-        views.Column("MLX-LM", _number("mlx_lm_tokens_per_second", 0)),
+        views.Column("TOK/S", _number_formatter("tokens_per_second", 0)),
+        views.Column("MLX-LM", _number_formatter("mlx_lm_tokens_per_second", 0)),
         _DETAIL,
     ),
 )
 
 
 def _format_largest_error(trial: rpc.SelfTestTrial) -> str:
+    """Format the trial's largest logprob error over all test modes, or `-` if none was measured."""
     errors = [get_json_path(trial, f"errors.{mode}") for mode in get_args(rpc.SelfTestMode)]
     nonzero_errors = cast("list[float]", [error for error in errors if error])
     if nonzero_errors:
@@ -82,19 +87,20 @@ _TRIAL_SUMMARY = replace(
     columns=(
         *_TRIAL.columns[:5],
         views.Column("ERROR", _format_largest_error),
-        views.Column("TOK/S", _number("tokens_per_second", 0)),
-        views.Column("MLX-LM", _number("mlx_lm_tokens_per_second", 0), role=Role.OPTIONAL),
+        views.Column("TOK/S", _number_formatter("tokens_per_second", 0)),
+        views.Column("MLX-LM", _number_formatter("mlx_lm_tokens_per_second", 0), role=Role.OPTIONAL),
         _DETAIL,
     ),
 )
 
 
 def _print_tables(host: Host, report: rpc.SelfTest) -> None:
-    """Print every column, as a bug report needs, unless the rows would wrap on the terminal."""
+    """Print the node and trial tables in full, for bug reports, or summarize the trials if rows would wrap."""
     nodes = views.build_table(_NODE, report["nodes"])
     trials = views.build_table(_TRIAL, report["trials"])
-    width = max(len(line) for table in (nodes, trials) for line in align_rows((table.headers, *table.rows)))
-    is_narrow = host.truncates_lines and width > (host.console.columns or width)
+    table_width = max(len(line) for table in (nodes, trials) for line in align_rows((table.headers, *table.rows)))
+    terminal_width = host.console.columns if host.truncates_lines else None
+    is_narrow = terminal_width is not None and 0 < terminal_width < table_width
     if is_narrow:
         trials = views.build_table(_TRIAL_SUMMARY, report["trials"])
     host.console.table(nodes, headers=host.headers, plain=not is_narrow)
@@ -109,7 +115,7 @@ def run_self_test(host: Host) -> None:
     with host.connect_or_start("self-test") as client:
         try:
             reply = host.follow(client.stream(rpc.self_test()), lambda event: host.console.progress(event["text"]))
-        except UsageError:  # The method has no parameters, so the node does not know it.
+        except UsageError:  # The RPC has no parameters to get wrong, so this means an unknown method.
             raise UsageError("the node is too old for --self-test", "exo node restart") from None
     report = reply["item"]
     if host.format in TABLE_FORMATS:
@@ -131,16 +137,16 @@ def _describe_failure(failures: Sequence[Sequence[str]]) -> FailedError:
 
     If several links failed and all share a node, name that node instead of the links.
     """
-    nodes = list(dict.fromkeys(group[0] for group in failures if len(group) == 1))
-    links = list(dict.fromkeys(tuple(group) for group in failures if len(group) > 1))
+    failed_nodes = list(dict.fromkeys(group[0] for group in failures if len(group) == 1))
+    failed_links = list(dict.fromkeys(tuple(group) for group in failures if len(group) > 1))
     shared_nodes = []
-    if len(links) > 1:
-        shared_nodes = [node for node in links[0] if all(node in link for link in links)]
+    if len(failed_links) > 1:
+        shared_nodes = [node for node in failed_links[0] if all(node in link for link in failed_links)]
     if shared_nodes:
-        places = [f"the links of {node}" for node in shared_nodes]
-        suspects = nodes + shared_nodes
+        link_names = [f"the links of {node}" for node in shared_nodes]
+        suspect_nodes = failed_nodes + shared_nodes
     else:
-        places = [f"the link between {a} and {b}" for a, b in links]
-        suspects = nodes + [node for link in links for node in link]
-    hints = (Hint(f"exo node show {node}", "shows which machine this is") for node in dict.fromkeys(suspects))
-    return FailedError(f"the self-test failed on {', '.join(nodes + places)}", *hints, code="self_test")
+        link_names = [f"the link between {a} and {b}" for a, b in failed_links]
+        suspect_nodes = failed_nodes + [node for link in failed_links for node in link]
+    hints = (Hint(f"exo node show {node}", "shows which machine this is") for node in dict.fromkeys(suspect_nodes))
+    return FailedError(f"the self-test failed on {', '.join(failed_nodes + link_names)}", *hints, code="self_test")

@@ -1,6 +1,6 @@
 """Suggest what to type instead of an unknown command or option.
 
-Other tools' names are looked up by meaning. Spelling is trusted only for a near miss.
+A name from another tool is translated by table lookup. Any other name is corrected only if it is a near miss.
 """
 
 from collections.abc import Iterable, Sequence
@@ -47,7 +47,7 @@ _FOREIGN_OPTIONS = {
 
 
 def suggest_commands(name: str, arguments: Sequence[str], commands: Iterable[str]) -> list[str]:
-    """Return the hints for an unknown top-level command."""
+    """Return hints for an unknown command: exo's equivalent, a subcommand of that name, or a similar name."""
     if name in _FOREIGN_COMMANDS:
         return [hint.format(_join(arguments) or "MODEL") for hint in _FOREIGN_COMMANDS[name]]
     subcommands = [f"{group} {name}" for group, command in TABLE["commands"].items() if name in command["commands"]]
@@ -56,27 +56,31 @@ def suggest_commands(name: str, arguments: Sequence[str], commands: Iterable[str
 
 
 def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
-    """Return the command line with an unknown option corrected, or nothing if the intent is unclear."""
+    """Return one hint with the command line corrected for the unknown `option`, or [] if the intent is unclear.
+
+    In order of preference: translate another tool's option, move it after `--` if the command forwards arguments, or
+    fix its spelling.
+    """
     flags = [flag for param in ctx.command.params for flag in (*param.opts, *param.secondary_opts)]
     position = next((index for index, word in enumerate(argv) if word.partition("=")[0] == option), None)
     if position is None:
         return []
     before = argv[:position]
-    word = argv[position]
+    option_word = argv[position]
     after = argv[position + 1 :]
     replacement = _translate_option(option, flags)
-    if replacement == "--listen" and option != "--bind":
-        default_port = "8000" if "serve" in argv else "7101"
+    if replacement == "--listen" and option != "--bind":  # --host and --port each give half of the address.
+        default_port = "8000" if "serve" in argv else "7101"  # of the HTTP server, or of a node
         return [_join(["exo", *_join_host_and_port(argv, default_port)])]
-    if replacement == "--api-key-file":  # Do not repeat the key.
+    if replacement == "--api-key-file":  # Do not print the secret key that was typed.
         return [f"{ctx.command_path} --api-key-file FILE"]
     if replacement is None and _passes_arguments_on(ctx.command):
         passed_on = [later for later in after if later != "--"]
-        return [Hint(_join(["exo", *before, "--", word, *passed_on]), "arguments after -- are passed on")]
+        return [Hint(_join(["exo", *before, "--", option_word, *passed_on]), "arguments after -- are passed on")]
     replacement = replacement or _correct_spelling(option, flags)
     if replacement is None:
         return []
-    return [_join(["exo", *before, replacement + word.removeprefix(option), *after])]
+    return [_join(["exo", *before, replacement + option_word.removeprefix(option), *after])]
 
 
 def _translate_option(option: str, flags: Sequence[str]) -> str | None:
@@ -99,17 +103,17 @@ def _join(words: Iterable[str]) -> str:
 
 
 def _join_host_and_port(argv: Sequence[str], default_port: str) -> list[str]:
-    """Replace `--host` and `--port` with `--listen`."""
+    """Return `argv` with its `--host` and `--port` options replaced by one `--listen HOST:PORT`."""
     values = {"--host": "127.0.0.1", "--port": default_port}
-    others = list[str]()
+    other_words = list[str]()
     words = iter(argv)
     for word in words:
-        flag, has_value, value = word.partition("=")
+        flag, equals_sign, value = word.partition("=")
         if flag in values:
-            values[flag] = value if has_value else next(words, values[flag])
+            values[flag] = value if equals_sign else next(words, values[flag])
         else:
-            others.append(word)
+            other_words.append(word)
     host = values["--host"]
     if ":" in host:  # IPv6
         host = f"[{host}]"
-    return [*others, "--listen", f"{host}:{values['--port']}"]
+    return [*other_words, "--listen", f"{host}:{values['--port']}"]

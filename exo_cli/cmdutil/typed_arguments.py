@@ -1,4 +1,8 @@
-"""Complete an error's hints with the arguments that the user typed, which the code that raised it does not know."""
+"""Complete an error's hints with the arguments that the user typed, which the code that raised it does not know.
+
+A hint is a suggested command with an optional explanation. Below, `typed` is the command line that failed, and
+`suggested` is the one in a hint.
+"""
 
 import re
 import shlex
@@ -11,15 +15,19 @@ from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, Unava
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 
 _SELF_CONTAINED_COMMANDS = {"place", "launch", "replay", "node restart", "cluster join"}
-"""Their hints list every option, and omit some on purpose."""
+"""Commands whose hints already have every option they need, so an option that is missing was left out on purpose."""
 _CONSENT_OPTIONS = ("--yes", "--force")
-"""These approve one action, not the one that a hint suggests instead."""
+"""Never copied to a hint: the user approved the typed command, not the suggested one."""
 _PLACEHOLDER = re.compile("[A-Z]+")
 
 
 @dataclass
 class CommandLine:
-    """An exo command line. `options` holds each option's name and the words that set it."""
+    """A parsed exo command line.
+
+    `path` holds the command and subcommand names, and `command` their entry in the completion table. `options` holds
+    each option's name and the words that set it, such as `("-o", ["-o", "json"])`.
+    """
 
     path: list[str] = field(default_factory=list[str])
     arguments: list[str] = field(default_factory=list[str])
@@ -35,8 +43,8 @@ class CommandLine:
             if word == "--":
                 line.arguments += [word, *words]
             elif re.match("--?[a-zA-Z]", word):
-                name = word.partition("=")[0] if word.startswith("--") else word[:2]
-                _, value_kind = line.command["options"].get(name, ("", None))
+                name = word.partition("=")[0] if word.startswith("--") else word[:2]  # --name=value or -nVALUE
+                _, value_kind = line.command["options"].get(name, ("", None))  # None: it takes no value
                 has_separate_value = value_kind is not None and word == name
                 value = next(words, None) if has_separate_value else None
                 option_words = [word] if value is None else [word, value]
@@ -57,7 +65,7 @@ class CommandLine:
         return [*self.path, *self.arguments, *self.option_words]
 
     def spellings(self, name: str) -> set[str]:
-        """Return an option's short, long and negated names, which share a row. An unknown option has none."""
+        """Return an option's short, long and negated names (those with the same table entry), or none if unknown."""
         options = self.command["options"]
         return {other for other, row in options.items() if row == options.get(name)}
 
@@ -72,28 +80,30 @@ def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
     """Add the typed arguments and options that still apply to an `exo ...` hint. Return any other hint unchanged."""
     command, explanation = split_hint(hint)
     words = _split_simple_command(command)
-    if words[:1] != ["exo"] or {"--help", "--"} & set(words):
+    is_completable = words[:1] == ["exo"] and "--help" not in words and "--" not in words
+    if not is_completable:
         return hint
-    line = CommandLine.parse(words[1:])
-    arguments = _merge_arguments(line, typed) if line.path == typed.path else line.arguments
-    kept: list[str] = []
-    for name, option in _list_inherited_options(line, typed, error, explanation):
-        if _still_applies(name, line, error) or _is_blameless_repeat(name, option, typed, error):
-            kept += option
+    suggested = CommandLine.parse(words[1:])
+    arguments = _merge_arguments(suggested, typed) if suggested.path == typed.path else suggested.arguments
+    inherited_words: list[str] = []
+    for name, option_words in _list_inherited_options(suggested, typed, error, explanation):
+        if _still_applies(name, suggested, error) or _blames_other_value(name, option_words, typed, error):
+            inherited_words += option_words
     if "--" in arguments:  # Options cannot follow it.
-        result = [*line.path, *line.option_words, *kept, *arguments]
+        completed_words = [*suggested.path, *suggested.option_words, *inherited_words, *arguments]
     else:
-        result = [*line.path, *arguments, *line.option_words, *kept]
-    is_unchanged = not kept and arguments == line.arguments
-    if is_unchanged or not all(word.isprintable() for word in result):
+        completed_words = [*suggested.path, *arguments, *suggested.option_words, *inherited_words]
+
+    is_unchanged = not inherited_words and arguments == suggested.arguments
+    if is_unchanged or not all(word.isprintable() for word in completed_words):
         return hint
-    if sorted(result) == sorted(typed.words):
-        return hint  # The command that just failed: the hint omits something on purpose.
-    return Hint(" ".join(map(quote, ["exo", *result])), explanation)
+    if sorted(completed_words) == sorted(typed.words):
+        return hint  # Completing it would only repeat the command that just failed.
+    return Hint(" ".join(map(quote, ["exo", *completed_words])), explanation)
 
 
 def _split_simple_command(command: str) -> list[str]:
-    """Return a command's words, or none if it uses shell syntax that joining them again would lose."""
+    """Split a shell command into words. Return [] if it has syntax, such as a pipe, that re-quoting would break."""
     unquoted_text = re.sub("'[^']*'", "", command)
     if re.search(r"[&|<>;$]|(^| )~", unquoted_text):
         return []
@@ -103,56 +113,70 @@ def _split_simple_command(command: str) -> list[str]:
         return []
 
 
-def _merge_arguments(line: CommandLine, typed: CommandLine) -> list[str]:
-    """Use the typed arguments for a hint that only changes an option, or that has one placeholder such as LOG."""
+def _merge_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
+    """Return the positional arguments for a hint that suggests the typed command with other options.
+
+    The typed arguments replace a lone placeholder such as LOG, or fill in for none. Otherwise the hint keeps its own.
+    """
     are_options_known = all(typed.spellings(name) or name in TABLE["options"] for name, _ in typed.options)
     if not are_options_known:
-        return line.arguments  # The value of an unknown option looks like an argument.
-    if not line.options:
-        return line.arguments
-    has_one_placeholder = len(line.arguments) == 1 and _PLACEHOLDER.fullmatch(line.arguments[0])
+        return suggested.arguments  # The value of an unknown option looks like an argument.
+    if not suggested.options:
+        return suggested.arguments
+    has_one_placeholder = len(suggested.arguments) == 1 and _PLACEHOLDER.fullmatch(suggested.arguments[0])
     if has_one_placeholder and len(typed.arguments) == 1:
         return typed.arguments
-    if not line.arguments and " ".join(line.path) not in _SELF_CONTAINED_COMMANDS:
+    if not suggested.arguments and " ".join(suggested.path) not in _SELF_CONTAINED_COMMANDS:
         return typed.arguments
-    return line.arguments
+    return suggested.arguments
 
 
 def _list_inherited_options(
-    line: CommandLine, typed: CommandLine, error: ExoError, explanation: str
+    suggested: CommandLine, typed: CommandLine, error: ExoError, explanation: str
 ) -> list[tuple[str, list[str]]]:
-    """Return the typed options that a hint may repeat. Only `--endpoint` carries over to another command."""
+    """Return the typed options that may be copied to a hint, each as its name and words.
+
+    `--endpoint` is copied to any command, unless the connection failed or the hint is to be run on another machine.
+    Other options are copied only to the same command, and to a self-contained one only if just its model changes.
+    """
     options = []
-    if line.path == typed.path:
-        needs_options = line.arguments == ["MODEL"] or _is_misspelled_model(line, error)
-        if needs_options or " ".join(line.path) not in _SELF_CONTAINED_COMMANDS:
+    if suggested.path == typed.path:
+        changes_only_model = suggested.arguments == ["MODEL"] or _is_misspelled_model(suggested, error)
+        if changes_only_model or " ".join(suggested.path) not in _SELF_CONTAINED_COMMANDS:
             options = [(name, words) for name, words in typed.options if name != "--endpoint"]
     is_for_another_machine = explanation.startswith("on ")
-    if not isinstance(error, UnavailableError | AuthError) and not is_for_another_machine:
+    is_connection_error = isinstance(error, UnavailableError | AuthError)
+    if not is_connection_error and not is_for_another_machine:
         options += [(name, words) for name, words in typed.options if name == "--endpoint"]
     return options
 
 
-def _is_misspelled_model(line: CommandLine, error: ExoError) -> bool:
-    return isinstance(error, NotFoundError) and line.path == ["place"] and not line.options
+def _is_misspelled_model(suggested: CommandLine, error: ExoError) -> bool:
+    return isinstance(error, NotFoundError) and suggested.path == ["place"] and not suggested.options
 
 
-def _still_applies(name: str, line: CommandLine, error: ExoError) -> bool:
-    """Return whether to keep a typed option: not if the hint sets it, or if the error is about it."""
-    spellings = line.spellings(name)
-    set_by_hint = [option_name for option_name, _ in line.options]
+def _still_applies(name: str, suggested: CommandLine, error: ExoError) -> bool:
+    """Return whether to copy the typed option `name` to the suggested command.
+
+    It is dropped if that command lacks it or already sets it, if the error names it, or if it gives consent (`--yes`).
+    """
+    spellings = suggested.spellings(name)
+    set_by_hint = [option_name for option_name, _ in suggested.options]
     named_in_error = re.findall(r"--[a-z][\w-]*", error.message)
-    replaced = {*set_by_hint, *named_in_error, *_CONSENT_OPTIONS}
-    return bool(spellings) and spellings.isdisjoint(replaced)
+    excluded = {*set_by_hint, *named_in_error, *_CONSENT_OPTIONS}
+    return bool(spellings) and spellings.isdisjoint(excluded)
 
 
-def _is_blameless_repeat(name: str, option: list[str], typed: CommandLine, error: ExoError) -> bool:
-    """Return whether the error is about another value of a repeated option."""
+def _blames_other_value(name: str, option_words: list[str], typed: CommandLine, error: ExoError) -> bool:
+    """Return whether the option `name` was typed several times and the error quotes only its other values.
+
+    `option_words` is the occurrence in question. It is worth keeping, although the error is about that option.
+    """
     message_words = re.split(r"[\s:,']+", error.message)
-    blamed = []
+    quoted_in_error = []
     for other_name, words in typed.options:
         has_value = words[-1] != name
         value = words[-1].removeprefix(f"{name}=")
         if other_name == name and has_value and value in message_words:
-            blamed.append(words)
-    return bool(blamed) and option not in blamed
+            quoted_in_error.append(words)
+    return bool(quoted_in_error) and option_words not in quoted_in_error

@@ -34,7 +34,8 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
         for event in reconnecting_client.stream(rpc.watch(what=resource)):
             if event.get("type") != "changed":
                 continue
-            deltas = tracker.update(add_aliases(kind.document, event, within=("items",)))
+            snapshot = add_aliases(kind.document, event, within=("items",))  # also has the keys' older names
+            deltas = tracker.update(snapshot)
             if host.format is Format.TABLE and host.console.on_terminal:
                 host.console.clear_screen()
                 host.show_list(kind, event, f"no {resource}")
@@ -46,11 +47,13 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
 def _print_deltas(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
     """Print the changes as JSON lines, or as table rows under a header that is printed only once."""
     if host.json_output:
-        host.show_json_lines(
-            delta._replace(object=delta.object and host.select_fields(delta.object))._asdict() for delta in deltas
+        trimmed = (
+            delta._replace(object=host.select_fields(delta.object)) if delta.object else delta for delta in deltas
         )
+        host.show_json_lines(delta._asdict() for delta in trimmed)
         return
     rows = [_mark_gone(delta.object) if delta.type == "DELETED" else delta.object for delta in deltas if delta.object]
+    # SYNCED ends a full listing, which gets its header even if it is empty.
     if rows or any(delta.type == "SYNCED" for delta in deltas):
         host.show_list(kind, {"items": rows})
         host.headers = False

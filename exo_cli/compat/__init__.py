@@ -24,20 +24,20 @@ def install_import_hook() -> None:
 
 
 def adapt(implementation: object, protocol: type) -> None:
-    """Give the current member names to an object that implements a released `protocol` without inheriting from it."""
-    attributes = getattr(implementation, "__dict__", {})
-    own_names = {*dir(type(implementation)), *attributes}
+    """Add the current member names to a duck-typed object that implements `protocol` under its old names."""
+    instance_dict = getattr(implementation, "__dict__", {})
+    own_names = {*dir(type(implementation)), *instance_dict}
     for old, new, _ in _iter_renames(protocol.__module__, protocol.__name__):
         if new in own_names:
-            if callable(attributes.get(old)):  # a method that was replaced on the instance
-                attributes[new] = attributes[old]
+            if callable(instance_dict.get(old)):  # The instance overrides the method under its old name.
+                instance_dict[new] = instance_dict[old]
             continue
         # `hasattr` also finds the members that `__getattr__` provides.
         has_only_old_name = old in own_names or (not hasattr(implementation, new) and hasattr(implementation, old))
         if has_only_old_name:
             try:
                 setattr(type(implementation), new, _forward_to(old))
-            except TypeError:  # a built-in type, such as SimpleNamespace
+            except TypeError:  # A built-in type, such as SimpleNamespace, is immutable, so patch the instance.
                 setattr(implementation, new, getattr(implementation, old))
 
 
@@ -45,6 +45,7 @@ class _Finder:
     """Finds moved modules under their old names, and hooks the loading of modules with renamed contents."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return a spec for a module that moved or has renamed contents, or None to leave it to other finders."""
         if name in MOVED_MODULES:
             from importlib.machinery import ModuleSpec
 
@@ -53,7 +54,7 @@ class _Finder:
             later_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
             for finder in later_finders:
                 if spec := finder.find_spec(name, path, target):
-                    spec.loader = _AliasingLoader(spec.loader)  # type: ignore[assignment]  # as above
+                    spec.loader = _AliasingLoader(spec.loader)  # type: ignore[assignment]  # duck-typed too
                     return spec
         return None
 
@@ -83,9 +84,10 @@ class _AliasingLoader:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
+        """Run the module, then add the old names of its globals and of its classes' members."""
         self._loader.exec_module(module)
         _alias_globals(module)
-        class_names = {key.rpartition(".")[0] for key in RENAMED[module.__name__] if "." in key}
+        class_names = {key.rpartition(".")[0] for key in RENAMED[module.__name__] if "." in key}  # "Class.old"
         for class_name in class_names:
             _alias_members(getattr(module, class_name), list(_iter_renames(module.__name__, class_name)))
 
@@ -109,74 +111,76 @@ def _iter_renames(module_name: str, class_name: str = "") -> Iterator[tuple[str,
 
 
 def _alias_globals(module: ModuleType) -> None:
-    """Resolve old global names on first use, since a name may have moved to a module that imports this one."""
+    """Add a module `__getattr__` for old names. It is lazy, as a name's new module may import this one."""
     namespace = vars(module)
-    own_getattr = namespace.get("__getattr__")
-    renames = {old: (new, keywords) for old, new, keywords in _iter_renames(module.__name__)}
+    original_getattr = namespace.get("__getattr__")
+    renames = {old: (new, keyword_renames) for old, new, keyword_renames in _iter_renames(module.__name__)}
 
     def resolve(name: str) -> object:
         if name in renames:
-            new, keywords = renames[name]
-            module_name, _, attribute = new.rpartition(":")
-            source = _import(module_name) if module_name else module
-            namespace[name] = _make_alias(name, getattr(source, attribute), keywords)
+            new, keyword_renames = renames[name]
+            module_name, _, attribute = new.rpartition(":")  # "name" or "other.module:name"
+            new_module = _import(module_name) if module_name else module
+            namespace[name] = _make_alias(name, getattr(new_module, attribute), keyword_renames)
             return namespace[name]
         if name == "__all__":  # for `import *`
             return [key for key in namespace | renames if not key.startswith("_")]
-        if own_getattr:
-            return own_getattr(name)
+        if original_getattr:
+            return original_getattr(name)
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     namespace["__getattr__"] = resolve
     if "__all__" in namespace:
         namespace["__all__"] += [old for old, (new, _) in renames.items() if new in namespace["__all__"]]
-    for name in renames.keys() & namespace.keys():  # functions that kept their name, but not their keywords
+    for name in renames.keys() & namespace.keys():  # Only the keywords changed, so `__getattr__` would never run.
         resolve(name)
 
 
 def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str]]]) -> None:
-    """Add old member names to a class, and let a subclass override a member under its old name."""
+    """Add each (old, new, keywords) member alias to a class, and let a subclass override under the old name."""
     for old, new, keywords in renames:
         # Sharing the function or property, rather than forwarding to it, lets an override call `super().old()`.
         member = next((vars(base)[new] for base in cls.__mro__ if new in vars(base)), None)
-        if type(member) is property:  # unlike a function, it does not know its name
+        if type(member) is property:  # Copy it, so that its docstring can give the current name.
             doc = f"An alias of `{new}`. {member.__doc__ or ''}".strip()
             setattr(cls, old, property(member.fget, member.fset, member.fdel, doc))
-        elif hasattr(member, "__get__"):
+        elif hasattr(member, "__get__"):  # a method or another descriptor
             setattr(cls, old, _make_alias(old, member, keywords))
-        else:
+        else:  # a data attribute
             setattr(cls, old, _forward_to(new))
-    own_hook = vars(cls).get("__init_subclass__")
+
+    original_hook = vars(cls).get("__init_subclass__")
 
     def init_subclass(subclass: Any, /, **kwargs: object) -> None:
         """Run the class's usual hook, then make each override under an old name apply to the new name too."""
-        if own_hook:
-            own_hook.__get__(None, subclass)(**kwargs)
+        if original_hook:
+            original_hook.__get__(None, subclass)(**kwargs)
         else:
             super(cls, subclass).__init_subclass__(**kwargs)  # type: ignore[arg-type]  # mypy wants a literal class
         for old, new, keywords in renames:
+            # Find the most derived class that defines either name.
             members = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
             overrides_old_name = new not in members and members[old] is not vars(cls)[old]
             if overrides_old_name:
                 override = members[old]
-                # A plain value is only a default, which an instance may replace under the old name.
+                # Share a method. Forward to a data attribute, since an instance may assign it under the old name.
                 setattr(subclass, new, override if hasattr(override, "__get__") else _forward_to(old))
             if keywords:
                 _pass_old_keywords(subclass, new, keywords)
 
-    cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, method-assign]  # the purpose
+    cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, method-assign]  # deliberate
 
 
-def _pass_old_keywords(cls: type, name: str, new_names: Mapping[str, str]) -> None:
-    """Let a method that declares old keywords be called with the current ones."""
+def _pass_old_keywords(cls: type, name: str, old_to_new: Mapping[str, str]) -> None:
+    """If the method `name` still declares old keyword names, wrap it so that callers can pass the current ones."""
     method = getattr(cls, name)
     code = getattr(method, "__code__", None)
     if code is None:
         return
     parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-    old_names = {new: old for old, new in new_names.items() if old in parameters}
-    if old_names:
-        setattr(cls, name, _accept_keywords(method, old_names))
+    new_to_old = {new: old for old, new in old_to_new.items() if old in parameters}
+    if new_to_old:
+        setattr(cls, name, _accept_keywords(method, new_to_old))
 
 
 def _forward_to(name: str) -> property:
@@ -185,32 +189,33 @@ def _forward_to(name: str) -> property:
     )
 
 
-def _make_alias(old_name: str, target: Any, new_names: Mapping[str, str]) -> Any:
-    """Return `target` itself or, if it has renamed keywords, a wrapper whose docstring gives the current names.
+def _make_alias(old_name: str, target: Any, old_to_new: Mapping[str, str]) -> Any:
+    """Return the object to expose as `old_name`: `target` itself, or a wrapper if keywords were renamed.
 
-    The signature goes into that docstring too, because `__signature__` would imply that the old keywords are invalid.
+    The wrapper accepts old and new keywords, and its docstring lists them. The signature goes into that docstring too,
+    because `__signature__` would imply that the old keywords are invalid.
     """
-    if not new_names:
+    if not old_to_new:
         return target
     import inspect
 
     notes = [] if old_name == target.__name__ else [f"`{old_name}` is an alias of `{target.__name__}`."]
-    notes += [f"The keyword `{old}` is an alias of `{new}`." for old, new in new_names.items()]
+    notes += [f"The keyword `{old}` is an alias of `{new}`." for old, new in old_to_new.items()]
     paragraphs = [
         f"{target.__name__}{inspect.signature(target)}",
         inspect.cleandoc(target.__doc__ or ""),
         "\n".join(notes),
     ]
-    alias = _accept_keywords(target, new_names)
+    alias = _accept_keywords(target, old_to_new)
     alias.__doc__ = "\n\n".join(filter(None, paragraphs))
     return alias
 
 
-def _accept_keywords(function: Any, new_names: Mapping[str, str]) -> Callable[..., object]:
-    """Wrap a function so that it also accepts the old keywords in `new_names`."""
+def _accept_keywords(function: Any, renames: Mapping[str, str]) -> Callable[..., object]:
+    """Wrap a function so that the keyword arguments of each call are renamed according to `renames`."""
 
     def call(*args: object, **kwargs: object) -> object:
-        return function(*args, **{new_names.get(key, key): value for key, value in kwargs.items()})
+        return function(*args, **{renames.get(key, key): value for key, value in kwargs.items()})
 
     call.__name__ = function.__name__
     call.__qualname__ = function.__qualname__

@@ -1,6 +1,6 @@
 """The options of commands that generate text, and their conversion to the parameters of a chat request.
 
-A command names its parameters as `exo chat` does, since the functions read them from its context.
+The functions read `ctx.params` by name, so a command must name its parameters as `exo chat` does.
 """
 
 import json
@@ -155,13 +155,14 @@ def load_tools(file: str, warn: Callable[[str], None]) -> list[JsonObject]:
 
     document = load_json(file, "--tools", _TOOLS_HINT)
     if isinstance(document, dict):
-        document = document.get("tools", document)
+        document = document.get("tools", document)  # The list may be wrapped, as in a request body.
     entries = document if isinstance(document, list) else [document]
     tools = [
         {_TOOL_KEY_ALIASES.get(key, key): value for key, value in _unwrap_tool(entry).items()} for entry in entries
     ]
     if not tools or not all(isinstance(tool.get("name"), str) for tool in tools):
         raise BadDataError(f"--tools: {file} does not contain valid tool definitions: each needs a name", _TOOLS_HINT)
+
     keys = [key for tool in tools for key in tool]
     for warning in format_unknown_keys(file, keys, (*_TOOL_FIELDS, "strict", "type")):
         warn(warning)
@@ -175,6 +176,7 @@ def load_tools(file: str, warn: Callable[[str], None]) -> list[JsonObject]:
 
 
 def _unwrap_tool(entry: object) -> JsonObject:
+    """Return a tool's definition without OpenAI's `function` wrapper, or {} if the entry is not an object."""
     match entry:
         case {"function": dict() as function}:
             return cast("JsonObject", function)
@@ -199,7 +201,7 @@ def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
 
 
 def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:
-    """Build the remaining per-request parameters: reasoning, tools, logit bias and JSON schema.
+    """Build the request parameters for reasoning, tools, logit bias and JSON schema, and validate `--stop`.
 
     Raises:
         ExoError: an option is invalid or its file cannot be read.
@@ -234,18 +236,21 @@ def _parse_logit_bias_option(text: str) -> tuple[int, float]:
 
 
 def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
-    """Return the options, without the settings that a typed option contradicts. Raise UsageError if both are typed."""
+    """Return the command's options, with one of each mutually exclusive pair set to None.
+
+    The one from the environment or a config file is dropped. If both are on the command line, raise UsageError.
+    """
     options = dict(ctx.params)
-    implicit = implicit_options(ctx)
+    not_on_command_line = implicit_options(ctx)
     conflicts = []
     if options["response_format"] is not None and options["json_schema"] is not None:
         conflicts.append(("response_format", "json_schema", "--format and --json-schema"))
     if options["reasoning_effort"] is not None and options["think"] is False:
         conflicts.append(("reasoning_effort", "think", "--reasoning-effort and --no-think"))
     for first, second, flags in conflicts:
-        if first in implicit:
+        if first in not_on_command_line:
             options[first] = None
-        elif second in implicit:
+        elif second in not_on_command_line:
             options[second] = None
         else:
             raise UsageError(f"{flags} cannot be combined", f"{ctx.command_path} --help")
@@ -253,7 +258,9 @@ def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
 
 
 def read_system_prompt(ctx: typer.Context) -> str | None:
-    """Return the system prompt, if any. An option on the command line overrides a setting of the other.
+    """Return the prompt from `--system` or `--system-file`, or None if neither is set.
+
+    An option on the command line overrides one from the settings. If both come from the settings, the file wins.
 
     Raises:
         ExoError: both options are given, or the file is unreadable or is not text.
@@ -263,9 +270,10 @@ def read_system_prompt(ctx: typer.Context) -> str | None:
     text = ctx.params["system"]
     file = ctx.params["system_file"]
     implicit = implicit_options(ctx)
-    is_text_typed = text is not None and "system" not in implicit
-    if is_text_typed and "system_file" not in implicit:
+    is_text_explicit = text is not None and "system" not in implicit
+    is_file_explicit = "system_file" not in implicit
+    if is_text_explicit and is_file_explicit:
         raise UsageError("--system cannot be used with --system-file", f"{ctx.command_path} --help")
-    if file is not None and not is_text_typed:
+    if file is not None and not is_text_explicit:
         return read_text(file, "--system-file").strip()
     return None if text is None else replace_invalid_utf8(text)

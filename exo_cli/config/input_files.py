@@ -27,7 +27,8 @@ _TOML_STRING_OR_COMMENT = (
     r'(?s)"{3}(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?|'
     r"'{3}(?:[^']|'(?!''))*+'{0,5}|'[^'\n]*+'?|#[^\n]*+"
 )
-_MAX_WARNINGS, _MAX_KEY_CHARACTERS = 10, 80
+_MAX_WARNINGS = 10
+_MAX_KEY_CHARACTERS = 80
 
 
 def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
@@ -57,12 +58,12 @@ def decode_input(content: bytes, file: str, option: str = "", max_bytes: int = l
 def iter_lines(
     file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYTES, *, keeps_blank: bool = False
 ) -> Iterator[tuple[int, str]]:
-    """Yield the number and text of each non-blank line as it arrives. Raises like `read_text`, but per line."""
+    """Yield each line's number and text as it arrives, blank ones only if `keeps_blank`. Raises like `read_text`."""
     with (
         _open_input(file, option) as stream,
         io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1") as lines,
     ):
-        # Latin-1 maps bytes to characters, so the wrapper only translates newlines.
+        # Latin-1 maps each byte to one character, so the wrapper only translates newlines and the limit counts bytes.
         read_line = partial(lines.readline, max_line_bytes + 1)
         for number, line in enumerate(iter(read_line, ""), 1):
             content = line.removesuffix("\n").encode("latin-1")
@@ -102,7 +103,7 @@ def parse_json(text: str, file: str, hint: str, *, option: str = "", first_line:
         cause = explain_json_error(error)
         cause.line += first_line - 1
         raise _syntax_error("JSON", cause, file, option, hint) from None
-    except ValueError:
+    except ValueError:  # An integer exceeds Python's digit limit.
         raise _limit_error(limits.TOO_MANY_DIGITS, file, option) from None
     except RecursionError:
         raise _limit_error(limits.TOO_DEEP, file, option) from None
@@ -115,17 +116,20 @@ def parse_toml(text: str, file: str, hint: str, *, option: str = "") -> dict[str
     """Parse the TOML text of `file` in bounded time and memory. Raises BadDataError."""
     import tomllib
 
-    syntax = re.sub(_TOML_STRING_OR_COMMENT, "", text)
-    if any(key.count(".") >= limits.MAX_TOML_KEY_PARTS for key in re.findall(r"\.[^\n=,]*", syntax)):
+    # Bound the parser's work first, by counting punctuation outside strings and comments.
+    bare_text = re.sub(_TOML_STRING_OR_COMMENT, "", text)
+    dotted_keys = re.findall(r"\.[^\n=,]*", bare_text)
+    if any(key.count(".") >= limits.MAX_TOML_KEY_PARTS for key in dotted_keys):
         raise _limit_error(f"has a key of more than {limits.MAX_TOML_KEY_PARTS} parts", file, option)
-    max_items = sum(syntax.count(separator) for separator in ".=,[")
-    if max_items > limits.MAX_TOML_ITEMS:
+    n_separators = sum(bare_text.count(separator) for separator in ".=,[")
+    if n_separators > limits.MAX_TOML_ITEMS:
         raise _limit_error(f"has more than {limits.MAX_TOML_ITEMS} keys and values", file, option)
+
     try:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise _syntax_error("TOML", _explain_toml_error(str(error), text), file, option, hint) from None
-    except ValueError:
+    except ValueError:  # An integer exceeds Python's digit limit.
         raise _limit_error(limits.TOO_MANY_DIGITS, file, option) from None
     except RecursionError:
         raise _limit_error(limits.TOO_DEEP, file, option) from None
@@ -163,21 +167,22 @@ def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
 def _explain_toml_error(message: str, text: str) -> TextError:
     """Locate a tomllib error and name the likely mistake. Before Python 3.14, only its message has the position."""
     reason, _, location = message.rpartition(" (at ")
-    position = len(text)
+    position = len(text)  # unless the message names a line
     if match := re.match(r"line (\d+), column (\d+)", location):
         line, column = map(int, match.groups())
         text_from_line = text.split("\n", line - 1)[-1]
         line_start = len(text) - len(text_from_line)
         position = line_start + column - 1
-    before = text[:position]
-    rest = text[position:]
-    if reason.startswith("Expected ']'") and rest.startswith(("/", ":", "@")):
-        reason = f"a name that contains {rest[0]!a} must be quoted"
+    text_before = text[:position]
+    text_after = text[position:]
+
+    if reason.startswith("Expected ']'") and text_after.startswith(("/", ":", "@")):  # as in [models.org/name]
+        reason = f"a name that contains {text_after[0]!a} must be quoted"
     elif reason.startswith("Cannot overwrite"):
         reason = "duplicate key"
-    elif re.search(r"=\s*[\d.]*\Z", before) and re.match(r"[\w/~.]", rest):
+    elif re.search(r"=\s*[\d.]*\Z", text_before) and re.match(r"[\w/~.]", text_after):  # as in `key = word` or `= 10m`
         reason = "strings must be quoted"
-    return TextError(find_mistake(COMMON_MISTAKES, rest, reason), before)
+    return TextError(find_mistake(COMMON_MISTAKES, text_after, reason), text_before)
 
 
 def _describe(file: str, option: str = "") -> str:
@@ -186,6 +191,7 @@ def _describe(file: str, option: str = "") -> str:
 
 
 def _syntax_error(language: str, error: TextError, file: str, option: str, hint: str) -> BadDataError:
+    """Build the error for invalid JSON or TOML. It suggests editing that line, or `hint` if `file` is a stream."""
     return BadDataError(
         f"{_describe(file, option)}:{error.line}:{error.column}: invalid {language}: {error}",
         f"{editor_command()} +{error.line} {quote_path(file)}" if Path(file).is_file() else hint,

@@ -1,5 +1,7 @@
 """Read and write Ollama's Modelfile, as the parameters of the `add_preset` RPC.
 
+A preset is a named model with default settings. A "key" is the name that exo uses for one of those settings.
+
 The format has no escapes. Text that its quotes cannot hold is written as `json:"..."`, which only exo reads.
 """
 
@@ -25,7 +27,7 @@ _OLLAMA_NAMES = {
     "repetition_penalty": "repeat_penalty",
     "repetition_context": "repeat_last_n",
 }
-_ENGINE_PARAMETERS = [key for key in options_of(EngineOptions) if key != "adapter"]  # That is an instruction.
+_ENGINE_PARAMETERS = [key for key in options_of(EngineOptions) if key != "adapter"]  # ADAPTER is an instruction.
 _PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", *_ENGINE_PARAMETERS)
 _KEYS = {key: key for key in _PARAMETERS} | {name: key for key, name in _OLLAMA_NAMES.items()}
 _KEYS["context"] = "context_tokens"
@@ -34,6 +36,7 @@ _ROLES = ("system", "user", "assistant")
 _IGNORED_INSTRUCTIONS = ("TEMPLATE", "LICENSE", "REQUIRES", "RENDERER", "PARSER")
 _INSTRUCTIONS = ("FROM", "ADAPTER", "DRAFT", "SYSTEM", "PARAMETER", "MESSAGE", *_IGNORED_INSTRUCTIONS)
 
+# An instruction up to its value: PARAMETER and a name, MESSAGE and a role, or any other keyword.
 _HEAD = re.compile(r"(?i:(PARAMETER|MESSAGE))[^\S\n]+(\S+)[^\S\n]*|(\S+)[^\S\n]*")
 _BLANKS_AND_COMMENTS = re.compile(r"(?:\s|#.*)*+")
 _TRIPLE_QUOTED = re.compile(r'"""((?s:.*?))"""[^\S\n]*+(?:#.*)?$', re.MULTILINE)
@@ -53,9 +56,9 @@ def find_parameter(name: str) -> str | None:
 
 
 def parse_sampling_parameter(key: str, text: str) -> tuple[str, float | None]:
-    """Return the field of `Sampling` that a parameter sets, and its value. None unsets the field.
+    """Parse a sampling parameter into the name and value of a `Sampling` field. A value of None unsets the field.
 
-    Ollama's special values are translated, some to another field. Raises ValueError.
+    Ollama's special values, such as 0 and -1, are translated, some to a field other than `key`. Raises ValueError.
     """
     from pydantic import ValidationError
 
@@ -65,9 +68,9 @@ def parse_sampling_parameter(key: str, text: str) -> tuple[str, float | None]:
     match key, value:
         case "max_tokens", 0 | -1 | -2:  # no limit
             return key, None
-        case "seed", int(seed):
+        case "seed", int(seed):  # -1 is a random seed
             return key, None if seed == -1 else seed % 2**32
-        case "top_k", -1:
+        case "top_k", -1:  # disabled
             return key, 0
         case "top_p", 0:  # greedy decoding
             return "temperature", 0.0
@@ -80,11 +83,13 @@ def parse_sampling_parameter(key: str, text: str) -> tuple[str, float | None]:
     try:
         return key, getattr(Sampling.model_validate({key: value}), key)
     except ValidationError as error:
-        reason = error.errors()[0]["msg"].removeprefix("Input ").partition(",")[0]
+        message = error.errors()[0]["msg"]  # such as "Input should be a valid integer, got ..."
+        reason = message.removeprefix("Input ").partition(",")[0]
         raise ValueError(f"{reason}, got {text:.30}") from None
 
 
 def _parse_number(text: str) -> float:
+    """Parse an integer or a float. Raises ValueError, with a correction if the text has a decimal comma."""
     if re.fullmatch(r"[+-]?[0-9]{1,100}", text):
         return int(text)
     if re.fullmatch(r"[+-]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?", text):
@@ -95,7 +100,7 @@ def _parse_number(text: str) -> float:
 
 
 def _parse_option(key: str, text: str) -> object:
-    """Parse a parameter that is not one of `Sampling`. Raises ValueError."""
+    """Parse a stop sequence, a logit bias, or a numeric option such as the context length. Raises ValueError."""
     if key == "stop":
         from exo_cli.engine.core.tasks import MAX_STOP_CHARS
 
@@ -104,23 +109,24 @@ def _parse_option(key: str, text: str) -> object:
         return text
     if key == "logit_bias":
         token, _, bias = text.partition("=")
-        if not (token.isdecimal() and bias and abs(_parse_number(bias)) <= 100):
+        is_valid = token.isdecimal() and bias != "" and abs(_parse_number(bias)) <= 100
+        if not is_valid:
             raise ValueError(f"expected TOKEN=B with B from -100 to 100, got {text!a:.30}")
         return _parse_number(token), _parse_number(bias)
     if key == "context_tokens" and re.fullmatch(r"[0-9]{1,9}[kK]", text):
         return 1024 * int(text[:-1])
     number = _parse_number(text)
-    if key == "context_tokens" and number in {0, -1}:  # These select the default.
+    if key == "context_tokens" and number in {0, -1}:  # Use the default context length.
         return None
     return number
 
 
 def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[str]]:
-    """Convert the parameters in a request to Ollama's `/api/create`. Also return the names of those that are ignored.
+    """Convert the parameters of Ollama's `/api/create` to `add_preset` parameters, and list the ignored names.
 
-    `draft` is among those, since it may be a path. Raises ValueError.
+    Unknown parameters are ignored, and so is `draft`, since it may be a path. Raises ValueError.
     """
-    modelfile = Modelfile("")
+    modelfile = Modelfile("")  # There is no file: this only collects the values.
     ignored = list[str]()
     for name, values in parameters.items():
         if values is None:
@@ -132,10 +138,10 @@ def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[
         value_list = cast("list[object]", values) if isinstance(values, list) else [values]
         for value in value_list:
             try:
-                target, setting = _parse_value(key, name, str(value))
+                target_key, parsed_value = _parse_value(key, name, str(value))
             except ValueError as error:
                 raise ValueError(f"{name}: {error}") from None
-            modelfile.set(target, setting, line=0, is_implied=target != key)
+            modelfile.set(target_key, parsed_value, line=0, is_implied=target_key != key)
     return modelfile.params, ignored
 
 
@@ -152,9 +158,10 @@ class Modelfile:
     _implied: dict[str, object] = field(default_factory=dict[str, object])
 
     def set(self, key: str, value: object, line: int, *, is_implied: bool) -> None:
-        """Set a parameter, or add to a repeatable one.
+        """Set the parameter `key`, or append to it if it is repeatable, and record its line.
 
-        A sampling value that another parameter implies wins: `repeat_last_n 0` disables even a later line's penalty.
+        `is_implied` marks a sampling value that follows from a different parameter. It overrides any explicit value,
+        even a later one: `repeat_last_n 0` implies a repetition penalty of 1.
         """
         if key in _REPEATABLE:
             self.params.setdefault(key, []).append(value)
@@ -175,24 +182,28 @@ class Modelfile:
 
     @contextmanager
     def locate_errors(self, sent_params: JsonObject) -> Iterator[None]:
-        """Add the line to a node's error about a parameter, unless an option replaced the file's value."""
+        """Add `FILE:LINE` and an editor hint to an error that the node raises about one of the file's parameters.
+
+        The error is unchanged if a command-line option replaced the file's value in `sent_params`.
+        """
         try:
             yield
         except ExoError as error:
             key = str(error.details.get("field"))
             if key not in self.lines or sent_params.get(key) != self.params[key]:
                 raise
+            # Start the message with the parameter's Modelfile name instead of exo's flag or key.
             problem = re.sub(rf"^(?:--[a-z-]+|{key}):", f"{_OLLAMA_NAMES.get(key, key)}:", error.message)
-            located = self.build_error(self.lines[key], problem)
-            error.message = located.message
-            error.details = error.details | located.details
+            located_error = self.build_error(self.lines[key], problem)
+            error.message = located_error.message
+            error.details = error.details | located_error.details
             specific_hints = [hint for hint in error.hints if not hint.endswith("--help")]
-            error.hints = (*specific_hints, *located.hints)
+            error.hints = (*specific_hints, *located_error.hints)
             raise
 
 
 def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize: Callable[[str], str]) -> Modelfile:
-    """Parse the text of `file`, and warn of each instruction that a preset cannot hold.
+    """Parse the Modelfile `text` read from `file`, and warn of each instruction that exo does not support.
 
     `normalize` converts a model's name or path. It runs in the file's directory, to which paths are relative.
 
@@ -206,13 +217,13 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
             warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(name or instruction)}")
             continue
         try:
-            target, setting = _parse_value(key, name, value)
-            is_draft_keyword = target == "draft" and value in DRAFT_KEYWORDS
-            if target in {"from", "adapter", "draft"} and not is_draft_keyword:
-                setting = _resolve_model(value, file, normalize)
+            target_key, parsed_value = _parse_value(key, name, value)
+            is_draft_keyword = target_key == "draft" and value in DRAFT_KEYWORDS  # such as `mtp`: not a model name
+            if target_key in {"from", "adapter", "draft"} and not is_draft_keyword:
+                parsed_value = _resolve_model(value, file, normalize)
         except ValueError as error:
             raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
-        modelfile.set(target, setting, line, is_implied=target != key)
+        modelfile.set(target_key, parsed_value, line, is_implied=target_key != key)
     if "from" not in modelfile.params:
         raise modelfile.build_error(1, "expected a FROM instruction, which names the model")
     return modelfile
@@ -224,12 +235,12 @@ def _describe_ignored(name: str) -> str:
 
 
 def _parse_value(key: str, name: str, text: str) -> tuple[str, object]:
-    """Return the key that an instruction sets, and its value. `name` is a message's role. Raises ValueError."""
+    """Return the key to set (not always `key`) and the parsed `text`. `name` is a MESSAGE role. Raises ValueError."""
     if key == "message":
         if name.lower() not in _ROLES:
             raise ValueError("expected the role system, user or assistant")
         return "messages", {"role": name.lower(), "content": text}
-    if not text and key != "system":
+    if not text and key != "system":  # Only a system prompt may be empty.
         raise ValueError("the value is missing")
     if key in {"system", "from", "adapter", "draft"}:
         return key, text
@@ -246,7 +257,10 @@ def _resolve_model(name: str, file: str, normalize: Callable[[str], str]) -> str
 
 
 def _scan_instructions(text: str, modelfile: Modelfile) -> Iterator[tuple[int, str, str, str]]:
-    """Yield the line, keyword, parameter name or role, and value of each instruction. Raises BadDataError."""
+    """Yield (line number, keyword, name, value) for each instruction. Raises BadDataError.
+
+    The name is that of a PARAMETER, the role of a MESSAGE, and otherwise empty. `modelfile` only builds the errors.
+    """
     position = 0
     line = 1
     while True:
@@ -276,24 +290,28 @@ def _match_end(pattern: re.Pattern[str], text: str, position: int) -> int:
 
 
 def _scan_value(text: str, start: int) -> tuple[str, int]:
-    """Return the value at `start` and its end. As in Ollama, a closing quote ends its line. Raises ValueError."""
-    end = _match_end(_REST_OF_LINE, text, start)
-    rest = text[start:end].rstrip()
-    if rest.startswith(_JSON_PREFIX):
+    """Return the unquoted value that begins at `start`, and the position after it. Raises ValueError.
+
+    A value is a `json:` string, a quoted or triple-quoted string that may span lines, or the rest of the line. As in
+    Ollama, a quote closes a string only at the end of a line.
+    """
+    line_end = _match_end(_REST_OF_LINE, text, start)
+    rest_of_line = text[start:line_end].rstrip()
+    if rest_of_line.startswith(_JSON_PREFIX):
         try:
             # Encoding rejects the lone surrogates that JSON allows.
-            return json.loads(rest.removeprefix("json:")).encode().decode(), end
+            return json.loads(rest_of_line.removeprefix("json:")).encode().decode(), line_end
         except ValueError:
             raise ValueError("invalid JSON string") from None
-    if rest.startswith('"""'):
+    if rest_of_line.startswith('"""'):
         if not (match := _TRIPLE_QUOTED.match(text, start)):
             raise ValueError('unterminated """')
         return match[1], match.end()
-    if commented := re.fullmatch(r'"([^"]*)"\s+#.*', rest):
-        return commented[1], end
-    has_text_after_quotes = rest.count('"') % 2 == 0 and not rest.endswith('"')
-    if not rest.startswith('"') or has_text_after_quotes:
-        return rest, end
+    if quoted_with_comment := re.fullmatch(r'"([^"]*)"\s+#.*', rest_of_line):
+        return quoted_with_comment[1], line_end
+    has_text_after_quotes = rest_of_line.count('"') % 2 == 0 and not rest_of_line.endswith('"')
+    if not rest_of_line.startswith('"') or has_text_after_quotes:
+        return rest_of_line, line_end
     if not (match := _QUOTED.match(text, start)):
         raise ValueError('unterminated "')
     return match[1], match.end()
@@ -342,7 +360,7 @@ def _format_number(value: float) -> str:
 
 
 def _quote(text: str, *, prefers_bare: bool = True) -> str:
-    """Return the plainest form of a value that reads back as `text`."""
+    """Return `text` in the plainest form that `_scan_value` reads back: bare, quoted, triple-quoted or `json:`."""
     if not _CONTROL_CHARACTER.search(text):
         is_one_line = "\n" not in text
         is_trimmed = text != "" and text == text.strip()
@@ -351,7 +369,7 @@ def _quote(text: str, *, prefers_bare: bool = True) -> str:
             return text
         if is_one_line and '"' not in text:
             return f'"{text}"'
-        quoted = f'"""{text}"""'
-        if _scan_value(quoted, 0) == (text, len(quoted)):
-            return quoted
+        triple_quoted = f'"""{text}"""'
+        if _scan_value(triple_quoted, 0) == (text, len(triple_quoted)):
+            return triple_quoted
     return f"json:{json.dumps(text)}"

@@ -23,8 +23,10 @@ UNCONFIGURABLE_OPTIONS = frozenset(
 # These commands must work with a broken config: they help to fix it, or run at shell startup.
 CONFIG_EXEMPT_COMMANDS = frozenset({"completion", "doctor", "help", "schema", "version"})
 _CONTEXT_KEY = "exo.settings"
+# typer's names for where a value came from, lowest precedence first. DEFAULT_MAP stands for a config file.
 _SOURCE_PRECEDENCE = ("DEFAULT", "DEFAULT_MAP", "ENVIRONMENT", "COMMANDLINE")
-_TRUE_VALUES, _FALSE_VALUES = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
+_TRUE_VALUES = frozenset({"1", "true", "yes", "on"})
+_FALSE_VALUES = frozenset({"0", "false", "no", "off"})
 
 
 class SettingValue(NamedTuple):
@@ -89,12 +91,12 @@ class Settings:
             from exo_cli.completion.command_table import TABLE
             from exo_cli.config.input_files import format_unknown_keys
 
-            known = dict(iter_config_options(TABLE))
-            unknown = [key for key in iter_keys(table) if key not in known]
-            if unknown:
+            known_keys = dict(iter_config_options(TABLE))
+            unknown_keys = [key for key in iter_keys(table) if key not in known_keys]
+            if unknown_keys:
                 plugin_prefixes = tuple(f"{name}." for name in plugin_names() if name not in TABLE["commands"])
-                unknown = [key for key in unknown if not key.startswith(plugin_prefixes)]
-                yield from format_unknown_keys(file, unknown, known)
+                unknown_keys = [key for key in unknown_keys if not key.startswith(plugin_prefixes)]
+                yield from format_unknown_keys(file, unknown_keys, known_keys)
 
 
 def read_config(file: Path) -> dict[str, Any]:
@@ -135,7 +137,7 @@ def iter_keys(table: dict[str, Any], prefix: str = "") -> Iterator[str]:
 
 
 def iter_config_options(node: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, str | tuple[str, ...] | None]]:
-    """Yield the dotted key and value kind of every configurable option in a command tree."""
+    """Yield the dotted key and completion kind of each configurable option under a node of the completion table."""
     for option, (_, kind) in node["options"].items():
         name = option.removeprefix("--")
         is_negation = name.startswith("no-") and f"--{name.removeprefix('no-')}" in node["options"]
@@ -153,7 +155,11 @@ def get_settings(ctx: Any) -> Settings:
 
 
 def check_settings(ctx: Any, name: str, rest: Sequence[str]) -> None:
-    """Raise any deferred settings error, unless the command helps to fix it or needs no settings."""
+    """Raise the error from an unreadable config file or an invalid root option, if there was one.
+
+    The subcommand `name`, with arguments `rest`, runs anyway if it is exempt, is `config path` or asks for help. An
+    invalid value does not block any `config` command, so that the user can correct it.
+    """
     settings = get_settings(ctx)
     error: Exception | None = settings.load_error
     if error is None and name != "config":
@@ -181,7 +187,7 @@ def is_option_set(ctx: Any, name: str) -> bool:
 
 
 def implicit_options(ctx: Any) -> dict[str, list[str]]:
-    """Map each parameter not set on the command line to its flags. These yield to explicit options in a conflict."""
+    """Map each parameter that is not on the command line to its flags. In a conflict, these give way."""
     params = ctx.command.params
     return {
         param.name: list(param.opts) for param in params if ctx.get_parameter_source(param.name).name != "COMMANDLINE"
@@ -190,7 +196,7 @@ def implicit_options(ctx: Any) -> dict[str, list[str]]:
 
 def apply_settings(command: Any) -> Any:
     """Make omitted options in a command tree fall back to the settings, and return the command."""
-    for parameter in dict.fromkeys(_iter_parameters(command)):
+    for parameter in dict.fromkeys(_iter_parameters(command)):  # Patch a shared parameter only once.
         if (name := setting_name(parameter)) is not None:
             _apply_setting(parameter, name)
     return command
@@ -204,12 +210,12 @@ def defer_setting_errors(root: Any) -> Any:
 
 
 def _defer_parameter_error(parameter: Any) -> None:
-    """Make a parameter record the error of an invalid setting, instead of raising it. A typed value still raises."""
-    original = parameter.process_value
+    """Make a parameter store an invalid setting's error in `value_error`. A bad command-line value still raises."""
+    original_process_value = parameter.process_value
 
     def process_value(ctx: Any, raw: Any) -> Any:
         try:
-            return original(ctx, raw)
+            return original_process_value(ctx, raw)
         except Exception as error:
             if ctx.get_parameter_source(parameter.name).name == "COMMANDLINE":
                 raise
@@ -237,7 +243,7 @@ def setting_name(parameter: Any) -> str | None:
 
 
 def _apply_setting(parameter: Any, name: str) -> None:
-    """Make a parameter take its value from the setting `name`, unless a stronger source has set it."""
+    """Make a parameter take its value from the setting `name`, unless a source of higher precedence has set it."""
     typer_consume_value = parameter.consume_value
 
     def consume_value(ctx: Any, opts: Any) -> Any:
@@ -249,19 +255,21 @@ def _apply_setting(parameter: Any, name: str) -> None:
         setting = settings.find(".".join([*command_names, name]))
         if setting is None:
             return value, source
+
         setting_source = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
         other_sources = (source.name, *_parent_sources(ctx, parameter.name))
-        if any(_SOURCE_PRECEDENCE.index(other) > _SOURCE_PRECEDENCE.index(setting_source) for other in other_sources):
+        setting_precedence = _SOURCE_PRECEDENCE.index(setting_source)
+        if any(_SOURCE_PRECEDENCE.index(other) > setting_precedence for other in other_sources):
             return value, source
         settings.sources[parameter.name] = setting.source
-        source_enum = type(source)
+        source_enum = type(source)  # typer's ParameterSource
         return _to_cli_value(parameter, setting.value), source_enum[setting_source]
 
     parameter.consume_value = consume_value
 
 
 def _parent_sources(ctx: Any, name: str) -> Iterator[str]:
-    """Yield the option's source in each parent command, so that a setting cannot override a stronger source."""
+    """Yield the source of the option `name` in each parent command. A setting must not override `exo -o json ...`."""
     parent = ctx.parent
     while parent is not None:
         if (source := parent.get_parameter_source(name)) is not None:
@@ -270,14 +278,14 @@ def _parent_sources(ctx: Any, name: str) -> Iterator[str]:
 
 
 def _to_cli_value(parameter: Any, value: Any) -> Any:
-    """Convert a setting to the form that the command-line parser would produce."""
+    """Convert a setting to what the parser would produce: a bool for a flag, a list of strings, or a string."""
     if getattr(parameter, "is_flag", False):
         text = str(value).lower()
         if text in _TRUE_VALUES:
             return True
         if text in _FALSE_VALUES:
             return False
-        return value
+        return value  # typer validates it
     if getattr(parameter, "multiple", False) or parameter.nargs != 1:
         items = value if isinstance(value, list) else str(value).split()
         return [str(item) for item in items]

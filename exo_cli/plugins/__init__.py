@@ -78,6 +78,7 @@ def discover_plugins(*, cached: bool = True) -> list[Plugin]:
             plugin.status = "reserved name" if plugin.name in RESERVED_NAMES else "invalid name"
         else:
             plugin.status = shadow_reasons.get(plugin.name, ACTIVE)
+            # Any later plugin of this name is shadowed by this one.
             shadow_reasons.setdefault(plugin.name, f"shadowed by {plugin.dist or plugin.target}")
     return plugins
 
@@ -91,24 +92,25 @@ def is_valid_command_name(name: str) -> bool:
 
 
 def find_entry_points() -> list[Plugin]:
-    """Return the entry-point plugins, cached until a directory on `sys.path` changes."""
+    """Return the entry-point plugins, cached in a TSV file until a directory on `sys.path` changes."""
     key = _cache_key(sys.path)
-    cache = _cache_path()
+    cache_path = _cache_path()
     try:
-        with open(cache, encoding="utf-8") as file:  # noqa: PTH123 - pathlib is too slow to import for completion
+        with open(cache_path, encoding="utf-8") as file:  # noqa: PTH123 - pathlib is too slow to import for completion
             cached_key, *rows = file.read().split("\n")
         if cached_key == key:
             cell_rows = [row.split("\t") for row in rows]
             return [Plugin(*cells) for cells in cell_rows if len(cells) == _CACHE_COLUMNS]
     except (OSError, ValueError):
         pass
+
     plugins = scan_entry_points(sys.path)
-    temp_path = f"{cache}.{os.getpid()}"
+    temp_path = f"{cache_path}.{os.getpid()}"
     try:
-        os.makedirs(os.path.dirname(cache), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
+        os.makedirs(os.path.dirname(cache_path), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
         with open(temp_path, "w", encoding="utf-8") as file:  # noqa: PTH123
             file.write("\n".join([key, *("\t".join(plugin.to_cache_row()) for plugin in plugins)]))
-        os.replace(temp_path, cache)  # noqa: PTH105
+        os.replace(temp_path, cache_path)  # noqa: PTH105
     except OSError:
         pass
     return plugins
@@ -147,41 +149,44 @@ def scan_entry_points(directories: list[str]) -> list[Plugin]:
 
 def _read_distribution(directory: str, import_paths: list[str]) -> list[Plugin]:
     """Return the plugins that the `entry_points.txt` of a `NAME-VERSION.dist-info` or `.egg-info` directory lists."""
-    text = _read_text(f"{directory}/entry_points.txt")
-    if ENTRY_POINT_GROUP not in text:
+    entry_points_text = _read_text(f"{directory}/entry_points.txt")
+    if ENTRY_POINT_GROUP not in entry_points_text:
         return []
     _, _, directory_name = directory.rpartition("/")
     stem, _, _ = directory_name.rpartition(".")
     dist, _, version = stem.partition("-")
+
     metadata = _read_text(f"{directory}/METADATA") or _read_text(f"{directory}/PKG-INFO")
-    summary = ""
+    dist_summary = ""
     for line in metadata.split("\n"):
         if not line.strip():  # the end of the headers
             break
         if line.startswith("Summary:"):
-            summary = " ".join(line.removeprefix("Summary:").split())
+            dist_summary = " ".join(line.removeprefix("Summary:").split())
+
     plugins: list[Plugin] = []
-    in_group = False
-    for line in map(str.strip, text.split("\n")):
+    in_exo_group = False
+    for line in map(str.strip, entry_points_text.split("\n")):
         if line.startswith("["):
-            in_group = line == f"[{ENTRY_POINT_GROUP}]"
-        elif in_group and "=" in line:
+            in_exo_group = line == f"[{ENTRY_POINT_GROUP}]"
+        elif in_exo_group and "=" in line:
             name, target = (part.strip() for part in line.split("=", 1))
             target = target.split(" ")[0]  # without any [extras]
             module, _, _ = target.partition(":")
-            description = _read_module_summary(module, import_paths) or summary
+            description = _read_module_summary(module, import_paths) or dist_summary
             cells = (name, ENTRY_POINT, target, dist.replace("_", "-"), version, description)
-            plugins.append(Plugin(*(cell.replace("\t", " ") for cell in cells)))
+            plugins.append(Plugin(*(cell.replace("\t", " ") for cell in cells)))  # Tabs delimit the cache's cells.
     return plugins
 
 
 def _read_module_summary(module: str, directories: list[str]) -> str:
-    """Read the first line of a module's docstring without importing it, so that each command has its own summary."""
+    """Read the first line of a module's docstring, or "", without importing it. It is that command's summary."""
     stem = module.replace(".", "/")
     for directory in directories:
         for path in (f"{directory or '.'}/{stem}/__init__.py", f"{directory or '.'}/{stem}.py"):
-            opening, quotes, rest = _read_text(path)[:4000].partition('"""')
-            if quotes and not opening.strip():
+            before_quotes, quotes, rest = _read_text(path)[:4000].partition('"""')
+            starts_with_docstring = quotes and not before_quotes.strip()
+            if starts_with_docstring:
                 docstring = rest.partition('"""')[0]
                 first_line = docstring.partition("\n")[0]
                 return first_line.strip().rstrip(".")

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 def run_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> int:
-    """Run a plugin and return its exit code. An executable plugin replaces this process."""
+    """Run a Typer app or callable plugin and return its exit code. An executable plugin replaces this process."""
     if plugin.source == PROGRAM:
         _exec_plugin(host, plugin, arguments)
     target = load_plugin(plugin)
@@ -43,7 +43,7 @@ def run_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> int:
         if not _is_typer(target):
             return _to_exit_status(int(target(arguments, host) or 0))
         command = build_plugin_command(target)
-        if plugin.dist == PACKAGE:
+        if plugin.dist == PACKAGE:  # A bundled plugin uses exo's help format.
             install_help(command, plugin.name)
         context_args = {"obj": host, "help_option_names": ["-h", "--help"]}
         with command.make_context(f"exo {plugin.name}", arguments, **context_args) as context:
@@ -51,7 +51,7 @@ def run_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> int:
     except SystemExit as exit_request:
         if isinstance(exit_request.code, int) or exit_request.code is None:
             return _to_exit_status(exit_request.code or 0)
-        host.console.info(str(exit_request.code))
+        host.console.info(str(exit_request.code))  # sys.exit("message")
         return 1
     except BaseException as error:
         if _is_expected_error(error):
@@ -133,16 +133,21 @@ def _is_expected_error(error: BaseException) -> bool:
 
 
 def _exec_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> NoReturn:
-    """Replace this process with an executable plugin, passing the shared options in its environment."""
-    # Looking up a shadowed plugin by name would find the one that shadows it.
+    """Replace this process with an executable plugin, passing the shared options in its environment.
+
+    Leading arguments can select a longer name: `exo foo bar` runs `exo-foo-bar` if that exists.
+    """
+    # Run a shadowed plugin by its own path, since a lookup by name would find the one that shadows it.
     match = _find_executable([plugin.name, *arguments]) if plugin.status == ACTIVE else None
     path, n_consumed = match or (plugin.target, 1)
     remaining_arguments = arguments[n_consumed - 1 :]  # The count includes the plugin's name.
+
     environment = dict(os.environ, EXO_PLUGIN_API="1", EXO_BIN=sys.argv[0], EXO_COLOR=host.console.color)
     if host.selected_endpoint is not None:
         environment["EXO_ENDPOINT"] = host.selected_endpoint.address
     if host.output is not None:
         environment["EXO_OUTPUT"] = f"value=.{host.path}" if host.path else host.output.value
+
     sys.stdout.flush()
     for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and exec would inherit that
         signal.signal(signum, signal.SIG_DFL)
@@ -176,15 +181,15 @@ def probe_plugin(name: str, target: str) -> int:
     import traceback
 
     start = time.perf_counter()
-    error = None
+    error_message = None
     trace = ""
     try:
         load_plugin(plugin)
     except InternalError as reason:
-        error = reason.message
+        error_message = reason.message
         trace = "".join(traceback.format_exception(reason.__cause__))
-    result = {"import_ms": (time.perf_counter() - start) * 1000, "error": error, "trace": trace}
-    sys.stdout.write("\n" + json.dumps(result) + "\n")
+    result = {"import_ms": (time.perf_counter() - start) * 1000, "error": error_message, "trace": trace}
+    sys.stdout.write("\n" + json.dumps(result) + "\n")  # on its own line, after anything the plugin printed
     return 0
 
 

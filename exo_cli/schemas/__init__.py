@@ -73,13 +73,14 @@ def list_kinds() -> list[str]:
 
 
 def read_schema(kind: str) -> str:
-    """Return the self-contained JSON Schema for either name of a document kind. Raises KeyError if there is none."""
+    """Return the schema of `kind` (its current or older name) with shared definitions inlined. Raises KeyError."""
     schema = _load_kind(kind)
-    load_other = cache(_load_file)
+    load_file_once = cache(_load_file)
     definitions = schema.get("$defs", {})
     for name, definition in definitions.items():
-        if file_name := definition.get("$ref", "").partition("#")[0]:
-            definitions[name] = load_other(file_name)["$defs"][name]
+        file_name, _, _ = definition.get("$ref", "").partition("#")  # FILE#/$defs/NAME
+        if file_name:
+            definitions[name] = load_file_once(file_name)["$defs"][name]
     return format_schema(schema)
 
 
@@ -107,10 +108,14 @@ def get_command_fields(command: str, *, deprecated: bool = False) -> tuple[str, 
 
 
 def get_kind_fields(kind: str, *, deprecated: bool = False) -> tuple[str, ...]:
-    """Return the item field names of a kind, with or without the `deprecated` ones, or `()` if any field is allowed."""
+    """Return the field names of a document kind's items, including the deprecated ones only if `deprecated`.
+
+    Return `()`, which means that any field is allowed, if the kind is unknown or its items accept additional fields.
+    """
     if standard_kind(kind) not in map(standard_kind, list_kinds()):
         return ()
     properties: dict[str, Any] = _load_kind(kind)["properties"]
+    # A list document has an array `items`, whose element schema is under JSON Schema's keyword `items`.
     item: dict[str, Any] = properties["items"]["items"] if "items" in properties else properties["item"]
     if item.get("additionalProperties"):
         return ()

@@ -64,36 +64,38 @@ def render_schema_files() -> dict[str, str]:
 
 
 def _share_definitions(by_kind: dict[str, JsonObject]) -> None:
-    """Keep each definition in the last schema that has it, and refer to that file from the others."""
-    owners: dict[tuple[str, str], str] = {}
+    """Deduplicate identical `$defs` in place: the last schema keeps each one, and the others refer to its file."""
+    owner_by_definition: dict[tuple[str, str], str] = {}
     for kind, schema in reversed(by_kind.items()):
         definitions = schema.get("$defs", {})
         for name, definition in definitions.items():
-            owner = owners.setdefault((name, json.dumps(definition)), kind)
+            owner = owner_by_definition.setdefault((name, json.dumps(definition)), kind)
             if owner != kind:
                 definitions[name] = {"$ref": f"{owner}{SCHEMA_SUFFIX}#/$defs/{name}"}
 
 
 def _build_document_schema(item_type: type, key: str) -> JsonObject:
+    """Build the schema of a `-o json` document that holds one item (`key` is `item`) or a list (`items`)."""
     name = item_type.__name__
     suffix = "List" if key == "items" else ""
-    head = {field: {"const": value} for field, value in kind_fields(name, suffix).items()}
-    properties = {**head, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
+    kind_properties = {field: {"const": value} for field, value in kind_fields(name, suffix).items()}
+    properties = {**kind_properties, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
     return _build_envelope_schema(item_type, properties, key, f"Output of -o json: {name}{suffix}.")
 
 
 def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, description: str) -> JsonObject:
-    """Build an object schema whose property `key` holds an item, or an array of them if it is `items`."""
+    """Build the schema of an object with `properties` and `key`, which holds an item, or an array if it is `items`."""
     model = to_pydantic(item_type)
-    if scope := _OPTION_SCOPES.get(item_type):
-        model = create_model(model.__name__, __base__=(OptionsModel, scope, model), __doc__=model.__doc__)
-    inner = cast("JsonObject", _simplify_schema(model.model_json_schema()))
-    definitions = inner.pop("$defs", {})
-    if item_type is rpc.WaitTarget:
-        inner["additionalProperties"] = True
+    if options_class := _OPTION_SCOPES.get(item_type):  # These items also carry placement options as fields.
+        model = create_model(model.__name__, __base__=(OptionsModel, options_class, model), __doc__=model.__doc__)
+    item_schema = cast("JsonObject", _simplify_schema(model.model_json_schema()))
+    definitions = item_schema.pop("$defs", {})
+    if item_type is rpc.WaitTarget:  # It also has the fields of the resource that was awaited.
+        item_schema["additionalProperties"] = True
     for path, released in RELEASED_KEYS.get(item_type.__name__, {}).items():
-        _add_released_key(inner, definitions, path, released.key)
-    payload = {"type": "array", "items": inner} if key == "items" else inner
+        _add_released_key(item_schema, definitions, path, released.key)
+
+    payload = {"type": "array", "items": item_schema} if key == "items" else item_schema
     properties = {**properties, key: payload}
     envelope: JsonObject = {"type": "object", "properties": properties, "required": list(properties)}
     if definitions:
@@ -102,13 +104,13 @@ def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, de
 
 
 def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, released_key: str) -> None:
-    """Declare the released name of the key at `path` as a deprecated copy of it."""
+    """Add `released_key`, an earlier release's name for the field at the dotted `path`, as a deprecated copy."""
     *parents, key = path.split(".")
     for parent in parents:
         schema = schema["properties"][parent]
         while "properties" not in schema:  # Unwrap references, arrays and optional values down to the object.
-            reference = schema.get("$ref", "").rpartition("/")[2]
-            schema = definitions.get(reference) or schema.get("items") or schema["anyOf"][0]
+            definition_name = schema.get("$ref", "").rpartition("/")[2]
+            schema = definitions.get(definition_name) or schema.get("items") or schema["anyOf"][0]
     schema["properties"][released_key] = {**schema["properties"][key], "deprecated": True}
 
 
