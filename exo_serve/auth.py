@@ -78,7 +78,7 @@ def is_loopback(address: str) -> bool:
 
 
 def read_keys(path: Path) -> tuple[str, ...]:
-    """Read API keys from a file, one per line.
+    """Read API keys from a file, one per line. Blank lines and `#` comments are skipped.
 
     Raises:
         UsageError: the file is unreadable, has no keys, or is accessible to other users.
@@ -90,7 +90,8 @@ def read_keys(path: Path) -> tuple[str, ...]:
         mode = path.stat().st_mode
         lines = decode_text_file(content, path).splitlines()
     except BadDataError as error:
-        if len(content) > MAX_KEY_FILE_BYTES:
+        is_too_large = len(content) > MAX_KEY_FILE_BYTES  # The decoder rejects that, as well as binary data.
+        if is_too_large:
             raise
         raise UsageError(f"cannot read API key file {error.message}", *error.hints) from None
     except OSError as error:

@@ -13,9 +13,9 @@ _SALT = os.urandom(32)
 
 
 def identify_client(request: Request, body: object) -> rpc.RoutingParams:
-    """Return digests that identify a request's account and user.
+    """Return salted digests of a request's account and user, by which the node shares an instance fairly.
 
-    The account is the API key, or else the address. The user is the name in the body, or else the program and address.
+    The account is the API key, or else the IP address. The user is the name in the body, or else IP and User-Agent.
     """
     address = request.client.host if request.client else ""
     key = read_client_key(request.headers)

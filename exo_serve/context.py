@@ -42,17 +42,17 @@ class ServerContext:
     metrics: Metrics = field(default_factory=Metrics)
     responses: ResponseStore = field(default_factory=ResponseStore)
     warnings: list[str] = field(default_factory=list[str])
-    """The warnings that responses have had, each with its model and only once."""
+    """The distinct warnings of all responses so far, each prefixed with its model."""
     is_stopping: bool = False
     back_up_preset: "Callable[[rpc.Model], Path] | None" = None
 
     def may_place(self, model: str) -> bool:
-        """Whether clients may load, unload and download a model. Paths would let them probe the local file system."""
+        """Whether clients may load, unload and download a model. Paths are refused: they would expose local files."""
         return self.auto_place and not model.startswith(("/", "."))
 
     @property
     def refusal_reason(self) -> str:
-        """Why a client may not change some model."""
+        """The reason to give a client that may not change a model."""
         return "paths and aliases are managed locally" if self.auto_place else "the server runs without --auto-place"
 
     def build_node_request(self, body: "GenerationBody") -> NodeRequest:
@@ -68,7 +68,7 @@ class ServerContext:
         generation = Generation(f"{id_prefix}{os.urandom(12).hex()}", self.node, request)
         self.running[generation.generation_id] = generation
         if self.is_stopping:
-            self.stop()
+            self.stop()  # Abort the new generation too.
         try:
             yield generation
         finally:

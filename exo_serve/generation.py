@@ -24,7 +24,7 @@ CLIENT_NAME = "exo serve"
 MAX_BUFFERED_EVENTS = 64
 # The remaining choices wait here, so that one request cannot overflow a runner's queue.
 MAX_CONCURRENT_CHOICES = 8
-# A node explains its silence every 15 seconds. Beyond this, the node itself is the problem.
+# A node sends a `waiting` event every 15 seconds without output, so after this long it counts as unresponsive.
 NODE_SILENCE_SECONDS = 18.0
 _LOG = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ class NodeRequest:
 
     @property
     def is_inference(self) -> bool:
-        """Whether a model answers it, unlike a download or an event stream."""
+        """Whether the request runs a model, as opposed to a download or an event stream."""
         return self.method in (rpc.chat, rpc.embed, rpc.image)
 
     def with_params(self, params: Mapping[str, object]) -> "NodeRequest":
@@ -78,12 +78,13 @@ class Generation:
         """Whether any choice has produced output."""
         self._error: ExoError | None = None
         self._wait_reason = ""
-        self._heard_at = 0.0
+        self._last_event_at = 0.0
         self._scopes = [trio.CancelScope() for _ in request.choices[:MAX_CONCURRENT_CHOICES]]
         self._send, self._events = trio.open_memory_channel[GenerationEvent](MAX_BUFFERED_EVENTS)
 
     def start(self, nursery: trio.Nursery) -> None:
-        self._heard_at = trio.current_time()
+        """Start up to `MAX_CONCURRENT_CHOICES` tasks that stream the choices from the node."""
+        self._last_event_at = trio.current_time()
         pending = iter(range(len(self.request.choices)))  # The tasks share it as a work queue.
         with self._send:
             for scope in self._scopes:
@@ -91,10 +92,10 @@ class Generation:
 
     @property
     def wait_reason(self) -> str:
-        """Why an inference has no output, as one line. It is empty if no reason is known, and for other requests."""
+        """One line on why the model is not producing output, or "" if unknown or if the request runs no model."""
         if not self.request.is_inference:
             return ""
-        silent_seconds = trio.current_time() - self._heard_at
+        silent_seconds = trio.current_time() - self._last_event_at
         if silent_seconds >= NODE_SILENCE_SECONDS:
             return f"no response from the exo node ({silent_seconds:.0f} s)"
         return self._wait_reason
@@ -128,11 +129,11 @@ class Generation:
 
     async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
         """Run one choice's RPC, and send its deltas and then its result. Status events only update the wait reason."""
-        origin = {"client": CLIENT_NAME} if self.request.is_inference else {}
-        request = self.request.method(**{**origin, **self.request.choices[choice]})
+        client_params = {"client": CLIENT_NAME} if self.request.is_inference else {}
+        request = self.request.method(**{**client_params, **self.request.choices[choice]})
         async with self._node.stream(request) as events:
             async for event in events:
-                self._heard_at = trio.current_time()
+                self._last_event_at = trio.current_time()
                 if event.get("type") == "waiting":
                     self._wait_reason = "".join(char if char.isprintable() else " " for char in event["text"])
                     continue
@@ -146,7 +147,7 @@ class Generation:
                 except trio.WouldBlock:
                     await send.send(ChoiceDelta(choice, event))
             result = ChoiceResult(choice, events.result["item"])
-            if self.request.choices[choice].get("count_only"):  # the client set a limit of zero tokens
+            if self.request.choices[choice].get("count_only"):  # The token limit was 0, so report it as reached.
                 result.item["finish_reason"] = "length"
             self.results.append(result)
             await send.send(result)

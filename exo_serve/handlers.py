@@ -41,12 +41,12 @@ async def check_health(context: ServerContext, exchange: Exchange) -> None:
     """Respond with 200 if any model is ready, otherwise with 503 and the reason."""
     try:
         instances = await _fetch_instances(context)
-        ready = sorted({instance["model"] for instance in instances if instance["status"] == "ready"})
-        reason = None if ready else "no model is ready"
+        ready_models = sorted({instance["model"] for instance in instances if instance["status"] == "ready"})
+        reason = None if ready_models else "no model is ready"
     except ExoError as error:
-        ready = []
+        ready_models = []
         reason = error.message
-    await exchange.reply(200 if ready else 503, {"status": reason or "ready", "models": ready})
+    await exchange.reply(200 if ready_models else 503, {"status": reason or "ready", "models": ready_models})
 
 
 async def show_metrics(context: ServerContext, exchange: Exchange) -> None:
@@ -61,6 +61,7 @@ async def show_metrics(context: ServerContext, exchange: Exchange) -> None:
             request = rpc.runners(remote_memory=True)
             runners = (await context.node.call(request, deadline_seconds=STATUS_TIMEOUT_SECONDS))["items"]
     context.metrics.record_runners(runners)
+    # Subscriptions to `/events` are generations too, but do not count as running requests.
     running = [generation for generation in context.running.values() if generation.request.method is not rpc.events]
     exchange.start_response(200, {"content-type": METRICS_CONTENT_TYPE})
     await exchange.end(context.metrics.render(running, status))
@@ -94,7 +95,7 @@ async def follow_events(context: ServerContext, exchange: Exchange) -> None:
         query = [(name, value) for name, value in query if name != "after"]
         query.append(("after", last_event_id))
     after = parse_query(query, EventsQuery).after
-    await exchange.read_body()
+    await exchange.read_body()  # Required before a stream can watch for a disconnect.
     if exchange.request.method == "HEAD":  # the stream would never end
         exchange.start_response(200, {"content-type": RecordSerializer.content_type})
         await exchange.end()

@@ -42,7 +42,7 @@ class Exchange:
         self.status = 0
         """The response status, or 0 until the response starts."""
         self._send = send
-        self._unsent: tuple[Message, bytes] | None = None
+        self._queued_start: tuple[Message, bytes] | None = None
         self._content_length = int(request.headers.get("content-length", 0))
         self._has_unread_body = self._content_length > 0 or "transfer-encoding" in request.headers
 
@@ -64,7 +64,7 @@ class Exchange:
                         data += chunk
                         if len(data) > MAX_BODY_BYTES:
                             raise _body_too_large_error()
-                        timeout.relative_deadline = BODY_TIMEOUT_SECONDS
+                        timeout.relative_deadline = BODY_TIMEOUT_SECONDS  # Each chunk restarts the timeout.
         except trio.TooSlowError:
             raise UsageError(
                 f"timed out reading the request body: no data for {BODY_TIMEOUT_SECONDS:g} s", code="too_slow"
@@ -88,6 +88,7 @@ class Exchange:
             pass
 
     async def reply(self, status: int, body: object, headers: Headers | None = None) -> None:
+        """Send a complete JSON response."""
         data = json.dumps(body).encode()
         self.start_response(
             status, {"content-type": "application/json", "content-length": str(len(data)), **(headers or {})}
@@ -104,7 +105,7 @@ class Exchange:
         self.status = status
         encoded_headers = [(name.encode(), value.encode("latin-1")) for name, value in all_headers.items()]
         start: Message = {"type": "http.response.start", "status": status, "headers": encoded_headers}
-        self._unsent = (start, data)
+        self._queued_start = (start, data)
 
     async def write(self, data: bytes) -> None:
         await self._send_body(data, more_body=True)
@@ -114,9 +115,9 @@ class Exchange:
 
     async def _send_body(self, data: bytes, *, more_body: bool) -> None:
         """Send a chunk of the body, preceded by what `start_response` has queued."""
-        if self._unsent is not None:
-            start, initial_data = self._unsent
-            self._unsent = None
+        if self._queued_start is not None:
+            start, initial_data = self._queued_start
+            self._queued_start = None
             await self._send(start)
             data = initial_data + data
         await self._send({"type": "http.response.body", "body": data, "more_body": more_body})

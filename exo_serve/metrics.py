@@ -106,7 +106,7 @@ class Metrics:
                 self._token_rate.observe(decode_tokens / (usage["seconds"] - first_token_seconds))
 
     def record_runners(self, runners: Sequence[rpc.Runner]) -> None:
-        """Replace the cache gauges with those of the cluster's current runners."""
+        """Reset the KV cache size and prefix cache hit ratio gauges to what the current runners report."""
         self._cache_bytes.clear()
         self._hit_ratio.clear()
         for runner in runners:

@@ -1,6 +1,6 @@
-"""Handlers that list, describe, download and delete models.
+"""Handlers that list, describe, download and delete models. "Tag" is Ollama's word for a model name.
 
-Clients see placed models, and with `--auto-place` also the models that the node stores.
+Clients see placed (loaded) models, and with `--auto-place` also the models that the node stores on disk.
 """
 
 import shlex
@@ -41,7 +41,7 @@ async def show_model(context: ServerContext, exchange: Exchange) -> None:
 
 
 def _format_model(name: str, instance: rpc.Instance | None) -> JsonObject:
-    """Add an instance's context length under the names that clients of OpenRouter, vLLM and Anthropic read."""
+    """Describe a model for `/v1/models`, with its context length under OpenRouter's, vLLM's and Anthropic's keys."""
     entry = openai.format_model_entry(name, instance or {"instance_id": ""})
     context_tokens = instance.get("context_tokens") if instance else None
     if context_tokens:
@@ -54,7 +54,8 @@ async def list_tags(context: ServerContext, exchange: Exchange) -> None:
     instances_by_name = await _fetch_models_by_name(context)
     models = list[JsonObject]()
     for name, instance in instances_by_name.items():
-        if catalog_name(name) == name or name in context.aliases:
+        is_shortest_name = catalog_name(name) == name
+        if is_shortest_name or name in context.aliases:
             info = await _fetch_model_info(context, name, instance, brief=instance is None)
             models.append(ollama_models.format_tag(name, info))
     await exchange.reply(200, {"models": models})
@@ -81,11 +82,11 @@ async def show_tag(context: ServerContext, exchange: Exchange) -> None:
 
 
 async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
-    """Download a model that is not placed. Disconnecting stops the download, and the next pull resumes it."""
+    """Download a model, unless it is already placed. A disconnect stops the download; the next pull resumes it."""
     body = parse_body(await exchange.read_body(), ollama_models.ShowRequest)
     name = body.requested_model
     if not context.may_place(name) or await find_instances(context, name):
-        await find_model(context, name)  # Nothing is downloaded, but a model that is not placed is an error.
+        await find_model(context, name)  # Raises if the model is not placed and clients may not download it.
     else:
         request = NodeRequest(rpc.pull_model, [{"model": context.aliases.get(name, name)}])
         with context.open_generation("pull-", request) as generation:
@@ -97,7 +98,7 @@ async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
 
 
 async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
-    """Delete a preset, or a model that can be downloaded again. Anything else may be the only copy."""
+    """Delete a preset or a downloaded model. Other stored models are refused, since they may be the only copy."""
     name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
     if not context.may_place(name) or name in context.aliases:
         raise _read_only_error(context, "delete", name, "exo models rm")
@@ -109,11 +110,12 @@ async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
 
 
 async def _remove_download(context: ServerContext, name: str) -> None:
+    """Delete a downloaded model. If `name` is not found, accept Ollama's `model:tag` for exo's `model-tag`."""
     try:
         await context.node.call(rpc.remove_download(model=name))
     except NotFoundError as error:
         exo_name = name.replace(":", "-")
-        if error.details.get("full_name") != exo_name:  # Accept Ollama's spelling, but no abbreviation.
+        if error.details.get("full_name") != exo_name:  # Never delete by an abbreviated name.
             raise
         await context.node.call(rpc.remove_download(model=exo_name))
 
@@ -128,14 +130,14 @@ async def load_or_unload(
         raise _read_only_error(context, "unload", body.model, "exo delete")
     if unloads:
         await unload_model(context, body.model)
-    elif instance and instance.get("pending_reason"):
+    elif instance and instance.get("pending_reason"):  # The model lost its instance and awaits a new one.
         message = f"{instance['model']} is pending: {instance['progress']}"
         raise UnavailableError(message, "exo status", code="placement_pending")
     elif context.may_place(body.model):
-        # Counting tokens waits for a ready instance, as any request does.
-        count = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
+        # Load the model with the cheapest request that waits for a ready instance: a token count.
+        count_params = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
         async with apply_placement_options(context, body) as request:
-            count_request = NodeRequest(rpc.chat, [{**request.choices[0], **count}])
+            count_request = NodeRequest(rpc.chat, [{**request.choices[0], **count_params}])
             with context.open_generation("load-", count_request) as generation:
                 await collect_deltas(exchange, generation)
     done_reason = "unload" if unloads else "load"
@@ -148,7 +150,10 @@ def _read_only_error(context: ServerContext, action: str, name: str, command: st
 
 
 async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:
-    """Return the largest instance of a model, or None for a stored model that can be placed. Raises NotFoundError."""
+    """Return a model's instance with the longest context, or None if it has none but may be placed on demand.
+
+    Raises NotFoundError if the model is unknown, or is not placed and clients may not place it.
+    """
     if instances := await find_instances(context, name):
         return max(instances, key=lambda item: item.get("context_tokens", 0))
     target = context.aliases.get(name, name)
@@ -164,7 +169,7 @@ async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:
 async def _fetch_model_info(
     context: ServerContext, name: str, instance: rpc.Instance | None, *, brief: bool = False
 ) -> rpc.ModelInfo:
-    """Return a model's size and capabilities, or nothing if it was just deleted or the node predates the method."""
+    """Return a model's size and capabilities, or {} if it was just deleted or the node is too old to report them."""
     target = instance.get("placement_id", instance["model"]) if instance else context.aliases.get(name, name)
     with suppress(ExoError):
         return (await context.node.call(rpc.model_info(model=target, brief=brief)))["item"]

@@ -1,4 +1,8 @@
-"""Let Ollama clients load, resize and unload models. Without `--auto-place`, nothing here changes the cluster."""
+"""Let Ollama clients load, resize and unload models. Without `--auto-place`, nothing here changes the cluster.
+
+An instance is a loaded copy of a model, and to place a model is to create one. A retiring instance has the idle timeout
+`UNLOAD_WHEN_IDLE_SECONDS`, so it unloads as soon as its running requests finish.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -24,55 +28,58 @@ class PlacingBody(GenerationBody, Protocol):
 
 
 async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
-    """Return the instances that serve a model name, preset or alias."""
+    """Return the instances with exactly this model name, preset or alias, or else the node's own matches."""
     name = context.aliases.get(name, name)
-    items = (await context.node.call(rpc.instances()))["items"]
-    if exact := [item for item in items if name in (item["model"], *item.get("presets", ()))]:
-        return exact
+    instances = (await context.node.call(rpc.instances()))["items"]
+    if exact_matches := [item for item in instances if name in (item["model"], *item.get("presets", ()))]:
+        return exact_matches
     reply = await context.node.call(rpc.instances(model=name.removeprefix("model/")))
     return [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
 
 
 @asynccontextmanager
 async def apply_placement_options(context: ServerContext, body: PlacingBody) -> AsyncIterator[NodeRequest]:
-    """Yield the node request for a body, and apply its `keep_alive` and `num_ctx` around the block.
+    """Yield the node request for an Ollama body, and apply its `keep_alive` and `num_ctx` to the model's instances.
 
-    `num_ctx` is a minimum: a larger instance is reused, and the node may give a new one more. If all are smaller, they
-    are replaced once the request has succeeded.
+    `keep_alive` sets the idle timeout: negative means forever, and 0 unloads the model after the block. `num_ctx` is a
+    minimum context length: a larger instance is reused, and the node may give a new one more. If all instances are
+    smaller, the node places a new one, and the old ones are retired after the block if the new one is ready.
     """
     request = context.build_node_request(body)
-    seconds = parse_keep_alive(body.keep_alive)
-    if seconds is None and body.num_ctx is None:
+    keep_alive_seconds = parse_keep_alive(body.keep_alive)
+    if keep_alive_seconds is None and body.num_ctx is None:
         yield request
         return
     if not context.may_place(body.model):
-        for name in drop_none(keep_alive=seconds, num_ctx=body.num_ctx):
+        for name in drop_none(keep_alive=keep_alive_seconds, num_ctx=body.num_ctx):
             warn_ignored("a setting that needs --auto-place:", name)
         yield request
         return
+
     instances = await find_instances(context, body.model)
-    context_tokens = None
+    min_context_tokens = None
     if body.num_ctx:
-        context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx)
-    smaller = [item for item in instances if item["context_tokens"] < (context_tokens or 0)]
-    adequate = [item for item in instances if item not in smaller]
-    replaces = bool(smaller) and not any(item["status"] == "ready" for item in adequate)
-    options = _build_options(smaller, context_tokens, seconds)
-    if seconds:
-        node_seconds = max(0, seconds)  # For the node, 0 means forever.
-        await _update_keep_alive(context, _prefer_staying(adequate), node_seconds)
+        min_context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx)
+    too_small = [item for item in instances if item["context_tokens"] < (min_context_tokens or 0)]
+    large_enough = [item for item in instances if item not in too_small]
+    needs_replacement = bool(too_small) and not any(item["status"] == "ready" for item in large_enough)
+    options = _build_placement_options(too_small, min_context_tokens, keep_alive_seconds)
+    if keep_alive_seconds:
+        node_seconds = max(0, keep_alive_seconds)  # For the node, 0 means forever.
+        await _update_keep_alive(context, _prefer_non_retiring(large_enough), node_seconds)
     try:
         yield request.with_params(rpc.RoutingParams(placement=options))
     finally:
         with suppress(ExoError):  # The response is complete, and the node may be gone.
-            await _release(context, body.model, context_tokens if replaces else None, unloads=seconds == 0)
+            replacement_tokens = min_context_tokens if needs_replacement else None
+            await _retire_instances(context, body.model, replacement_tokens, retires_all=keep_alive_seconds == 0)
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
-    """Limit a context to the model's maximum. For a path or a missing model, the node does that when it places it."""
+    """Cap `context_tokens` at the model's maximum. If that is unknown, the node caps it when it places the model."""
     placement_id = instances[0].get("placement_id") if instances else None
     target = placement_id or context.aliases.get(name, name)
-    with suppress(NotFoundError, UsageError):
+    with suppress(NotFoundError, UsageError):  # The name is a path, or the model is missing.
         info = (await context.node.call(rpc.model_info(model=target, brief=True)))["item"]
         return min(context_tokens, info["context_length"])
     return context_tokens
@@ -82,45 +89,53 @@ def _is_retiring(instance: rpc.Instance) -> bool:
     return instance["keep_alive_seconds"] == rpc.UNLOAD_WHEN_IDLE_SECONDS
 
 
-def _prefer_staying(instances: list[rpc.Instance]) -> list[rpc.Instance]:
+def _prefer_non_retiring(instances: list[rpc.Instance]) -> list[rpc.Instance]:
     return [item for item in instances if not _is_retiring(item)] or instances
 
 
-def _build_options(smaller: list[rpc.Instance], context_tokens: int | None, seconds: int | None) -> JsonObject:
-    """Return the options with which the node places the model, if no instance is large enough."""
-    options = _inherit_options(smaller) if smaller else {}
+def _build_placement_options(
+    too_small: list[rpc.Instance], context_tokens: int | None, keep_alive_seconds: int | None
+) -> JsonObject:
+    """Return the options for a new instance, which the node places if no existing one is large enough."""
+    options = _inherit_options(too_small) if too_small else {}
     if context_tokens:
         options |= {"context_tokens": context_tokens, "context_is_minimum": True}
-    if seconds:
-        options["keep_alive_seconds"] = max(0, seconds)  # For the node, 0 means forever.
+    if keep_alive_seconds:
+        options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # For the node, 0 means forever.
     return options
 
 
 def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
     """Return the placement options that a replacement takes over from the largest of these instances."""
-    instance = max(_prefer_staying(instances), key=lambda item: item["context_tokens"])
-    options: JsonObject = {key: instance.get(key) for key in _INHERITED_OPTIONS if instance.get(key) is not None}
-    options["engine"] = instance["engine"]
-    if not _is_retiring(instance):  # The idle timeout of a retiring instance only serves to remove it.
-        options["keep_alive_seconds"] = instance["keep_alive_seconds"] or 0
+    largest = max(_prefer_non_retiring(instances), key=lambda item: item["context_tokens"])
+    options: JsonObject = {key: largest.get(key) for key in _INHERITED_OPTIONS if largest.get(key) is not None}
+    options["engine"] = largest["engine"]
+    if not _is_retiring(largest):  # The idle timeout of a retiring instance only serves to remove it.
+        options["keep_alive_seconds"] = largest["keep_alive_seconds"] or 0
     return options
 
 
-async def _release(context: ServerContext, name: str, context_tokens: int | None, *, unloads: bool) -> None:
-    """Let a model's instances expire once idle: all if it `unloads`, else those that a larger one has replaced."""
-    if not unloads and not context_tokens:
+async def _retire_instances(
+    context: ServerContext, name: str, replacement_tokens: int | None, *, retires_all: bool
+) -> None:
+    """Make a model's instances unload once they are idle.
+
+    With `retires_all`, retire every instance. Otherwise retire those with a context below `replacement_tokens`,
+    provided that an instance with at least that context is ready.
+    """
+    if not retires_all and not replacement_tokens:
         return
     instances = await find_instances(context, name)
-    min_tokens = context_tokens or 0
+    min_tokens = replacement_tokens or 0
     has_replacement = any(item["status"] == "ready" and item["context_tokens"] >= min_tokens for item in instances)
     for item in instances:
         is_replaced = has_replacement and item["context_tokens"] < min_tokens
-        if unloads or is_replaced:
+        if retires_all or is_replaced:
             await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
 
 
 async def unload_model(context: ServerContext, name: str) -> None:
-    """Delete a model's instances. One that has running requests is unloaded after them."""
+    """Delete a model's idle instances, and make the busy ones unload once their requests finish."""
     tasks = (await context.node.call(rpc.tasks()))["items"]
     busy_ids = {task["instance_id"] for task in tasks}
     for item in await find_instances(context, name):

@@ -1,4 +1,7 @@
-"""Ollama's `create` and `cp`, which make presets. A preset that a client replaces or deletes is backed up first."""
+"""Ollama's `create` and `cp`, which make presets: named sets of defaults for a base model.
+
+A preset that a client replaces or deletes is backed up first.
+"""
 
 import json
 import logging
@@ -67,7 +70,7 @@ async def create_preset(context: ServerContext, exchange: Exchange) -> None:
 
 
 def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
-    """Return the preset's settings, and the names of the unsupported ones that were ignored. Raises UsageError."""
+    """Convert a Modelfile to preset settings. Also return the names of the ignored settings. Raises UsageError."""
     if body.files or body.adapters:
         raise _upload_error()
     if body.quantize:
@@ -75,13 +78,13 @@ def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
     if not body.source:
         raise field_error("from", "the base model is required")
     try:
-        settings, ignored = convert_ollama_parameters(body.parameters or {})
+        settings, ignored_parameters = convert_ollama_parameters(body.parameters or {})
     except ValueError as error:
         raise field_error("parameters", str(error)) from None
     messages = [{"role": message.role, "content": message.content} for message in body.messages or ()]
     settings |= drop_none(system=body.system or None, messages=messages or None)
     ignored_instructions = [name.upper() for name in _IGNORED_FIELDS if getattr(body, name)]
-    return settings, ignored + ignored_instructions
+    return settings, ignored_parameters + ignored_instructions
 
 
 async def copy_model(context: ServerContext, exchange: Exchange) -> None:
@@ -102,6 +105,7 @@ def _upload_error() -> UsageError:
 
 
 async def _add_preset(context: ServerContext, name: str, source: str, settings: JsonObject) -> None:
+    """Create or replace the preset `name`, based on the model `source`. Raises UsageError if clients may not."""
     name = name.removesuffix(":latest")
     source = source.removesuffix(":latest")
     may_create = context.may_place(name) and context.may_place(source) and name not in context.aliases
@@ -120,7 +124,7 @@ async def remove_preset(context: ServerContext, preset: rpc.Model) -> None:
 
 
 async def find_preset(context: ServerContext, name: str) -> rpc.Model | None:
-    """Return the preset that is called exactly `name`, if clients may manage it."""
+    """Return the preset with exactly this name, or None if there is none or clients may not manage it."""
     if not name or not context.may_place(name):
         return None
     with suppress(NotFoundError, UsageError):

@@ -59,8 +59,8 @@ def _build_openapi_operation(route: "Route") -> JsonObject:
         "responses": {status: {"description": text} for status, text in responses.items()},
     }
     if route.path.endswith("{id}"):
-        text = {"type": "string", "minLength": 1}
-        operation["parameters"] = [{"name": "id", "in": "path", "required": True, "schema": text}]
+        id_schema = {"type": "string", "minLength": 1}
+        operation["parameters"] = [{"name": "id", "in": "path", "required": True, "schema": id_schema}]
     if route.query is not None:
         fields = route.query.model_json_schema()["properties"]
         operation["parameters"] = [{"name": name, "in": "query", "schema": schema} for name, schema in fields.items()]
@@ -89,6 +89,8 @@ class Route:
 def _generation_route(
     path: str, summary: str, body_type: type[RequestModel], make_serializer: SerializerFactory, id_prefix: str
 ) -> Route:
+    """Create a POST route that runs a generation. An Ollama request without a prompt loads or unloads instead."""
+
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body = parse_body(await exchange.read_body(), body_type, exchange.request.headers.get("content-type", ""))
         if isinstance(body, ollama.ChatRequest | ollama.GenerateRequest) and body.is_load:
@@ -103,10 +105,15 @@ def _generation_route(
 async def _open_generation(
     context: ServerContext, exchange: Exchange, id_prefix: str, body: Any
 ) -> AsyncIterator[Generation]:
-    """Create a body's generation, tagged with its client. Ollama's placement options apply around the block."""
+    """Yield an unstarted generation for a request body, tagged with the client's identity.
+
+    An Ollama body's `keep_alive` and `num_ctx` are applied before and after the block.
+    """
     is_ollama = "keep_alive" in type(body).model_fields
-    build = apply_placement_options(context, body) if is_ollama else nullcontext(context.build_node_request(body))
-    async with build as request:
+    request_scope = (
+        apply_placement_options(context, body) if is_ollama else nullcontext(context.build_node_request(body))
+    )
+    async with request_scope as request:
         client_params = identify_client(exchange.request, body)
         with context.open_generation(id_prefix, request.with_params(client_params)) as generation:
             yield generation
@@ -124,12 +131,14 @@ async def _generate(
         else:
             deltas = await collect_deltas(exchange, generation)
             await exchange.reply(200, serializer.build_response(deltas, generation.results))
-        if not generation.request.choices[0].get("count_only"):
+
+        only_counted_tokens = generation.request.choices[0].get("count_only")
+        if not only_counted_tokens:
             context.metrics.record_usage(generation.results)
         for result in generation.results:
-            if count := result.item.get("dropped_messages"):
+            if n_dropped := result.item.get("dropped_messages"):
                 _LOG.warning(
-                    "warning: %s: dropped the %d oldest messages to fit the context", result.item["model"], count
+                    "warning: %s: dropped the %d oldest messages to fit the context", result.item["model"], n_dropped
                 )
             if warning := result.item["usage"].get("warning"):
                 _log_warning_once(context, f"{result.item['model']}: {warning}")
@@ -142,7 +151,7 @@ def _log_warning_once(context: ServerContext, warning: str) -> None:
 
 
 def _embedding_route(path: str, summary: str, body_type: type[embeddings.EmbeddingBody]) -> Route:
-    """Create an embedding or rerank endpoint. `truncated` in a response lists the cut inputs."""
+    """Create an embedding or rerank route. Its response lists the indexes of any truncated inputs in `truncated`."""
 
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body = parse_body(await exchange.read_body(), body_type)
@@ -172,7 +181,7 @@ def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.Tokenizer
 
 
 async def create_response(context: ServerContext, exchange: Exchange) -> None:
-    """Generate a response, which may continue a stored one."""
+    """Handle a Responses API request, which may continue a stored response."""
     body = parse_body(await exchange.read_body(), ResponseRequest).resolve_references(context.responses)
     await _generate(context, exchange, body, partial(ResponsesApiSerializer, store=context.responses), "resp_")
 
@@ -278,7 +287,10 @@ def create_app(context: ServerContext) -> routing.Router:
 
 
 async def _handle_request(context: ServerContext, routes: Mapping[str, Route], exchange: Exchange) -> None:
-    """Dispatch a request to the route for its method and record it in the metrics. Raises ClientDisconnectedError."""
+    """Dispatch a request and count it in the metrics. Raises ClientDisconnectedError.
+
+    `routes` maps each method of the request's path to its route, and is empty for an unknown path.
+    """
     try:
         await _dispatch(context, exchange, routes)
     finally:
@@ -318,6 +330,7 @@ def _select_error_formatter(path: str, routes: Mapping[str, Route]) -> ErrorForm
 
 
 def _no_route_error(exchange: Exchange, routes: Mapping[str, Route]) -> ExoError:
+    """Build the 405 error if the path has `routes` for other methods, or else the 404 error."""
     method = exchange.request.method
     path = exchange.request["path"]
     if routes:

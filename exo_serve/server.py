@@ -33,23 +33,26 @@ def run_server(host: Host, listen: str, context: ServerContext) -> None:
 
 
 def run_supervised_server(host: Host, listen: str, context: ServerContext, api_key_file: Path | None) -> None:
-    """Like `run_server`, for a node: print the address as JSON, and stop when the node's end of stdin closes."""
-    keys = {"api_key_file": str(api_key_file.absolute())} if api_key_file else {}
+    """Serve as a child process of a node: print the URL as JSON, and stop when the node closes stdin.
 
-    async def follow_node(urls: list[str], stopping: trio.Event) -> None:
-        host.console.data(json.dumps({"url": urls[0], **keys}))
-        await trio.to_thread.run_sync(os.read, 0, 1, abandon_on_cancel=True)
+    Raises the errors of `run_server`, with hints for `exo node start --serve` instead of `exo serve`.
+    """
+    key_file_field = {"api_key_file": str(api_key_file.absolute())} if api_key_file else {}
+
+    async def announce_and_await_eof(urls: list[str], stopping: trio.Event) -> None:
+        host.console.data(json.dumps({"url": urls[0], **key_file_field}))
+        await trio.to_thread.run_sync(os.read, 0, 1, abandon_on_cancel=True)  # Blocks until stdin closes.
         stopping.set()
 
     try:
-        _run(host, listen, context, follow_node)
+        _run(host, listen, context, announce_and_await_eof)
     except ConflictError as error:
         _, port = parse_listen_address(listen)
-        other = "8000"
+        suggested_address = "8000"
         if "in use" in error.message:
-            next_port = port % 65535 + 1
-            other = listen.removesuffix(str(port)) + str(next_port)
-        error.hints = (Hint(f"exo node start --serve {quote(other)}", "or free that address"),)
+            next_port = port % 65535 + 1  # Wraps around to 1.
+            suggested_address = listen.removesuffix(str(port)) + str(next_port)
+        error.hints = (Hint(f"exo node start --serve {quote(suggested_address)}", "or free that address"),)
         raise
     except UsageError as error:
         error.hints = (f"exo node start --serve {quote(listen)} --api-key-file FILE",)
@@ -128,6 +131,7 @@ def _format_url(listener: trio.SocketListener) -> str:
 
 
 async def _report_startup(host: Host, context: ServerContext, urls: list[str], _stopping: trio.Event) -> None:
+    """Print the server's URLs, and warn if the node does not respond."""
     for url in urls:
         host.console.info(f"serving {url}/v1")
     try:

@@ -106,14 +106,17 @@ def get_http_status(error: ExoError) -> int:
 
 
 def format_error_message(error: ExoError) -> str:
-    """Format an error's message and hints as one string. The help of a command does not apply to HTTP."""
+    """Format an error's message and hints as one string, without `--help` hints, which only suit the CLI."""
     message = _describe_overflow(error.message) if error.code == "context_overflow" else error.message
     hints = [f"try: {hint}" for hint in error.hints if not hint.endswith("--help")]
     return "\n".join([message, *hints])
 
 
 def _describe_overflow(message: str) -> str:
-    """Add Anthropic's and OpenAI's wording, by which agents and LiteLLM recognize that they must shorten the prompt."""
+    """Prefix a context overflow message with Anthropic's and OpenAI's wording for that error.
+
+    Agents and LiteLLM match that wording to recognize that they must shorten the prompt.
+    """
     match = _OVERFLOW.search(message)
     if match is None:
         return message if "prompt is too long" in message else f"prompt is too long: {message}"
@@ -128,12 +131,12 @@ def join_delta_text(deltas: Sequence[ChoiceDelta], choice: int = 0, kind: str = 
 
 
 def format_warning(item: rpc.Generation) -> JsonObject:
-    """Return the field with which every API reports a result's warning, if it has one."""
+    """Return a result's warning as the `exo_warning` field that every API uses, or {} if it has none."""
     return {"exo_warning": warning} if (warning := item["usage"].get("warning")) else {}
 
 
 def has_content(event: rpc.GenerationEvent) -> bool:
-    """Whether an event has more than the logprobs of markers and tool calls, which belong to no text."""
+    """Return False for an event with empty text, which only carries the logprobs of markers or tool calls."""
     return event.get("text") != ""
 
 
@@ -155,10 +158,10 @@ def merge_content_blocks(deltas: Sequence[ChoiceDelta]) -> list[rpc.GenerationEv
 async def send_error(exchange: Exchange, error: ExoError, format_error: ErrorFormatter) -> None:
     """Send an error response, with Retry-After and Allow headers where they apply."""
     status = get_http_status(error)
-    seconds = PENDING_RETRY_AFTER_SECONDS if error.code == "placement_pending" else RETRY_AFTER_SECONDS
-    headers = {"retry-after": str(seconds)} if status in _RETRYABLE_STATUSES else {}
-    if methods := error.details.get("allow"):
-        headers["allow"] = str(methods)
+    retry_seconds = PENDING_RETRY_AFTER_SECONDS if error.code == "placement_pending" else RETRY_AFTER_SECONDS
+    headers = {"retry-after": str(retry_seconds)} if status in _RETRYABLE_STATUSES else {}
+    if allowed_methods := error.details.get("allow"):
+        headers["allow"] = str(allowed_methods)
     await exchange.reply(status, format_error(status, error), headers)
 
 
@@ -187,7 +190,10 @@ async def collect_deltas(exchange: Exchange, generation: Generation) -> list[Cho
 
 
 async def stream_generation(exchange: Exchange, generation: Generation, serializer: StreamSerializer) -> None:
-    """Run a generation and stream its output. Raises any ExoError that occurs before the stream starts."""
+    """Run a generation and stream its output, with keep-alives during silences.
+
+    An ExoError before the stream starts is raised. A later error is sent as the stream's final event.
+    """
     _start_generation(exchange, generation)
     last_output_at = trio.current_time()
     events = await generation.receive_events(KEEP_ALIVE_SECONDS)
@@ -195,25 +201,26 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
         200, {"content-type": serializer.content_type, **_STREAM_HEADERS}, serializer.serialize_start()
     )
     # Events that the serializer drops, such as hidden reasoning, must not postpone a keep-alive.
-    keep_alive_at = trio.current_time()
-    follows_result = False  # An empty event would then add to a message that has ended.
+    next_keep_alive_at = trio.current_time()
+    last_event_was_result = False  # After a result, an empty event would extend a message that has ended.
     try:
         while events is not None:
             now = trio.current_time()
             if events:
-                follows_result = isinstance(events[-1], ChoiceResult)
+                last_event_was_result = isinstance(events[-1], ChoiceResult)
             data = b"".join(_serialize_event(serializer, event) for event in events)
             if data:
                 last_output_at = now
-            elif now >= keep_alive_at:
+            elif now >= next_keep_alive_at:
                 reason = generation.wait_reason
                 data = serializer.serialize_wait(reason) if reason else serializer.serialize_keep_alive()
-                if now - last_output_at >= EMPTY_EVENT_SECONDS and not follows_result:
+                client_may_time_out = now - last_output_at >= EMPTY_EVENT_SECONDS
+                if client_may_time_out and not last_event_was_result:
                     data += serializer.serialize_empty_event()
             if data:
-                keep_alive_at = now + KEEP_ALIVE_SECONDS
+                next_keep_alive_at = now + KEEP_ALIVE_SECONDS
                 await exchange.write(data)
-            events = await generation.receive_events(max(0.0, keep_alive_at - trio.current_time()))
+            events = await generation.receive_events(max(0.0, next_keep_alive_at - trio.current_time()))
         final_frame = serializer.serialize_done()
     except ClientDisconnectedError:
         raise

@@ -68,7 +68,7 @@ _UNSUPPORTED_CONSTRAINTS = {
         "not supported on this endpoint",
     ),
 }
-"""Fields of the emulated APIs and of other servers that cannot be ignored, and the error if an endpoint lacks one."""
+"""Maps each field that would constrain the answer to the error for an endpoint that does not declare it."""
 _Keywords = ParamSpec("_Keywords")
 
 
@@ -123,9 +123,10 @@ class GenerationRequest(RequestModel):
             if name in _UNSUPPORTED_CONSTRAINTS and is_in_use:
                 raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
             match name, value:
-                # These two take effect even when they are empty or 0.
+                # These two take effect even as {} or 0. The guard is needed because False equals 0.
                 case ("web_search_options", dict()) | ("prompt_logprobs", 0) if value is not False:
                     raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
+                # A JSON format, nested as in the Responses or Anthropic API.
                 case "text" | "output_config", {"format": {"type": "json_object" | "json_schema"}}:
                     raise field_error(f"{name}.format", _UNSUPPORTED_CONSTRAINTS["format"])
                 case _:
@@ -149,21 +150,21 @@ class ByType:
     """
 
     def __get_pydantic_core_schema__(self, union: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
-        """Build a tagged union, so that errors come only from the selected member."""
+        """Build a tagged union, so that validation errors come only from the member that `type` selects."""
         members = get_args(union)
         names_by_tag = dict[str, str]()
         for member in members:
             for tag in get_args(member.model_fields["type"].annotation):
                 names_by_tag[tag] = member.__name__
 
-        def select(value: object) -> str:
+        def select_member(value: object) -> str:
             tag = value.get("type") if isinstance(value, dict) else getattr(value, "type", None)
             if not isinstance(tag, str):
                 return str(members[0].__name__)
             return names_by_tag.get(tag, str(members[-1].__name__))
 
         schemas = {member.__name__: handler.generate_schema(member) for member in members}
-        return core_schema.tagged_union_schema(schemas, select)
+        return core_schema.tagged_union_schema(schemas, select_member)
 
     def __get_pydantic_json_schema__(
         self, schema: core_schema.CoreSchema, handler: GetJsonSchemaHandler
@@ -209,13 +210,13 @@ def _replace_lone_surrogates(data: bytes) -> bytes:
 
 
 def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Body:
-    """Validate every value of each query parameter and keep the last. Raises UsageError like `parse_body`."""
-    values = dict(query)
+    """Parse a query string. A repeated parameter takes its last value, but all must be valid. Raises UsageError."""
+    last_values = dict(query)
     try:
-        parsed = query_type.model_validate(values, strict=False)
+        parsed = query_type.model_validate(last_values, strict=False)
         for name, value in query:
-            if value != values[name]:
-                query_type.model_validate(values | {name: value}, strict=False)
+            if value != last_values[name]:
+                query_type.model_validate(last_values | {name: value}, strict=False)
     except ValidationError as error:
         raise _to_usage_error(error) from None
     return parsed
@@ -225,12 +226,12 @@ def _to_usage_error(error: ValidationError) -> UsageError:
     """Convert pydantic's errors to one message about the first invalid top-level field."""
     errors = error.errors(include_url=False, include_input=False)
     first_field = errors[0]["loc"][:1]
-    branches = [detail for detail in errors if detail["loc"][:1] == first_field]
-    # Of the branches of a union, report the one that matched furthest, preferring a bad value to a wrong type.
-    best = max(branches, key=lambda detail: (len(detail["loc"]), not detail["type"].endswith("_type")))
-    location = [str(part) for part in best["loc"]]
+    field_errors = [detail for detail in errors if detail["loc"][:1] == first_field]
+    # A union has one error per branch. Report the deepest, and on a tie prefer a bad value to a wrong type.
+    best_match = max(field_errors, key=lambda detail: (len(detail["loc"]), not detail["type"].endswith("_type")))
+    location = [str(part) for part in best_match["loc"]]
     param = ".".join(part for part in location if not _UNION_BRANCH_PATTERN.match(part))
-    message = best["msg"].removeprefix("Value error, ").replace("Input should", "should")
+    message = best_match["msg"].removeprefix("Value error, ").replace("Input should", "should")
     return field_error(param, message[:1].lower() + message[1:])
 
 

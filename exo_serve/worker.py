@@ -128,7 +128,7 @@ class _Connection(TCPServer):
                 send=self.protocol_send,
             )
             self.protocol = cast("ProtocolWrapper", protocol)
-            await self.protocol_send(Updated(idle=True))
+            await self.protocol_send(Updated(idle=True))  # starts the idle timer
             with self._read_scope:
                 await self._read_data()
             self._read_scope.cancel()  # keeps the idle timer from restarting
@@ -146,7 +146,7 @@ class _Connection(TCPServer):
         elif isinstance(event, Closed):
             await self.protocol.handle(event)
             self._read_scope.cancel()
-        elif not self._read_scope.cancel_called:
+        elif not self._read_scope.cancel_called:  # `Updated` sets the idle timer, which only an open connection needs.
             await super().protocol_send(event)
 
     async def _write(self, data: bytes) -> None:
@@ -162,7 +162,7 @@ class _Connection(TCPServer):
             async with self.send_lock:
                 await self.stream.send_all(data)
             return
-        await self.protocol_send(Closed())
+        await self.protocol_send(Closed())  # The write failed or timed out.
         raise ClientDisconnectedError
 
     async def _linger(self) -> None:

@@ -1,4 +1,8 @@
-"""The Anthropic Messages API: request models and response serialization."""
+"""The Anthropic Messages API: request models and response serialization.
+
+A deferred tool (`defer_loading`) is one that a tool search can load later. `definitions` maps the name of each
+loaded tool to its JSON definition. Node events of type `chunk` carry the text of the answer.
+"""
 
 import json
 import re
@@ -108,9 +112,9 @@ class ResultBlock(RequestModel):
         return [str(part.get("tool_name")) for part in parts if part.get("type") == "tool_reference"]
 
     def to_parts(self, definitions: Mapping[str, str]) -> Parts:
-        """Return the content, and the `definitions` of the tools that it loads.
+        """Return the result's content, followed by the JSON `definitions` of the tools that it loads.
 
-        Templates have no flag for a failure, so the text has to say it.
+        A failed result is prefixed with "Error:" unless it already says so, because chat templates have no error flag.
         """
         parts = convert_content(self.content)
         parts += [definitions[name] for name in self.loaded_tools if name in definitions]
@@ -146,20 +150,22 @@ class Message(RequestModel):
         """Return this message in the node's format: one message per tool result, then one for the other blocks."""
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
-        results = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
+        tool_results = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
         calls = [build_tool_call(block.id, block.name, block.input) for block in self.calls]
-        parts = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
-        # Agents attach the files that a tool read next to its result.
-        content = convert_content(parts, "placeholder" if results else fallback)
-        if results and not content and not calls:
-            return results
+        other_blocks = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
+        # Agents attach the files that a tool read next to its result. An unsupported one must not fail the request.
+        content = convert_content(other_blocks, "placeholder" if tool_results else fallback)
+        if tool_results and not content and not calls:
+            return tool_results
         role = self.role
-        if role == "user" and results and not calls and _has_only_reminders(content):
-            role = "system"  # A user message would end the turn, after which templates drop its reasoning.
-        return [*results, build_message(role, content, self.reasoning, calls)]
+        if role == "user" and tool_results and not calls and _has_only_reminders(content):
+            # As a user message, the reminders would end the assistant's turn, and templates would drop its reasoning.
+            role = "system"
+        return [*tool_results, build_message(role, content, self.reasoning, calls)]
 
 
 def _has_only_reminders(content: Parts) -> bool:
+    """Whether every part is a `<system-reminder>` element, which an agent adds without the user typing it."""
     return all(isinstance(part, str) and _REMINDER.fullmatch(part) for part in content)
 
 
@@ -194,8 +200,8 @@ class ToolChoice(RequestModel):
 
     def to_node_params(self, tools: list[JsonObject], hosted: Sequence[str]) -> JsonObject:
         mode = "required" if self.type in {"any", "tool"} else self.type
-        allowed = [self.name or ""] if self.type == "tool" else None
-        params = build_tool_params(tools, mode, allowed, hosted)
+        allowed_names = [self.name or ""] if self.type == "tool" else None
+        params = build_tool_params(tools, mode, allowed_names, hosted)
         return params | chat_params(several_calls=not self.disable_parallel_tool_use)
 
 
@@ -238,12 +244,12 @@ class MessagesRequest(GenerationRequest):
         return messages
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        definitions = self._define_loaded_tools()
+        definitions = self._collect_loaded_definitions()
         sampling = build_sampling_params(self.temperature, self.top_p)
         sampling |= drop_none(top_k=self.top_k, max_tokens=self.max_tokens or None)
         is_count_only = self.max_tokens == 0
         streams_calls = bool(self.stream and self.tools)
-        output = self.output_config or OutputConfig()
+        output_config = self.output_config or OutputConfig()
         params = chat_params(
             model=model,
             messages=self._convert_messages(definitions),
@@ -251,8 +257,8 @@ class MessagesRequest(GenerationRequest):
             stop=normalize_stops(self.stop_sequences),
             think=None if self.thinking is None else self.thinking.type != "disabled",
             reasoning_budget=self.thinking.budget_tokens if self.thinking else None,
-            reasoning_effort=str(output.effort) if output.effort else None,
-            **build_schema_params(output.format or self.output_format),
+            reasoning_effort=str(output_config.effort) if output_config.effort else None,
+            **build_schema_params(output_config.format or self.output_format),
             count_only=is_count_only or None,
             report_prompt=self.stream or None,
             stream_calls=streams_calls or None,
@@ -260,10 +266,11 @@ class MessagesRequest(GenerationRequest):
         params |= build_template_params(None, self.chat_template_kwargs)
         return NodeRequest(rpc.chat, [params | self._build_tool_params(definitions)])
 
-    def _define_loaded_tools(self) -> dict[str, str]:
-        """Return the definition of each deferred tool that a tool result has loaded.
+    def _collect_loaded_definitions(self) -> dict[str, str]:
+        """Return the JSON definition, by name, of each deferred tool that a tool search result has loaded.
 
-        It belongs in that result: in the list of tools, it would invalidate the cache of the whole conversation.
+        The definition is shown in that result. Adding it to the tool list at the start of the prompt would invalidate
+        the prefix cache for the whole conversation.
         """
         loaded = {name for message in self.messages for result in message.results for name in result.loaded_tools}
         definitions = dict[str, str]()
@@ -274,6 +281,7 @@ class MessagesRequest(GenerationRequest):
         return definitions
 
     def _build_tool_params(self, definitions: Mapping[str, str]) -> JsonObject:
+        """Build the node's tool parameters. Tools in `definitions` are marked as defined in a message instead."""
         tools = list[JsonObject]()
         for tool in self.tools or ():
             if not isinstance(tool, Tool):
@@ -282,7 +290,9 @@ class MessagesRequest(GenerationRequest):
             if tool.name in definitions:
                 node_tool["deferred"] = True
             tools.append(node_tool)
-        hosted = [] if self.max_tokens == 0 else list_hosted_tools(self.tools or ())  # A token count needs no results.
+        # Hosted (provider-run) tools can get a request rejected, but do not matter if it only counts tokens.
+        is_count_only = self.max_tokens == 0
+        hosted = [] if is_count_only else list_hosted_tools(self.tools or ())
         if self.tool_choice:
             return self.tool_choice.to_node_params(tools, hosted)
         return build_tool_params(tools, None, hosted=hosted)
@@ -306,7 +316,8 @@ def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
 class MessageSerializer(ResponseSerializer):
     """Serializes a generation as an Anthropic message with text, thinking and tool use blocks.
 
-    Reasoning that is not displayed travels in a signature. Clients that do not enable thinking get no such block.
+    Clients that do not enable thinking get no thinking block. With `display: omitted`, the block's text is empty and
+    its signature encodes the reasoning, so that the client sends it back.
     """
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
@@ -331,8 +342,8 @@ class MessageSerializer(ResponseSerializer):
         return self._start_message(empty) + self._encode_content(empty)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        """Encode the prompt's token count or a content delta. Some engines report the count only in the result."""
-        if piece.event["type"] == "prompt":
+        """Encode `message_start` if needed, then a content delta. A `prompt` event has only token counts."""
+        if piece.event["type"] == "prompt":  # Some engines omit it, and report the counts only in the result.
             return self._start_message(piece.event)
         return self._start_message(piece.event) + self._encode_content(piece.event)
 
@@ -345,36 +356,41 @@ class MessageSerializer(ResponseSerializer):
         fields: JsonObject = {"content": [], "stop_reason": None, "stop_sequence": None, "usage": usage}
         return _encode_event("message_start", message=self._common_fields | fields)
 
-    def _encode_content(self, output: rpc.GenerationEvent) -> bytes:
+    def _encode_content(self, event: rpc.GenerationEvent) -> bytes:
         """Encode a content delta, starting a new block for a tool call or when the content type changes."""
-        start_events = b""
-        if output["type"] == "reasoning" and not self._displays_thinking:
-            self._hidden_reasoning.append(output["text"])
+        if event["type"] == "reasoning" and not self._displays_thinking:
+            # Save the text for the block's signature, and send at most an empty delta.
+            self._hidden_reasoning.append(event["text"])
             if not self._includes_thinking:
                 return b""
-            if output["text"] and self._open_block_type == "reasoning":
+            if event["text"] and self._open_block_type == "reasoning":
                 return b""  # The block is already open, and its signature will carry this text.
-            output = {"type": "reasoning", "text": ""}
-        if output["type"] in {"call_start", "arguments", "call"}:
-            if self._last_call is None or not self._last_call.is_continued_by(output):
-                self._last_call = StreamedCall(output)
-                start_events = self._start_block("call", output["id"], output["name"])
-            # SDKs accept incomplete JSON, so only a complete call may set the stop reason that makes them run it.
-            self._has_tool_calls |= output["type"] == "call"
-            delta: JsonObject = {"type": "input_json_delta", "partial_json": self._last_call.add_event(output)}
+            event = {"type": "reasoning", "text": ""}
+
+        start_events = b""
+        if event["type"] in {"call_start", "arguments", "call"}:
+            if self._last_call is None or not self._last_call.is_continued_by(event):
+                self._last_call = StreamedCall(event)
+                start_events = self._start_block("call", event["id"], event["name"])
+            # Only a complete call may lead to the stop reason `tool_use`, or SDKs would run a truncated one.
+            if event["type"] == "call":
+                self._has_tool_calls = True
+            delta: JsonObject = {"type": "input_json_delta", "partial_json": self._last_call.add_event(event)}
         else:
-            is_thinking = output["type"] == "reasoning"
-            if output["type"] != self._open_block_type:
+            is_thinking = event["type"] == "reasoning"
+            if event["type"] != self._open_block_type:
                 start_events = self._start_block("reasoning" if is_thinking else "chunk")
             field = "thinking" if is_thinking else "text"
-            delta = {"type": f"{field}_delta", field: output["text"]}
+            delta = {"type": f"{field}_delta", field: event["text"]}
         return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
+        """Close the last content block, and encode the `message_delta` with the stop reason and usage."""
         delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
         usage = _format_final_usage(end.item["usage"])
         # Even an empty message needs one content block.
-        start_events = self._start_block("chunk") if self._block_index < 0 else b""
+        has_blocks = self._block_index >= 0
+        start_events = b"" if has_blocks else self._start_block("chunk")
         return (
             self._start_message(end.item["usage"])
             + start_events
@@ -396,9 +412,9 @@ class MessageSerializer(ResponseSerializer):
             if output["type"] != "reasoning":
                 blocks.append(_format_block(output))
             elif self._includes_thinking:
-                shown = output["text"] if self._displays_thinking else ""
-                hidden = "" if self._displays_thinking else output["text"]
-                blocks.append({"type": "thinking", "thinking": shown, "signature": encode_reasoning(hidden)})
+                visible_text = output["text"] if self._displays_thinking else ""
+                signature = encode_reasoning("" if self._displays_thinking else output["text"])
+                blocks.append({"type": "thinking", "thinking": visible_text, "signature": signature})
         if not blocks:  # Even an empty message needs one content block.
             blocks.append(_format_block({"type": "chunk", "text": ""}))
         has_tool_calls = any(output["type"] == "call" for output in outputs)
@@ -427,7 +443,7 @@ class MessageSerializer(ResponseSerializer):
         return signature + _encode_event("content_block_stop", index=self._block_index)
 
     def _pop_signature(self) -> str:
-        """Return the signature of a thinking block. Clients discard a block that has none, even if it has text."""
+        """Encode and clear the hidden reasoning. Clients discard a thinking block that has no signature."""
         hidden = "".join(self._hidden_reasoning)
         self._hidden_reasoning = []
         return encode_reasoning(hidden)
@@ -453,12 +469,12 @@ def _format_block(output: rpc.GenerationEvent) -> JsonObject:
 
 def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObject:
     reason = _STOP_REASONS[end.item["finish_reason"]]
-    stop = end.item.get("stopped_by")
-    if reason == "end_turn" and stop:
+    stop_sequence = end.item.get("stopped_by")
+    if reason == "end_turn" and stop_sequence:
         reason = "stop_sequence"
     elif reason == "end_turn" and has_tool_calls:
         reason = "tool_use"
-    return {"stop_reason": reason, "stop_sequence": stop}
+    return {"stop_reason": reason, "stop_sequence": stop_sequence}
 
 
 def _encode_event(name: str, **fields: object) -> bytes:

@@ -99,10 +99,10 @@ def to_json_schema(response_format: TextFormat | ObjectFormat | SchemaFormat | N
 
 
 def build_schema_params(response_format: TextFormat | ObjectFormat | SchemaFormat | NamedSchema | None) -> JsonObject:
-    """Build the node's `json_schema` and `relax_schema` for a response format."""
-    named = response_format.json_schema if isinstance(response_format, SchemaFormat) else response_format
-    schema = to_json_schema(named)
-    is_strict = isinstance(named, NamedSchema) and named.strict
+    """Build the node's `json_schema`. Unless the format is strict, `relax_schema` drops unenforceable constraints."""
+    unwrapped_format = response_format.json_schema if isinstance(response_format, SchemaFormat) else response_format
+    schema = to_json_schema(unwrapped_format)
+    is_strict = isinstance(unwrapped_format, NamedSchema) and unwrapped_format.strict
     may_relax = schema is not None and not is_strict
     return chat_params(json_schema=schema, relax_schema=may_relax or None)
 
@@ -164,14 +164,14 @@ class SamplingRequest(GenerationRequest):
         )
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()]
         constraints = chat_params(logit_bias=biases or None) | build_schema_params(self.response_format)
-        shared = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
+        shared_params = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
         choices = []
         for index in range(self.n):
-            if self.seed is None:  # The node may have a preset's seed.
-                choices.append(shared | chat_params(sampling=sampling, choice_index=index or None))
+            if self.seed is None:  # If the model has a default seed, the node adds `choice_index` to it.
+                choices.append(shared_params | chat_params(sampling=sampling, choice_index=index or None))
             else:
                 seed = (self.seed + index) % SEED_LIMIT
-                choices.append(shared | chat_params(sampling=sampling | {"seed": seed}))
+                choices.append(shared_params | chat_params(sampling=sampling | {"seed": seed}))
         return NodeRequest(rpc.chat, choices)
 
 
@@ -264,13 +264,19 @@ def build_tool(
 def build_tool_params(
     tools: list[JsonObject], mode: str | None, allowed: Sequence[str] | None = None, hosted: Sequence[str] = ()
 ) -> JsonObject:
-    """Build the node's `tools` and `tool_choice`. `hosted` has the types of the tools that came without a definition.
+    """Build the node's `tools` and `tool_choice`.
+
+    Args:
+        mode: "none", "auto", "required", or None for the default.
+        allowed: The names of the tools that the model may call, or None for all.
+        hosted: The types of the request's provider-run tools, such as web search, which are ignored with a warning.
 
     Raises:
-        UsageError: A required call is impossible, or the model would have to invent the result of a hosted tool.
+        UsageError: A call is required but no tool is allowed, or the request has only hosted tools, whose results the
+            model would have to invent.
     """
-    enabled = [tool for tool in tools if allowed is None or tool["name"] in allowed]
-    if hosted and not enabled and mode != "none":
+    allowed_tools = [tool for tool in tools if allowed is None or tool["name"] in allowed]
+    if hosted and not allowed_tools and mode != "none":
         reason = (
             f"this request depends on {hosted[0][:64]!a}, but hosted tools and built-in tool types are not supported"
         )
@@ -278,15 +284,16 @@ def build_tool_params(
     for tool_type in hosted:
         warn_ignored("tool of type", tool_type)
     is_required = mode == "required"
-    if is_required and not enabled:
+    if is_required and not allowed_tools:
         raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
     if is_required and allowed and len(allowed) == 1:
         [name] = allowed
         # `tool_choice` is either a mode or a tool's name, so it cannot select a tool that is named like a mode.
         if name not in get_args(ToolChoiceMode):
             return chat_params(tools=tools, tool_choice=name)
-    has_excluded = 0 < len(enabled) < len(tools) and not is_required
-    return chat_params(tools=enabled or None, tool_choice=mode, only_offered_tools=has_excluded or None)
+    # The client might still run an excluded tool, so have the node return a call to one as plain text.
+    has_excluded = 0 < len(allowed_tools) < len(tools) and not is_required
+    return chat_params(tools=allowed_tools or None, tool_choice=mode, only_offered_tools=has_excluded or None)
 
 
 def convert_tool_params(tools: Sequence[AnyTool], choice: ToolChoice | None) -> JsonObject:
@@ -295,6 +302,7 @@ def convert_tool_params(tools: Sequence[AnyTool], choice: ToolChoice | None) -> 
     node_tools = _convert_tools(tools)
     if choice is None or isinstance(choice, str):
         return build_tool_params(node_tools, choice, hosted=hosted)
+    # Choosing one tool is the same as requiring a call from a subset with only that tool.
     subset = choice.allowed_tools if isinstance(choice, AllowedTools) else ToolSubset(mode="required", tools=[choice])
     allowed_names = [tool["name"] for tool in _convert_tools(subset.tools)]
     return build_tool_params(node_tools, subset.mode, allowed_names, hosted)
@@ -372,21 +380,24 @@ class Message(RequestModel):
 
 
 def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
-    """Convert messages to the node's format. A tool result without an ID answers the first matching open call."""
+    """Convert messages to the node's format.
+
+    A tool result without an ID answers the first unanswered call to its tool, or to any tool if it names none.
+    """
     converted = list[JsonObject]()
-    open_calls = dict[str, str]()  # The tool's name, by call ID.
+    unanswered_calls = dict[str, str]()  # The tool's name, by call ID.
     fallbacks = choose_fallbacks([message.role for message in messages])
     for index, message in enumerate(messages):
         content = message.to_parts(fallbacks[index])
         if message.role in {"tool", "function"}:
             name = message.tool_name or message.name
-            matches = (call_id for call_id, called in open_calls.items() if not name or name == called)
-            result_id = str(message.tool_call_id) or next(matches, "")
-            open_calls.pop(result_id, None)
+            matching_ids = (call_id for call_id, tool in unanswered_calls.items() if not name or name == tool)
+            result_id = str(message.tool_call_id) or next(matching_ids, "")
+            unanswered_calls.pop(result_id, None)
             converted.append(build_tool_result(result_id, content))
         else:
             calls = message.to_node_calls(index)
-            open_calls |= {call["id"]: call["name"] for call in calls}
+            unanswered_calls |= {call["id"]: call["name"] for call in calls}
             reasoning = message.reasoning_content or message.reasoning or message.thinking
             reasoning_text = reasoning if isinstance(reasoning, str) else None
             converted.append(build_message(message.role, content, reasoning_text, calls))
@@ -414,12 +425,12 @@ class Reasoning(RequestModel):
 def build_tool_call(call_id: str, name: str, arguments: Arguments) -> JsonObject:
     """Build a tool call in the node's format, with JSON-encoded arguments."""
     arguments_json = arguments if isinstance(arguments, str) else json.dumps(arguments)
-    return {"id": _fit_name(call_id), "name": _fit_name(name), "arguments": arguments_json or "{}"}
+    return {"id": _clamp_name(call_id), "name": _clamp_name(name), "arguments": arguments_json or "{}"}
 
 
-def _fit_name(name: str) -> str:
-    """Fit a replayed name or ID to the node's length limits. Some proxies append long signatures to IDs."""
-    return name[:_MAX_NAME_CHARS] or "unknown"
+def _clamp_name(name: str) -> str:
+    """Truncate a tool name or call ID to the node's limit, or replace an empty one."""
+    return name[:_MAX_NAME_CHARS] or "unknown"  # Some proxies append long signatures to IDs.
 
 
 def build_message(
@@ -435,7 +446,7 @@ def build_message(
 
 def build_tool_result(call_id: str, content: str | Parts) -> JsonObject:
     """Build a tool result message in the node's format."""
-    return {"role": "tool", **build_content_fields(content), "call_id": _fit_name(call_id)}
+    return {"role": "tool", **build_content_fields(content), "call_id": _clamp_name(call_id)}
 
 
 def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[rpc.GenerationEvent]:
@@ -446,7 +457,11 @@ def collect_tool_calls(pieces: Sequence[ChoiceDelta], choice: int = 0) -> list[r
 def build_template_params(
     reasoning: Reasoning | bool | str | None, template_kwargs: Mapping[str, Any] | None
 ) -> JsonObject:
-    """Build the node's reasoning and template parameters. A switch in `template_kwargs` overrides `reasoning`."""
+    """Build the node's reasoning and chat template parameters.
+
+    Thinking is switched by the first that is set: `enable_thinking` or `thinking` in `template_kwargs`, then
+    `reasoning.enabled`, then the effort. A string `reasoning` is the effort, and a boolean is `enabled`.
+    """
     if isinstance(reasoning, str):
         reasoning = Reasoning(effort=reasoning)
     elif not isinstance(reasoning, Reasoning):

@@ -12,7 +12,7 @@ from exo_cli.api import UsageError
 from exo_serve.validation import ByType, OpaqueItem, RequestModel, warn_ignored
 
 Fallback = Literal["reject", "placeholder", "skip"]
-"""What to do with a part that the model cannot read."""
+"""How to handle a part that the model cannot read: fail the request, insert a note in its place, or drop it."""
 
 
 class TextPart(RequestModel):
@@ -43,14 +43,15 @@ _INLINE_IMAGE = re.compile(r"(?:data:[^,]{0,256};base64,)?([A-Za-z0-9+/=\s]++)")
 
 
 def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
-    """Return the fallback for each message of a conversation.
+    """Choose how each message's unsupported parts are handled, given the roles of a conversation.
 
-    Only the latest user message is rejected. Clients resend history, so rejecting that would block every later turn.
+    Only the latest user message can fail the request. Clients resend the history, so rejecting an earlier message would
+    block every later turn. Other user messages and tool results get a placeholder; other roles drop the part.
     """
-    latest = max((index for index, role in enumerate(roles) if role == "user"), default=None)
+    latest_user_index = max((index for index, role in enumerate(roles) if role == "user"), default=None)
     fallbacks = list[Fallback]()
     for index, role in enumerate(roles):
-        if index == latest:
+        if index == latest_user_index:
             fallbacks.append("reject")
         elif role in {"user", "tool", "function"}:
             fallbacks.append("placeholder")
@@ -68,15 +69,19 @@ def flatten_content(content: Content) -> str:
 def convert_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fallback = "placeholder") -> Parts:
     """Return the non-empty texts and the images, in order. Raises UsageError for a rejected part."""
     if isinstance(content, str):
-        return _texts(content)
+        return _non_empty_texts(content)
     raw_parts = [part.text if isinstance(part, TextPart) else part.model_dump() for part in content]
-    return _render(raw_parts, fallback)
+    return _convert_json_part(raw_parts, fallback)
 
 
 def convert_image(source: object, fallback: Fallback) -> Parts:
-    """Convert base64 or a data URL. Any other source is never fetched or opened; it is handled as `fallback` says."""
+    """Convert an image given as base64 or a data URL. Links and paths are never fetched or opened.
+
+    With `fallback` "skip", any image is dropped. Otherwise a source that is not inline raises UsageError ("reject") or
+    becomes a note ("placeholder").
+    """
     if fallback == "skip":
-        return _texts(_replace_unsupported("image", fallback))
+        return _non_empty_texts(_replace_unsupported("image", fallback))
     if isinstance(source, str) and (match := _INLINE_IMAGE.fullmatch(source)):
         return [InlineImage(match[1], optional=fallback != "reject")]
     if fallback == "reject":
@@ -87,19 +92,22 @@ def convert_image(source: object, fallback: Fallback) -> Parts:
 
 
 def build_content_fields(content: str | Parts) -> dict[str, Any]:
-    """Build the `content` and `images` of a node message. Consecutive texts are joined with newlines."""
+    """Build the `content` and `images` of a node message.
+
+    Consecutive texts are joined with newlines. Each image records its character `offset` in the joined text.
+    """
     texts = list[str]()
     images = list[dict[str, Any]]()
-    length = 0
+    text_length = 0
     separator = ""
     parts = [content] if isinstance(content, str) else content
     for part in parts:
         if isinstance(part, str):
             texts.append(separator + part)
-            length += len(separator) + len(part)
+            text_length += len(separator) + len(part)
             separator = "\n"
         else:
-            images.append({"data": part.data, "offset": length, "optional": part.optional})
+            images.append({"data": part.data, "offset": text_length, "optional": part.optional})
             separator = ""
     fields: dict[str, Any] = {"content": "".join(texts)}
     if images:
@@ -107,7 +115,7 @@ def build_content_fields(content: str | Parts) -> dict[str, Any]:
     return fields
 
 
-def _render(part: Any, fallback: Fallback) -> Parts:
+def _convert_json_part(part: Any, fallback: Fallback) -> Parts:
     """Convert the JSON of a content part in any API, or a list of parts, to texts and images."""
     match part:
         case {"type": "image_url" | "input_image" | "image"}:
@@ -116,24 +124,24 @@ def _render(part: Any, fallback: Fallback) -> Parts:
                 source = source.get("url") or source.get("data")
             return convert_image(source, fallback)
         case {"type": "document", "source": {"type": "text", "data": body} | {"type": "content", "content": body}}:
-            return _texts(part.get("title"), part.get("context")) + _render(body, fallback)
+            return _non_empty_texts(part.get("title"), part.get("context")) + _convert_json_part(body, fallback)
         case {"type": "compaction", "content": str(summary)}:
-            return _texts(summary)
+            return _non_empty_texts(summary)
         case {"type": "search_result", "content": body}:
-            return _texts(part.get("title"), part.get("source")) + _render(body, fallback)
+            return _non_empty_texts(part.get("title"), part.get("source")) + _convert_json_part(body, fallback)
         case {"file": {"file_data": str(url)}} | {"file_data": str(url)} if decoded := _decode_text_file(url):
             return [decoded]
         case str(text) | {"text": str(text)} | {"refusal": str(text)} | {"tool_name": str(text)}:
-            return _texts(text)
+            return _non_empty_texts(text)
         case list():
-            return [rendered for child in part for rendered in _render(child, fallback)]
+            return [rendered for child in part for rendered in _convert_json_part(child, fallback)]
         case {"type": str(part_type)}:
-            return _texts(_replace_unsupported(part_type, fallback))
+            return _non_empty_texts(_replace_unsupported(part_type, fallback))
         case _:
-            return _texts(_replace_unsupported("unknown", fallback))
+            return _non_empty_texts(_replace_unsupported("unknown", fallback))
 
 
-def _texts(*texts: object) -> Parts:
+def _non_empty_texts(*texts: object) -> Parts:
     return [str(text) for text in texts if text]
 
 
@@ -149,7 +157,7 @@ def _decode_text_file(url: str) -> str | None:
 
 
 def _replace_unsupported(part_type: str, fallback: Fallback) -> str:
-    """Return the text that stands in for an unsupported part. Raises UsageError if it is rejected."""
+    """Return a note about an unsupported part ("placeholder") or "" ("skip"), or raise UsageError ("reject")."""
     label = part_type.removeprefix("input_").removesuffix("_url")[:64]
     if label in {"document", "file"}:
         label = f"non-text {label}"

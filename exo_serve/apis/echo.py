@@ -13,15 +13,16 @@ def decode_prompt(logprobs: Sequence[rpc.Logprob]) -> str:
 
 
 def locate_tokens(text: str, logprobs: Sequence[rpc.Logprob]) -> list[int]:
-    """Return the offset in `text` of the character in which each token starts.
+    """Return the character offset in `text` at which each token starts.
 
-    What the tokenizer adds to a text, such as BOS or a leading space, is at its start and has offset 0.
+    If the tokens have more bytes than the text, the excess is taken to be a prefix that the tokenizer added, such as
+    BOS or a leading space. Tokens in that prefix get offset 0.
     """
-    character_ends = list(accumulate(len(character.encode()) for character in text))
+    character_end_bytes = list(accumulate(len(character.encode()) for character in text))
     token_sizes = [len(_get_bytes(entry)) for entry in logprobs]
-    *byte_offsets, total_bytes = accumulate(token_sizes, initial=0)
-    added_bytes = max(0, total_bytes - len(text.encode()))
-    return [bisect_right(character_ends, offset - added_bytes) for offset in byte_offsets]
+    *token_start_bytes, total_bytes = accumulate(token_sizes, initial=0)
+    prefix_bytes = max(0, total_bytes - len(text.encode()))
+    return [bisect_right(character_end_bytes, offset - prefix_bytes) for offset in token_start_bytes]
 
 
 def require_prompt_logprobs(logprobs: Sequence[rpc.Logprob]) -> None:

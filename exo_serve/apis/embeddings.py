@@ -26,7 +26,10 @@ Count = Annotated[int, Field(ge=1, le=1_000_000)]
 
 @dataclass(frozen=True, slots=True)
 class EmbeddingResult:
-    """The merged results of a request's tasks. `vectors` are base64; `truncated` and `decoded` are input indexes."""
+    """The merged results of a request's `embed` RPCs.
+
+    `vectors` are base64. `truncated` and `decoded` index the inputs that were cut, or decoded from OpenAI's token IDs.
+    """
 
     request_id: str
     vectors: list[str]
@@ -37,12 +40,12 @@ class EmbeddingResult:
 
 
 def merge_results(request_id: str, results: Sequence[ChoiceResult], seconds: float) -> EmbeddingResult:
-    """Concatenate task results in input order."""
+    """Concatenate the results of a request's `embed` RPCs in input order."""
     vectors = list[str]()
     truncated = list[int]()
     decoded = list[int]()
     for result in sorted(results, key=lambda result: result.choice):
-        first_index = len(vectors)  # A task's indexes count from its own first input.
+        first_index = len(vectors)  # Each RPC's indexes count from its own first input.
         truncated += [first_index + index for index in result.item["truncated"]]
         decoded += [first_index + index for index in result.item.get("decoded", ())]
         vectors += result.item["vectors"]
@@ -67,7 +70,7 @@ class EmbeddingBody(RequestModel):
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         """Build the response body."""
 
-    def _build_tasks(self, texts: str | Sequence[str], **options: Unpack[rpc.EmbeddingRequest]) -> NodeRequest:
+    def _build_embed_rpcs(self, texts: str | Sequence[str], **options: Unpack[rpc.EmbeddingRequest]) -> NodeRequest:
         params = embedding_params(**options) | embedding_params(truncate=self.truncate)
         groups = split_inputs([texts] if isinstance(texts, str) else texts)
         return NodeRequest(rpc.embed, [params | embedding_params(inputs=group) for group in groups])
@@ -108,14 +111,15 @@ class EmbeddingRequest(EmbeddingBody):
             self._node_inputs = await decode_openai_tokens(self.token_inputs)
 
     def to_node_request(self, model: str | None) -> NodeRequest:
+        """Split the inputs into groups, with one `embed` RPC each. Token IDs need `prepare` to have run."""
         options = embedding_params(model=model, dimensions=self.dimensions, prompt_name=self.prompt_name)
         if not self.token_inputs:
-            return self._build_tasks(cast("str | list[str]", self.input), **options)
+            return self._build_embed_rpcs(cast("str | list[str]", self.input), **options)
         options |= embedding_params(truncate=self.truncate)
-        # Size the groups by the token IDs as text, then fill them with the prepared inputs.
+        # `split_inputs` takes only text, so derive the group sizes from the IDs' string form.
         group_sizes = [len(group) for group in split_inputs(map(str, self.token_inputs))]
-        inputs = iter(self._node_inputs)
-        groups = [list(islice(inputs, size)) for size in group_sizes]
+        prepared_inputs = iter(self._node_inputs)
+        groups = [list(islice(prepared_inputs, size)) for size in group_sizes]
         return NodeRequest(rpc.embed, [options | embedding_params(inputs=group) for group in groups])
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
@@ -151,7 +155,7 @@ class OllamaEmbedRequest(_OllamaBody):
     dimensions: Count | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(self.input or [], model=model, dimensions=self.dimensions)
+        return self._build_embed_rpcs(self.input or [], model=model, dimensions=self.dimensions)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         return {
@@ -169,7 +173,7 @@ class OllamaEmbeddingsRequest(_OllamaBody):
     prompt: str = ""
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(self.prompt or [], model=model)
+        return self._build_embed_rpcs(self.prompt or [], model=model)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         return {"embedding": decode_vector(result.vectors[0]) if result.vectors else []}
@@ -194,9 +198,10 @@ class RerankRequest(EmbeddingBody):
         return [document if isinstance(document, str) else document.text for document in self.documents]
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_tasks(self.texts, model=model, query=self.query)
+        return self._build_embed_rpcs(self.texts, model=model, query=self.query)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
+        """Rank the documents by relevance. The node returns each document's logit as a vector of length one."""
         logits = [decode_vector(vector)[0] for vector in result.vectors]
         texts = self.texts
         ranking = sorted(range(len(logits)), key=lambda index: -logits[index])

@@ -104,7 +104,7 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
     def _build_chat_request(self, turns: Sequence[JsonObject], **extra_params: Unpack[rpc.ChatRequest]) -> NodeRequest:
         """Build the `chat` RPC request for these messages, with the fields that chat and generate requests share."""
         options = self.options or Options()
-        for name in ("format", "grammar", "json_schema"):
+        for name in ("format", "grammar", "json_schema"):  # Ignoring these would leave the output unconstrained.
             if (options.model_extra or {}).get(name) and not self.format:
                 raise field_error(f"options.{name}", "not supported; use the top-level format field")
         sampling = self._build_sampling(options)
@@ -123,7 +123,8 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
         return NodeRequest(rpc.chat, [params | chat_params(**extra_params)])
 
     def _build_sampling(self, options: Options) -> JsonObject:
-        limit = options.num_predict or options.max_tokens or self.max_tokens
+        """Convert Ollama's options to the node's sampling parameters, omitting those that select the default."""
+        token_limit = options.num_predict or options.max_tokens or self.max_tokens
         sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
             top_k=options.top_k,
             min_p=options.min_p,
@@ -131,7 +132,7 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
             presence_penalty=options.presence_penalty,
             frequency_penalty=options.frequency_penalty,
             seed=options.seed,
-            max_tokens=limit if limit is not None and limit > 0 else None,
+            max_tokens=token_limit if token_limit is not None and token_limit > 0 else None,
         )
         if options.repeat_last_n is not None:
             settings, _ = convert_ollama_parameters({"repeat_last_n": options.repeat_last_n})

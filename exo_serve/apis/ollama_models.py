@@ -82,18 +82,21 @@ def format_model_details(instance: rpc.Instance | None, info: rpc.ModelInfo) -> 
 def _format_details(info: rpc.ModelInfo) -> JsonObject:
     if not info:
         return {}
-    count = info["parameters"]
-    bits = info["bits"] or 16
+    n_parameters = info["parameters"]
+    bits = info["bits"] or 16  # An unquantized model is reported as F16.
     return {
         "family": info["family"],
         "families": [info["family"]],
-        "parameter_size": f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.0f}M",
+        "parameter_size": f"{n_parameters / 1e9:.1f}B" if n_parameters >= 1e9 else f"{n_parameters / 1e6:.0f}M",
         "quantization_level": f"Q{bits}" if bits < 16 else f"F{bits}",
     }
 
 
 def parse_keep_alive(value: float | str | None) -> int | None:
-    """Convert seconds or a Go duration such as `1h30m` to whole seconds: -1 means forever. Raises UsageError."""
+    """Convert a number of seconds or a Go duration such as `1h30m` to whole seconds. Raises UsageError.
+
+    Return None if the value is absent, and -1 (forever) if it is negative or at least ten years.
+    """
     if value is None or value == "":
         return None
     if not isinstance(value, str):
@@ -111,33 +114,34 @@ def parse_keep_alive(value: float | str | None) -> int | None:
 
 
 class PullSerializer(StreamSerializer):
-    """Serializes the progress of a download as one layer."""
+    """Serializes a download's progress in Ollama's format, presenting the whole model as one layer (blob)."""
 
     content_type = "application/x-ndjson"
 
     def __init__(self, name: str) -> None:
         self._digest = hashlib.sha256(name.encode()).hexdigest()
-        self._line: JsonObject = {"status": "pulling manifest"}
+        self._last_line: JsonObject = {"status": "pulling manifest"}
 
     def serialize_start(self) -> bytes:
         return self.serialize_keep_alive()
 
     def serialize_keep_alive(self) -> bytes:
         """Repeat the last line."""
-        return _encode_line(self._line)
+        return _encode_line(self._last_line)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
+        """Encode the download's byte counts, or repeat the last line for an event that has none."""
         event = cast("rpc.ProgressEvent", piece.event)
         if "total" in event:
             layer = {"status": f"pulling {self._digest[:12]}", "digest": f"sha256:{self._digest}"}
-            self._line = layer | {"total": event["total"], "completed": event["completed"]}
-        return _encode_line(self._line)
+            self._last_line = layer | {"total": event["total"], "completed": event["completed"]}
+        return _encode_line(self._last_line)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Report the layer as complete, if any progress was reported."""
-        if "total" not in self._line:
+        if "total" not in self._last_line:
             return b""
-        return _encode_line(self._line | {"completed": self._line["total"]})
+        return _encode_line(self._last_line | {"completed": self._last_line["total"]})
 
     def serialize_done(self) -> bytes:
         return _encode_line({"status": "success"})

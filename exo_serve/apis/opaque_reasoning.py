@@ -10,12 +10,12 @@ _PREFIX = b"exo1:"
 
 
 def encode_reasoning(text: str) -> str:
-    """Return a string that is never empty, and is valid base64 like those of the providers."""
+    """Encode reasoning as base64, like the providers' own strings. The result is never empty."""
     return base64.b64encode(_PREFIX + text.encode(errors="replace")).decode()
 
 
 def decode_reasoning(value: object) -> str:
-    """Return the reasoning in a string from `encode_reasoning`, and "" for anything else, such as a provider's own."""
+    """Decode a string from `encode_reasoning`. Return "" for any other value, such as a real provider's signature."""
     if not isinstance(value, str):
         return ""
     with suppress(ValueError):

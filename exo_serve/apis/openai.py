@@ -136,8 +136,7 @@ class _ChoicesSerializer(ResponseSerializer):
     def serialize_error(self, error: ExoError) -> bytes:
         return encode_stream_error(error)
 
-    def _find_open_choice(self) -> int:
-        """Return the first choice that has not finished."""
+    def _find_unfinished_choice(self) -> int:
         finished = {result.choice for result in self._results}
         choice = 0
         while choice in finished:
@@ -175,24 +174,27 @@ class ChatSerializer(_ChoicesSerializer):
         return self._encode_chunk(piece.choice, delta, None, piece.event.get("logprobs"))
 
     def serialize_empty_event(self) -> bytes:
-        return self._encode_chunk(self._find_open_choice(), {"content": ""}, None)
+        return self._encode_chunk(self._find_unfinished_choice(), {"content": ""}, None)
 
     def _format_call_delta(self, choice: int, event: rpc.GenerationEvent) -> JsonObject:
-        """Format the next part of a call. Only the first has the ID, type and name, which clients would concatenate."""
+        """Format a tool call event as a `tool_calls` delta, starting a new call unless it continues the last one.
+
+        Only a call's first delta has the ID, type and name, because clients concatenate repeated fields.
+        """
         call = self._last_calls.get(choice)
-        header = {}
-        payload = {}
+        id_fields = {}
+        name_field = {}
         if call is None or not call.is_continued_by(event):
             call = StreamedCall(event, is_custom=event["name"] in self._custom_tools)
             self._last_calls[choice] = call
             self._n_calls[choice] += 1
-            header = {"id": event["id"], "type": "custom" if call.is_custom else "function"}
-            payload = {"name": event["name"]}
+            id_fields = {"id": event["id"], "type": "custom" if call.is_custom else "function"}
+            name_field = {"name": event["name"]}
         index = self._n_calls[choice] - 1
         text = call.add_event(event)
         if call.is_custom:
-            return {"index": index, **header, "custom": {**payload, "input": text}}
-        return {"index": index, **header, "function": {**payload, "arguments": text}}
+            return {"index": index, **id_fields, "custom": {**name_field, "input": text}}
+        return {"index": index, **id_fields, "function": {**name_field, "arguments": text}}
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
@@ -209,8 +211,8 @@ class ChatSerializer(_ChoicesSerializer):
             }
             for end in sorted(ends, key=lambda end: end.choice)
         ]
-        counts = aggregate_usage(ends, self._n_choices)
-        response = {**self._common_fields, "object": "chat.completion", "choices": choices, "usage": counts}
+        usage = aggregate_usage(ends, self._n_choices)
+        response = {**self._common_fields, "object": "chat.completion", "choices": choices, "usage": usage}
         return response | format_warning(ends[0].item)
 
     def _encode_chunk(
@@ -260,18 +262,18 @@ def _finish_reason(end: ChoiceResult, n_calls: int) -> str:
 
 
 def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) -> JsonObject:
-    """Sum token usage over all choices. Each prompt counts once, with its lowest cached token count."""
-    by_prompt = dict[int, list[rpc.Usage]]()
+    """Sum token usage over all choices. Each prompt counts once, with the lowest cached count among its choices."""
+    usages_by_prompt = dict[int, list[rpc.Usage]]()
     for result in results:
         prompt_index = result.choice // choices_per_prompt
-        by_prompt.setdefault(prompt_index, []).append(result.item["usage"])
-    prompt_tokens = sum(max(usage["prompt_tokens"] for usage in group) for group in by_prompt.values())
-    cached_tokens = sum(min(usage["cached_tokens"] for usage in group) for group in by_prompt.values())
-    tokens = sum(result.item["usage"]["tokens"] for result in results)
+        usages_by_prompt.setdefault(prompt_index, []).append(result.item["usage"])
+    prompt_tokens = sum(max(usage["prompt_tokens"] for usage in group) for group in usages_by_prompt.values())
+    cached_tokens = sum(min(usage["cached_tokens"] for usage in group) for group in usages_by_prompt.values())
+    completion_tokens = sum(result.item["usage"]["tokens"] for result in results)
     totals: JsonObject = {
         "prompt_tokens": prompt_tokens,
-        "completion_tokens": tokens,
-        "total_tokens": prompt_tokens + tokens,
+        "completion_tokens": completion_tokens,
+        "total_tokens": prompt_tokens + completion_tokens,
     }
     reasoning_tokens = sum(result.item["usage"].get("reasoning_tokens", 0) for result in results)
     if reasoning_tokens:
@@ -315,7 +317,7 @@ class CompletionRequest(SamplingRequest):
         return cast("list[str | list[int]]", [self.prompt] if is_single else self.prompt)
 
     def needs_scoring(self, prompt: str | list[int]) -> bool:
-        """Whether the echo of a prompt needs its logprobs, which also give the text of token IDs."""
+        """Whether echoing a prompt needs its logprobs: to return them, or to recover the text of token IDs."""
         return self.echo and (self.logprobs is not None or not isinstance(prompt, str))
 
     def to_node_request(self, model: str | None) -> NodeRequest:
@@ -326,26 +328,27 @@ class CompletionRequest(SamplingRequest):
         for prompt in self.prompts:
             text = prompt if isinstance(prompt, str) else ""
             token_ids = None if isinstance(prompt, str) else prompt
-            n_candidates = self.logprobs or 0
+            n_top_logprobs = self.logprobs or 0
             params = chat_params(
                 messages=[{"role": "user", "content": text}],
                 raw=True,
                 prompt_token_ids=token_ids,
                 suffix=self.suffix or None,
                 top_logprobs=self.logprobs,
-                prompt_logprobs=n_candidates if self.needs_scoring(prompt) else None,
+                prompt_logprobs=n_top_logprobs if self.needs_scoring(prompt) else None,
                 count_only=True if max_tokens == 0 else None,
             )
             choices += self.build_chat_requests(model, max_tokens, params).choices
         return NodeRequest(rpc.chat, choices)
 
     def _check_supported(self) -> None:
+        """Raise UsageError if the request is too large or combines options that the node cannot honor."""
         if len(self.prompts) * self.n > MAX_COMPLETIONS:
             raise field_error("prompt", f"at most {MAX_COMPLETIONS} completions per request")
         if not self.suffix and not all(self.prompts):
             raise field_error("prompt", "should not be empty")
-        has_text = any(isinstance(prompt, str) for prompt in self.prompts)
-        if has_text and (self.model_extra or {}).get("add_special_tokens") is False:
+        has_text_prompt = any(isinstance(prompt, str) for prompt in self.prompts)
+        if has_text_prompt and (self.model_extra or {}).get("add_special_tokens") is False:
             raise field_error("add_special_tokens", "false is not supported; send token IDs from /tokenize")
         if self.best_of > self.n:
             raise field_error("best_of", "values above n are not supported")
@@ -379,11 +382,12 @@ class CompletionSerializer(_ChoicesSerializer):
         return b"".join(self._encode_chunk(piece.choice, *part, None) for part in self._add_delta(piece))
 
     def serialize_empty_event(self) -> bytes:
-        return self._encode_chunk(self._find_open_choice(), "", None, None)
+        return self._encode_chunk(self._find_unfinished_choice(), "", None, None)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
-        echo = b"".join(self._encode_chunk(end.choice, *part, None) for part in self._pop_echo(end.choice))
+        unsent_echo = self._pop_echo(end.choice)  # It remains if the choice had no output.
+        echo = b"".join(self._encode_chunk(end.choice, text, logprobs, None) for text, logprobs in unsent_echo)
         return echo + self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
@@ -399,13 +403,17 @@ class CompletionSerializer(_ChoicesSerializer):
         return {**self._common_fields, "object": "text_completion", "choices": choices, "usage": usage}
 
     def _add_delta(self, piece: ChoiceDelta) -> list[_CompletionPart]:
-        """Return the parts that an event adds to its choice. An echo is held back until the whole prompt is scored."""
+        """Record an event, and return the (text, logprobs) parts to send for it.
+
+        Prompt logprobs are only buffered. The first generated text is preceded by the echoed prompt, if requested.
+        """
         logprobs = piece.event.get("logprobs", [])
         if piece.event["type"] == "prompt_logprobs":
             self._prompt_logprobs[piece.choice] += logprobs
             return []
         echo = self._pop_echo(piece.choice)
         text = piece.event["text"]
+        # Each token starts where the previous one ends, so the last token's length is not needed.
         token_lengths = (len(entry["token"]) for entry in logprobs[:-1])
         token_offsets = list(accumulate(token_lengths, initial=self._text_lengths[piece.choice]))
         self._text_lengths[piece.choice] += len(text)
@@ -423,9 +431,10 @@ class CompletionSerializer(_ChoicesSerializer):
         self._text_lengths[choice] += len(text)
         if self._body.logprobs is None:
             return [(text, None)]
-        columns = _format_completion_logprobs(logprobs, locate_tokens(text, logprobs)) or {}
-        columns["token_logprobs"][0] = columns["top_logprobs"][0] = None  # Nothing predicts the first token.
-        return [(text, columns)]
+        logprob_lists = _format_completion_logprobs(logprobs, locate_tokens(text, logprobs)) or {}
+        # Nothing predicts the first token, so it has no logprobs.
+        logprob_lists["token_logprobs"][0] = logprob_lists["top_logprobs"][0] = None
+        return [(text, logprob_lists)]
 
     def _encode_chunk(self, choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> bytes:
         return self._encode_choices([_format_completion_choice(choice, text, logprobs, reason)])
@@ -437,12 +446,12 @@ def _format_completion_choice(choice: int, text: str, logprobs: JsonObject | Non
 
 def _join_parts(parts: Sequence[_CompletionPart]) -> _CompletionPart:
     """Concatenate the texts of the parts, and each of their parallel lists of logprobs."""
-    columns = defaultdict[str, list[object]](list)
+    logprob_lists = defaultdict[str, list[object]](list)
     for _, logprobs in parts:
         for name, values in (logprobs or {}).items():
-            columns[name] += values
+            logprob_lists[name] += values
     full_text = "".join(text for text, _ in parts)
-    return full_text, dict(columns) or None
+    return full_text, dict(logprob_lists) or None
 
 
 def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offsets: list[int]) -> JsonObject | None:
@@ -506,6 +515,7 @@ MAX_EDIT_IMAGE_BYTES = 6 << 20
 
 
 def _as_base64(value: object) -> object:
+    """Encode an uploaded file as base64, and pass other values through. Raises ValueError if it is too large."""
     if not isinstance(value, bytes):
         return value
     if len(value) > MAX_EDIT_IMAGE_BYTES:

@@ -165,14 +165,17 @@ _INPUT_ITEMS = TypeAdapter[list[InputItem]](list[InputItem])
 
 
 class _ItemLoader:
-    """Loads the stored items of one request, up to the size that the request itself could have had."""
+    """Loads the stored items that one request refers to, up to a total of `MAX_BODY_BYTES`."""
 
     def __init__(self, store: ResponseStore) -> None:
         self._store = store
         self._remaining_bytes = MAX_BODY_BYTES
 
     def load(self, key: str, param: str, code: str) -> list[InputItem]:
-        """Return the items stored under an ID. Raises UsageError for the field `param`, with `code` if not found."""
+        """Return the items stored under the ID `key`, which came from the request field `param`.
+
+        Raises UsageError with `code` if the ID is unknown, or with `too_large` once the size limit is exceeded.
+        """
         data = self._store.get_items(key)
         if data is None:
             reason = "the server keeps only recent responses, until it restarts; resend the full history"
@@ -309,10 +312,10 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
             max_tokens=self.max_output_tokens, seed=self.seed, top_k=self.top_k
         )
-        # This API has no prefill: a final assistant message is a finished turn.
-        variables = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
+        # In this API, the model does not continue a final assistant message, but starts a new one.
+        template_defaults = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
         top_logprobs = self.top_logprobs or 0
-        has_logprobs = top_logprobs > 0 or "message.output_text.logprobs" in (self.include or ())
+        wants_logprobs = top_logprobs > 0 or "message.output_text.logprobs" in (self.include or ())
         streams_calls = bool(self.stream and self.flatten_tools())
         params = chat_params(
             model=model,
@@ -320,12 +323,12 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
             sampling=sampling,
             stop=normalize_stops(self.stop),
             several_calls=self.parallel_tool_calls,
-            top_logprobs=top_logprobs if has_logprobs else None,
+            top_logprobs=top_logprobs if wants_logprobs else None,
             stream_calls=streams_calls or None,
             **build_schema_params(self.text.format if self.text else None),
         )
         params |= self._build_tool_params() | self.build_budget_params()
-        params |= build_template_params(self.reasoning, variables | (self.chat_template_kwargs or {}))
+        params |= build_template_params(self.reasoning, template_defaults | (self.chat_template_kwargs or {}))
         return NodeRequest(rpc.chat, [params])
 
     def flatten_tools(self) -> dict[str, tuple[str | None, Tool | FreeformTool]]:
@@ -349,6 +352,7 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         return tools
 
     def _build_tool_params(self) -> JsonObject:
+        """Build the node's tool parameters, with namespaces folded into the tool names."""
         tools = [tool.to_node_tool() | {"name": name} for name, (_, tool) in self.flatten_tools().items()]
         choice = self.tool_choice
         hosted = list_hosted_tools(tool for _, tool in self._list_tools())
@@ -366,10 +370,15 @@ _PART_TYPES = {"chunk": "output_text", "reasoning": "reasoning_text"}
 
 
 class ResponsesApiSerializer(ResponseSerializer):
-    """Serializes a generation as a sequence of message, reasoning and function call output items."""
+    """Serializes a generation as a sequence of message, reasoning and function call output items.
+
+    A block is a node event of type `chunk` (answer text), `reasoning` or `call`. While streaming, at most one item is
+    open: `_open_block` for text or `_open_call` for a call. `_output` has the finished items, so its length is the open
+    item's index.
+    """
 
     def __init__(self, generation_id: str, body: ResponseRequest, store: ResponseStore | None = None) -> None:
-        """Add the finished response to `store`, unless the request opts out."""
+        """Set the fields that every response object repeats. `store` gets the result, unless the request opts out."""
         self._store = None if body.store is False else store
         self._input = body.items
         self._response: JsonObject = {
@@ -391,6 +400,7 @@ class ResponsesApiSerializer(ResponseSerializer):
             "incomplete_details": None,
         }
         self._tools = body.flatten_tools()
+        # Clients that keep the history themselves send the reasoning back as `encrypted_content`.
         self._encodes_reasoning = body.store is False or "reasoning.encrypted_content" in (body.include or ())
         self._output = list[JsonObject]()
         self._open_block: rpc.GenerationEvent | None = None
@@ -403,7 +413,7 @@ class ResponsesApiSerializer(ResponseSerializer):
         return self._encode_status("response.created") + self._encode_status("response.in_progress")
 
     def serialize_keep_alive(self) -> bytes:
-        """Repeat `response.in_progress`, because Codex counts only events."""
+        """Repeat `response.in_progress`, because Codex's idle timeout ignores SSE comments."""
         return self._encode_status("response.in_progress")
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
@@ -464,7 +474,10 @@ class ResponsesApiSerializer(ResponseSerializer):
         )
 
     def _close_item(self, status: str) -> bytes:
-        """Encode the end of the open item. Text gets `status`; a call that is still open was truncated or malformed."""
+        """Encode the events that end the open item, if there is one.
+
+        A text item gets `status`. A call that is still open was truncated or malformed, so it ends as `incomplete`.
+        """
         call = self._open_call
         if call is not None:
             self._open_call = None
@@ -473,23 +486,24 @@ class ResponsesApiSerializer(ResponseSerializer):
             return b""
         text = "".join(self._text_deltas)
         block: rpc.GenerationEvent = {"type": self._open_block["type"], "text": text, "logprobs": self._logprobs}
-        done = self._encode_text_event("done", self._logprobs, text=text)
+        done_events = self._encode_text_event("done", self._logprobs, text=text)
         part = _format_content_part(block)
-        done += self._encode_event("response.content_part.done", **self._open_item_location, part=part)
+        done_events += self._encode_event("response.content_part.done", **self._open_item_location, part=part)
         self._open_block = None
-        return done + self._finish_item(self._format_item(len(self._output), block, status))
+        return done_events + self._finish_item(self._format_item(len(self._output), block, status))
 
     def _encode_call_event(self, event: rpc.GenerationEvent) -> bytes:
-        """Start, extend or complete a call item."""
+        """Encode a tool call event: open an item if the call is new, send its new arguments, and close it if done."""
         call = self._open_call
-        data = b""
+        encoded = b""
         if call is None or not call.is_continued_by(event):
-            data = self._close_item("completed")
+            encoded = self._close_item("completed")
             _, tool = self._tools.get(event["name"], (None, None))
             call = StreamedCall(event, is_custom=isinstance(tool, FreeformTool))
             self._open_call = call
             item = self._format_call(call, "in_progress")
-            data += self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
+            encoded += self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
+
         delta = call.add_event(event)
         is_complete = event["type"] == "call"
         item = self._format_call(call, "completed" if is_complete else "in_progress")
@@ -497,12 +511,13 @@ class ResponsesApiSerializer(ResponseSerializer):
         event_prefix = f"response.{item['type']}_{field}"
         location = {"item_id": item["id"], "output_index": len(self._output)}
         if delta:
-            data += self._encode_event(f"{event_prefix}.delta", **location, delta=delta)
+            encoded += self._encode_event(f"{event_prefix}.delta", **location, delta=delta)
         if not is_complete:
-            return data
+            return encoded
+
         self._open_call = None
-        done = self._encode_event(f"{event_prefix}.done", **location, name=item["name"], **{field: item[field]})
-        return data + done + self._finish_item(item)
+        done_event = self._encode_event(f"{event_prefix}.done", **location, name=item["name"], **{field: item[field]})
+        return encoded + done_event + self._finish_item(item)
 
     def _format_call(self, call: StreamedCall, status: str) -> JsonObject:
         return self._format_item(
@@ -531,13 +546,14 @@ class ResponsesApiSerializer(ResponseSerializer):
                 name = tool.name if tool else block["name"]
                 call = drop_none(status=status, call_id=block["id"], name=name, namespace=namespace)
                 if isinstance(tool, FreeformTool):
-                    # Part of a patch or script could be valid, so an incomplete call has no input.
+                    # Withhold incomplete input: a truncated patch or script could still be valid, and be run.
                     text = extract_custom_input(block["arguments"]) if status == "completed" else ""
                     return {"id": f"ctc_{id_suffix}", "type": "custom_tool_call", **call, "input": text}
                 return {"id": f"fc_{id_suffix}", "type": "function_call", **call, "arguments": block["arguments"]}
             case "reasoning":
                 item: JsonObject = {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": []}
-                if self._encodes_reasoning and status in {"completed", "incomplete"}:
+                is_finished = status in {"completed", "incomplete"}
+                if self._encodes_reasoning and is_finished:
                     item["encrypted_content"] = encode_reasoning(block["text"])
                 return item | {"content": [_format_content_part(block)]}
             case _:
@@ -574,9 +590,11 @@ class ResponsesApiSerializer(ResponseSerializer):
         )
 
     def _encode_text_event(self, suffix: str, logprobs: Sequence[rpc.Logprob], **fields: object) -> bytes:
-        part = _PART_TYPES[(self._open_block or _EMPTY_TEXT)["type"]]
-        extra_fields: JsonObject = {"logprobs": _format_logprobs(logprobs)} if part == "output_text" else {}
-        return self._encode_event(f"response.{part}.{suffix}", **self._open_item_location, **fields, **extra_fields)
+        """Encode the open text item's `delta` or `done` event (`suffix`). Reasoning events carry no logprobs."""
+        part_type = _PART_TYPES[(self._open_block or _EMPTY_TEXT)["type"]]
+        extra_fields: JsonObject = {"logprobs": _format_logprobs(logprobs)} if part_type == "output_text" else {}
+        name = f"response.{part_type}.{suffix}"
+        return self._encode_event(name, **self._open_item_location, **fields, **extra_fields)
 
     def _encode_event(self, name: str, /, **fields: object) -> bytes:
         self._n_events += 1

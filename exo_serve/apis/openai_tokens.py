@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tiktoken import Encoding
 
 _DOWNLOAD_TIMEOUT_SECONDS, _RETRY_SECONDS = 30.0, 300.0
-_EDGE_TOKENS, _MIN_CUT_TOKENS = 4, 64
+_EDGE_TOKENS, _MIN_SLICE_TOKENS = 4, 64
 _OFFLINE_VARIABLES, _TRUE_VALUES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"), ("1", "true", "yes", "on")
 _CACHE_FILE = "9b5ad71b2ce5302211f9c61530b329a4922fc6a4"
 """The SHA-1 of the vocabulary's URL."""
@@ -30,7 +30,7 @@ class _UnavailableError(Exception):
 
 
 class _Vocabulary:
-    """cl100k_base, which tiktoken downloads once and keeps on disk. After a failure, requests do not wait for it."""
+    """Loads cl100k_base, which tiktoken downloads once. After a failed download, loads fail fast until a retry."""
 
     def __init__(self) -> None:
         self._encoding: Encoding | None = None
@@ -61,13 +61,16 @@ _vocabulary = _Vocabulary()
 
 
 async def decode_openai_tokens(inputs: Sequence[list[int]]) -> list[JsonObject]:
-    """Build the node's inputs. Each has its token IDs, and their text or the reason why decoding is impossible."""
+    """Build the node's embedding inputs from token IDs that may come from OpenAI's cl100k_base.
+
+    Each input has its `token_ids`, plus `text` if they decode, or `decode_error` if the vocabulary is unavailable.
+    """
     try:
         encoding = await _vocabulary.load()
     except _UnavailableError as error:
         return [{"token_ids": ids, "decode_error": str(error)} for ids in inputs]
     return await trio.to_thread.run_sync(
-        lambda: [drop_none(token_ids=ids, text=_decode(encoding, ids)) for ids in inputs]
+        lambda: [drop_none(token_ids=ids, text=_decode_if_round_trips(encoding, ids)) for ids in inputs]
     )
 
 
@@ -91,21 +94,21 @@ def _get_encoding() -> "Encoding":
     return tiktoken.get_encoding("cl100k_base")
 
 
-def _decode(encoding: "Encoding", token_ids: list[int]) -> str | None:
-    """Return the text of the token IDs, or None if encoding it again does not give the same IDs.
+def _decode_if_round_trips(encoding: "Encoding", token_ids: list[int]) -> str | None:
+    """Return the text of the token IDs, or None if encoding that text does not give the same IDs.
 
-    A long input may be a slice of a document, cut inside a word or character.
+    A long input may be a slice of a document, cut inside a word or character, so its edge tokens need not match.
     """
     try:
         text = encoding.decode(token_ids, errors="ignore")
-        encoded = encoding.encode_ordinary(text)
+        reencoded = encoding.encode_ordinary(text)
     except (KeyError, ValueError):
         return None
-    if len(token_ids) < _MIN_CUT_TOKENS:
-        return text if encoded == token_ids else None
+    if len(token_ids) < _MIN_SLICE_TOKENS:
+        return text if reencoded == token_ids else None
     # The tokens next to a cut may encode differently, so look only for the interior, near its original position.
     interior = token_ids[_EDGE_TOKENS:-_EDGE_TOKENS]
     for start in range(2 * _EDGE_TOKENS):
-        if encoded[start : start + len(interior)] == interior:
+        if reencoded[start : start + len(interior)] == interior:
             return text
     return None

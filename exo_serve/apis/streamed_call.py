@@ -9,7 +9,11 @@ from exo_serve.apis.chat_types import extract_custom_input
 
 
 class StreamedCall:
-    """A call that began with a `call_start` event or a complete `call`. A custom tool's deltas are text, not JSON."""
+    """Tracks one tool call, and how much of its arguments the client has received.
+
+    The node sends a `call_start` event, `arguments` fragments and the complete `call`, or only the `call`. `header` is
+    the first of these events. A custom tool takes free text, so its deltas are its `input` string instead of JSON.
+    """
 
     def __init__(self, header: rpc.GenerationEvent, *, is_custom: bool = False) -> None:
         self.header = header
@@ -24,7 +28,7 @@ class StreamedCall:
         return self.header["type"] == "call_start" and event["type"] == "call" and event["id"] == self.header["id"]
 
     def add_event(self, event: rpc.GenerationEvent) -> str:
-        """Return the text that `event` adds."""
+        """Update the arguments from a fragment or the complete call, and return the text that is new to the client."""
         if event["type"] == "call":
             self.arguments = event["arguments"]
             text = extract_custom_input(self.arguments) if self.is_custom else self.arguments

@@ -1,4 +1,7 @@
-"""The tokenizer routes of llama.cpp and vLLM. Requests and responses have the fields of both."""
+"""The tokenizer routes of llama.cpp and vLLM. Requests and responses have the fields of both.
+
+Each route sends a `chat` RPC with a `tokenizer_query`, which the engine answers with JSON instead of generated text.
+"""
 
 import json
 from abc import abstractmethod
@@ -45,7 +48,7 @@ def _build_query(model: str | None, prompt: JsonObject, form: str, *, add_specia
     return NodeRequest(rpc.chat, [prompt | chat_params(model=model or None, count_only=True, tokenizer_query=query)])
 
 
-def _raw_prompt(text: str = "", tokens: list[int] | None = None) -> JsonObject:
+def _build_raw_prompt(text: str = "", tokens: list[int] | None = None) -> JsonObject:
     return chat_params(messages=[{"role": "user", "content": text}], raw=True, prompt_token_ids=tokens)
 
 
@@ -59,7 +62,7 @@ class TemplateRequest(TokenizerBody):
     add_generation_prompt: bool | None = None
     chat_template_kwargs: dict[str, Any] | None = None
 
-    def _chat_prompt(self) -> JsonObject:
+    def _build_chat_prompt(self) -> JsonObject:
         if not self.messages:
             raise field_error("messages", "field required")
         if self.add_generation_prompt is False:
@@ -72,7 +75,7 @@ class TemplateRequest(TokenizerBody):
         )
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return _build_query(model, self._chat_prompt(), "text")
+        return _build_query(model, self._build_chat_prompt(), "text")
 
     def format_answer(self, answer: JsonObject) -> JsonObject:
         return {"prompt": answer["text"]}
@@ -95,11 +98,13 @@ class TokenizeRequest(TemplateRequest):
             raise field_error("", "exactly one of content, prompt and messages is required")
         if not self.parse_special:
             raise field_error("parse_special", "false is not supported")
-        form = "pieces" if self.with_pieces or self.return_token_strs else "tokens"
+        answer_form = "pieces" if self.with_pieces or self.return_token_strs else "tokens"
         if self.messages:
-            return _build_query(model, self._chat_prompt(), form)
+            return _build_query(model, self._build_chat_prompt(), answer_form)
+        # llama.cpp pairs `add_special` with `content`, and vLLM pairs `add_special_tokens` with `prompt`.
         add_special = self.add_special if self.prompt is None else self.add_special_tokens
-        return _build_query(model, _raw_prompt(self.content or self.prompt or ""), form, add_special=add_special)
+        text = self.content or self.prompt or ""
+        return _build_query(model, _build_raw_prompt(text), answer_form, add_special=add_special)
 
     def format_answer(self, answer: JsonObject) -> JsonObject:
         tokens = answer["tokens"]
@@ -115,7 +120,7 @@ class DetokenizeRequest(TokenizerBody):
     tokens: list[Annotated[int, Field(ge=0, lt=1 << 31)]]
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return _build_query(model, _raw_prompt(tokens=self.tokens or None), "text")
+        return _build_query(model, _build_raw_prompt(tokens=self.tokens or None), "text")
 
     def format_answer(self, answer: JsonObject) -> JsonObject:
         return {"content": answer["text"], "prompt": answer["text"]}

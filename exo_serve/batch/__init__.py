@@ -110,7 +110,7 @@ def batch(
         raise UsageError("--out must be a file, since a job resumes from it", "exo batch FILE --out results.jsonl")
     if embed:
         _reject_chat_options(ctx)
-    elif _is_typed(ctx, "dimensions") or _is_typed(ctx, "prompt_name"):
+    elif _is_on_command_line(ctx, "dimensions") or _is_on_command_line(ctx, "prompt_name"):
         raise UsageError("--dimensions and --prompt-name require --embed", HELP_HINT)
     if template_file is not None:
         if template is not None:
@@ -118,7 +118,7 @@ def batch(
         template = "\n".join(text for _, text in read_lines(template_file)).strip()
     capability = "embedding" if embed else "completion"
     builder = RequestBuilder(
-        model=model and normalize_model_name(model),
+        model=normalize_model_name(model) if model else model,
         find_default_model=cache(partial(_find_placed_model, host, capability)),
         embeds=embed,
         system=chat_options.read_system_prompt(ctx),
@@ -130,7 +130,7 @@ def batch(
     run_job(host, file, rows, builder, out, ReplicaOptions(start, place, spread))
 
 
-def _is_typed(ctx: typer.Context, name: str) -> bool:
+def _is_on_command_line(ctx: typer.Context, name: str) -> bool:
     """Return whether an option is on the command line, as opposed to a setting or a default."""
     source = ctx.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
@@ -139,7 +139,7 @@ def _is_typed(ctx: typer.Context, name: str) -> bool:
 def _reject_chat_options(ctx: typer.Context) -> None:
     """Raise UsageError if the command line has an option that does not apply to embeddings."""
     for param in ctx.command.params:
-        if param.name in _CHAT_OPTIONS and _is_typed(ctx, param.name):
+        if param.name in _CHAT_OPTIONS and _is_on_command_line(ctx, param.name):
             flags = "/".join([*param.opts, *param.secondary_opts])
             raise UsageError(f"{flags} cannot be used with --embed", HELP_HINT)
 
@@ -150,14 +150,14 @@ def _build_chat_defaults(ctx: typer.Context, warn: Callable[[str], None]) -> Jso
 
 
 def _find_placed_model(host: Host, capability: str) -> str:
-    """Return the only placed model with a capability.
+    """Return the only placed (loaded) model with a capability, as the default for `--model`.
 
     Raises UsageError if there is none or several: a job runs too long to risk a wrong guess.
     """
     try:
         instances = host.call(rpc.instances())["items"]
     except UnavailableError as error:
-        if error.details.get("reason") != "absent":
+        if error.details.get("reason") != "absent":  # "absent" means that no node is running.
             raise
         instances = []
     models = sorted({item["model"] for item in instances if capability in item.get("capabilities", ())})

@@ -18,19 +18,19 @@ from exo_serve.generation import ChoiceDelta, Generation
 MAX_REPORTED_ROWS = 10
 MAX_OUTAGE_SECONDS = 300.0
 _ROWS_PER_REPLICA = 32
-"""Twice the most seats that an engine has. The rest wait in the runner, so a free seat is taken in the same step."""
+"""Twice an engine's largest batch. The rest queue in the runner, so a free slot is refilled in the same step."""
 _MAX_CONCURRENT_ROWS = 192
 """Each has a socket, and macOS allows 256 open files by default."""
 _POLL_SECONDS, _RETRY_SECONDS = 1.0, 1.0
-_QUIET_SECONDS = 15.0
+_STALL_SECONDS = 15.0
 _OUTAGE_CODES = frozenset({"instance_deleted", "node_lost", "node_stopping", "not_ready"})
 _CRASH_CODES = frozenset({"group_lost", "runner_failed"})
 _MAX_CRASHES = 2
-"""A crash fails every row in the runner, so one alone does not show which row caused it."""
+"""Retries per row. A runner crash fails all its rows, so a single crash does not show which row caused it."""
 
 
 class Dispatcher:
-    """Runs pending rows and appends their records to the journal."""
+    """Runs pending rows (inputs without a result) and appends their records (results or errors) to the output file."""
 
     def __init__(self, host: Host, file: str, index: RowIndex, journal: Journal, n_pending: int) -> None:
         self._console = host.console
@@ -42,15 +42,15 @@ class Dispatcher:
         self.n_done = index.n_rows - n_pending
         self.n_failed = 0
         self._window = trio.CapacityLimiter(1)
-        self._started_at = math.inf
-        self._finished_at = time.monotonic()
+        self._started_at = math.inf  # Until the first `run`.
+        self._last_progress_at = time.monotonic()
         self._wait_reason = ""
         self._warnings = set[str]()
 
     def run(self, model: str, capability: str) -> None:
         """Run the pending rows of a model. Raises ExoError or OSError if the job cannot go on."""
-        self._started_at = min(self._started_at, time.monotonic())
-        self._finished_at = time.monotonic()
+        self._started_at = min(self._started_at, time.monotonic())  # The ETA counts from the first model's start.
+        self._last_progress_at = time.monotonic()
         try:
             trio.run(self._dispatch, model, capability)
         except BaseExceptionGroup as group:
@@ -77,7 +77,7 @@ class Dispatcher:
         while True:
             try:
                 instances = select_matches(await self._node.call(rpc.instances(model=model)))
-            except UnavailableError:
+            except UnavailableError:  # Give the node time to restart before failing the job.
                 if time.monotonic() - last_reply_at > MAX_OUTAGE_SECONDS:
                     raise
             else:
@@ -89,6 +89,7 @@ class Dispatcher:
             await trio.sleep(_POLL_SECONDS)
 
     def _show_progress(self) -> None:
+        """Show the row counts, the estimated time left and, if no row has finished lately, the reason for the wait."""
         now = time.monotonic()
         n_left = self._index.n_rows - self.n_done
         parts = [f"rows: {self.n_done}/{self._index.n_rows}"]
@@ -100,7 +101,7 @@ class Dispatcher:
             minutes, seconds = divmod(seconds_left, 60)
             hours, minutes = divmod(minutes, 60)
             parts.append(f"{hours}:{minutes:02}:{seconds:02} left")
-        is_stalled = now - self._finished_at > _QUIET_SECONDS
+        is_stalled = now - self._last_progress_at > _STALL_SECONDS
         if self._wait_reason and is_stalled:
             parts.append(self._wait_reason)
         self._console.progress(", ".join(parts))
@@ -108,7 +109,7 @@ class Dispatcher:
     async def _run_row(self, line: int, key: str, request: RowRequest) -> None:
         """Run a row, append its result or failure to the journal, and free its slot in the concurrency window."""
         try:
-            record = await self._retry(key, request)
+            record = await self._generate_with_retries(key, request)
         except (InternalError, NotFoundError, UnavailableError):
             raise  # The next row would fail too.
         except ExoError as error:
@@ -119,12 +120,16 @@ class Dispatcher:
         extent = self._journal.append(record)
         self._index.add_records([(key, extent)])
         self.n_done += 1
-        self._finished_at = time.monotonic()
+        self._last_progress_at = time.monotonic()
         self._wait_reason = ""
         self._window.release_on_behalf_of(key)
 
-    async def _retry(self, key: str, request: RowRequest) -> JsonObject:
-        """Generate a row's record, retrying after a few crashes, and during an outage until it lasts too long."""
+    async def _generate_with_retries(self, key: str, request: RowRequest) -> JsonObject:
+        """Generate a row's record, retrying the failures that the cluster may have caused.
+
+        A runner crash is retried `_MAX_CRASHES` times. An outage is retried until no row has finished for
+        `MAX_OUTAGE_SECONDS`, and then raises UnavailableError. Any other ExoError is raised at once.
+        """
         n_crashes = 0
         first_failed_at = math.inf
         while True:
@@ -134,7 +139,7 @@ class Dispatcher:
                 first_failed_at = min(first_failed_at, time.monotonic())
                 self._wait_reason = error.message
                 is_outage = isinstance(error, UnavailableError) or error.code in _OUTAGE_CODES
-                stalled_since = max(first_failed_at, self._finished_at)
+                stalled_since = max(first_failed_at, self._last_progress_at)
                 if error.code in _CRASH_CODES and n_crashes < _MAX_CRASHES:
                     n_crashes += 1
                 elif not is_outage:
@@ -155,10 +160,11 @@ class Dispatcher:
         async with trio.open_nursery() as nursery:
             generation.start(nursery)
             with suppress(ExoError):  # Raised again below, where the nursery cannot wrap it in a group.
-                while (events := await generation.receive_events(_QUIET_SECONDS)) is not None:
+                while (events := await generation.receive_events(_STALL_SECONDS)) is not None:
                     deltas += (event for event in events if isinstance(event, ChoiceDelta))
                     self._wait_reason = generation.wait_reason or self._wait_reason
         await generation.receive_events()  # Raises the suppressed error, if there was one.
+
         for result in generation.results:
             warning = result.item["usage"].get("warning")
             if warning and warning not in self._warnings:

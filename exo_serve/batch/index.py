@@ -1,4 +1,4 @@
-"""The rows of a batch and the extents of their records, in a temporary database so that memory stays flat."""
+"""Index a batch's input rows and the positions of their output records, in SQLite so that memory stays flat."""
 
 import hashlib
 import json
@@ -21,7 +21,10 @@ _IS_PENDING = "key NOT IN (SELECT key FROM records)"
 
 
 class RowIndex:
-    """A row's key is a hash of its request, so it survives edits elsewhere in the input. Raises sqlite3.Error."""
+    """Matches rows to records by key. Methods raise sqlite3.Error.
+
+    A row's key is a hash of its request, so it survives edits elsewhere in the input.
+    """
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("")  # An unlinked file, which SQLite creates once its cache is full.
@@ -39,13 +42,13 @@ class RowIndex:
         if duplicate:
             [earlier_line] = duplicate
             raise field_error("custom_id", f"{custom_id} is also on line {earlier_line}")
-        # Equal rows, such as repeated samples of one prompt, each get a record.
+        # Number identical rows, such as repeated samples of one prompt, so that each gets its own key.
         next_copy_query = "SELECT ifnull(max(copy), 0) + 1 FROM rows WHERE digest = ?"
-        [copy] = self._database.execute(next_copy_query, [digest]).fetchone()
-        key = f"{KEY_PREFIX}{digest}" if copy == 1 else f"{KEY_PREFIX}{digest}_{copy}"
+        [copy_number] = self._database.execute(next_copy_query, [digest]).fetchone()
+        key = f"{KEY_PREFIX}{digest}" if copy_number == 1 else f"{KEY_PREFIX}{digest}_{copy_number}"
         model = request.body["model"]
         capability = get_capability(request)
-        values = (line, digest, copy, key, custom_id, model, capability, request.sort_key, json.dumps(request))
+        values = (line, digest, copy_number, key, custom_id, model, capability, request.sort_key, json.dumps(request))
         self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
         self.n_rows += 1
 

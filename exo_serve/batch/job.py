@@ -35,21 +35,26 @@ def run_job(
     out: Path,
     options: ReplicaOptions,
 ) -> None:
-    """Bring `out` up to date with `rows`. Raises ExoError, which is BadStateError if only some rows failed."""
+    """Run the rows that have no result in `out` yet, then rewrite `out` in input order.
+
+    Raises BadStateError if the file is complete but some rows failed, and another ExoError if the job cannot finish.
+    """
     try:
         with ExitStack() as stack:
             index = stack.enter_context(closing(RowIndex()))
             is_csv = out.suffix.lower() == ".csv"
             columns = _check_rows(file, rows, builder, index, is_csv=is_csv)
-            is_special_file = out.exists() and not out.is_file()  # The journal refuses it.
+
+            is_special_file = out.exists() and not out.is_file()  # Such as a pipe, which `Journal` will reject.
             path = out if is_special_file else Path(os.path.realpath(out))
             stack.enter_context(lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB))
             journal = stack.enter_context(closing(Journal(path, columns if is_csv else None)))
             index.add_records(journal.recover(host.console.info))
             n_failed = _run_pending(host, file, index, journal, options)
-            if orphans := index.list_orphans():
-                old_path = journal.set_aside(orphans)
-                host.console.info(f"moved {len(orphans)} results that match no input row to {old_path}")
+
+            if unmatched_records := index.list_orphans():
+                old_path = journal.set_aside(unmatched_records)
+                host.console.info(f"moved {len(unmatched_records)} results that match no input row to {old_path}")
             journal.rewrite(index.iter_records())
     except BlockingIOError:
         raise ConflictError(f"another exo batch is writing {out}", f"wc -l {quote(out)}", code="locked") from None
@@ -67,7 +72,10 @@ def run_job(
 def _check_rows(
     file: str, rows: Iterable[Row | BadDataError], builder: RequestBuilder, index: RowIndex, *, is_csv: bool
 ) -> list[str]:
-    """Validate and index every row, and return the names of their fields if `is_csv`. Raises BadDataError."""
+    """Validate and index every row. Return the input's column names for CSV output, or else [].
+
+    Raises BadDataError if there are no rows or any are bad, reporting up to `MAX_REPORTED_ROWS` of them.
+    """
     errors = list[BadDataError]()
     n_errors = 0
     columns = dict[str, None]()  # An ordered set.

@@ -32,7 +32,10 @@ class Journal:
     """An open output file. The caller holds its lock and closes it. Methods raise OSError."""
 
     def __init__(self, path: Path, input_columns: Sequence[str] | None) -> None:
-        """Open or create the file, as CSV if there are `input_columns`. Raises ConflictError for a foreign file."""
+        """Open or create the file: CSV if `input_columns` is given, else JSONL.
+
+        Raises ConflictError if the path exists and is not an output file of `exo batch`.
+        """
         self._path = path
         self._columns = input_columns
         self._header = b""
@@ -41,7 +44,7 @@ class Journal:
             # Without the byte order mark, Excel assumes a legacy encoding.
             self._header = "\ufeff".encode() + _format_csv([*names, *_RESULT_COLUMNS])
         is_special = path.exists() and not path.is_file()
-        if is_special or (path.exists() and not self._is_own_file()):
+        if is_special or (path.exists() and not self._is_batch_output()):
             raise ConflictError(
                 f"{path} is not an output file of exo batch; not overwriting it",
                 Hint(f"ls -l {quote(path)}", "remove it, or choose another --out"),
@@ -49,12 +52,14 @@ class Journal:
         self._file = path.open("a+b", buffering=0)
         self._size = 0
 
-    def _is_own_file(self) -> bool:
-        """Whether the first line, which may be torn, is one that `exo batch` writes."""
+    def _is_batch_output(self) -> bool:
+        """Whether the file starts like our output: with a CSV header or a JSONL row key, perhaps partly written."""
         with self._path.open("rb") as file:
             first_line = file.readline(1 << 20)
         if self._columns is not None:
-            return self._header.startswith(first_line) or first_line.endswith(_format_csv(_RESULT_COLUMNS))
+            is_current_header = self._header.startswith(first_line)
+            # A header with other input columns still ends in the result columns.
+            return is_current_header or first_line.endswith(_format_csv(_RESULT_COLUMNS))
         prefix = first_line[: len(_JSONL_START)]
         digits = first_line[len(_JSONL_START) :][:KEY_DIGITS]
         is_digest = re.fullmatch(rb"[0-9a-f]*", digits) is not None  # Unlike a user's own IDs, such as `row_1`.
@@ -64,7 +69,11 @@ class Journal:
         self._file.close()
 
     def recover(self, warn: Callable[[str], None]) -> Iterator[tuple[str, Extent]]:
-        """Yield the key and extent of each result, skipping errors and damage. Then cut off a torn last record."""
+        """Yield the key and extent of each successful record of an earlier run, then prepare the file for appending.
+
+        The file is truncated after its last complete record, or emptied if its CSV header differs. If that removes CSV
+        records, they are first saved to `FILE.old`.
+        """
         file_size = self._path.stat().st_size
         stored_header = self._read(Extent(0, len(self._header)))
         if self._header.startswith(stored_header):
@@ -72,10 +81,11 @@ class Journal:
                 if key := self._parse_key(record):
                     yield key, Extent(self._size, len(record))
                 self._size += len(record)
-        rest = Extent(self._size, file_size - self._size)
-        rest_has_records = self._columns is not None and _CSV_KEY.search(self._read(rest)) is not None
-        if rest_has_records:
-            old_path = self.set_aside([rest])
+
+        tail = Extent(self._size, file_size - self._size)
+        tail_has_csv_records = self._columns is not None and _CSV_KEY.search(self._read(tail)) is not None
+        if tail_has_csv_records:
+            old_path = self.set_aside([tail])
             warn(f"moved the records that are damaged or have other columns to {old_path}")
         self._file.truncate(self._size)
         if not self._size:
@@ -97,10 +107,10 @@ class Journal:
     def _parse_key(self, record: bytes) -> str | None:
         """Return the key of a record that holds a result, or None if it holds an error or is damaged."""
         if self._columns is not None:
-            end = _CSV_END.search(record)
-            if end is None or end["reason"] == b"error" or b"\0" in record:
+            last_cells = _CSV_END.search(record)
+            if last_cells is None or last_cells["reason"] == b"error" or b"\0" in record:
                 return None
-            return end["key"].decode()
+            return last_cells["key"].decode()
         try:
             fields = json.loads(record)
             return str(fields["id"]) if fields["error"] is None else None

@@ -29,35 +29,39 @@ def select_matches(reply: rpc.InstanceList) -> list[rpc.Instance]:
 def provide_replicas(
     host: Host, client: Client, model: str, capability: str, options: ReplicaOptions
 ) -> Iterator[None]:
-    """Place a model if needed. With `spread`, add replicas for the duration of the block, without waiting for them."""
+    """Place (load) a model that has no instance, or with `--no-place` raise NotFoundError, before the block runs.
+
+    With `--spread`, also start extra replicas, without waiting for them, and unload them after the block.
+    """
     instances = select_matches(client.call(rpc.instances(model=model)))
     if not instances:
         if not options.place:
             raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code="no_instance")
-        item = host.place(client, {"model": model, "evict": True, "again": True, "capability": capability})
-        instances = [host.wait_until_ready(client, item, None)]
-    added = list[str]()
+        instance = host.place(client, {"model": model, "evict": True, "again": True, "capability": capability})
+        instances = [host.wait_until_ready(client, instance, None)]
+    extra_replica_ids = list[str]()
     try:
         if options.spread:
-            added.extend(_spread(host, client, model, instances))
+            extra_replica_ids.extend(_place_extra_replicas(host, client, model, instances))
         yield
     finally:
-        for instance_id in added:
-            # Unlike a deletion, this lets another client's request finish.
+        for instance_id in extra_replica_ids:
+            # Unload the replica once it is idle. Deleting it would abort other clients' requests.
             request = rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS)
             with suppress(ExoError):
                 host.call(request)
 
 
-def _spread(host: Host, client: Client, model: str, instances: list[rpc.Instance]) -> Iterator[str]:
+def _place_extra_replicas(host: Host, client: Client, model: str, instances: list[rpc.Instance]) -> Iterator[str]:
     """Place a replica of the first instance on each available node that has none, and yield the new instance IDs."""
-    first = cast("JsonObject", instances[0])
-    occupied = {node_id for item in instances for node_id in item["nodes"]}
-    params = {name: first[name] for name in _SHARED_OPTIONS if first.get(name) is not None}
-    params |= {"model": first.get("base_model") or model, "adapter": first.get("adapter")}
+    original = cast("JsonObject", instances[0])
+    occupied_node_ids = {node_id for item in instances for node_id in item["nodes"]}
+    params = {name: original[name] for name in _SHARED_OPTIONS if original.get(name) is not None}
+    params |= {"model": original.get("base_model") or model, "adapter": original.get("adapter")}
     params |= {"new": True, "reschedule": False, "keep_alive_seconds": _KEEP_ALIVE_SECONDS}
     for node in client.call(rpc.nodes())["items"]:
-        if node["node_id"] in occupied or node.get("client") or node.get("cordon"):
+        # Client-only and cordoned nodes accept no new instances.
+        if node["node_id"] in occupied_node_ids or node.get("client") or node.get("cordon"):
             continue
         node_params = cast("rpc.PlaceParams", {**params, "nodes": [node["node_id"]]})
         try:

@@ -38,7 +38,7 @@ class RowRequest(NamedTuple):
 
     @property
     def sort_key(self) -> str:
-        """A text that follows the order of the prompt, so that sorting makes shared prefixes adjacent."""
+        """The prompt's parts as text, in prompt order, so that sorting puts rows with a shared prefix together."""
         return json.dumps([self.body.get(name) for name in ("tools", "messages", "prompt")])
 
     def parse(self) -> Body:
@@ -57,18 +57,21 @@ class RowRequest(NamedTuple):
 
     def _apply_defaults(self, choice: Mapping[str, Any]) -> JsonObject:
         """Fill the parameters that a choice omits or leaves empty with the command's options."""
-        given = {name: value for name, value in choice.items() if value != []}
-        params = self.defaults | given
+        explicit_params = {name: value for name, value in choice.items() if value != []}
+        params = self.defaults | explicit_params
         if "sampling" in choice:
             sampling = self.defaults["sampling"] | choice["sampling"]
-            has_own_limit = any(self.body.get(name) is not None for name in ("max_tokens", "max_completion_tokens"))
-            if not has_own_limit:  # Then --max-tokens overrides the API's default.
+            row_sets_limit = any(self.body.get(name) is not None for name in ("max_tokens", "max_completion_tokens"))
+            if not row_sets_limit:  # The choice's limit is then only the API's default, so --max-tokens wins.
                 sampling |= drop_none(max_tokens=self.defaults["sampling"].get("max_tokens"))
             params["sampling"] = sampling
         return params
 
     def format_result(self, key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
-        """Build the record of a finished row. Raises BadStateError if a prompt's answer is unusable."""
+        """Build the output record of a finished row: in OpenAI's batch format if it has a `custom_id`, else flat.
+
+        Raises BadStateError if a flat record's answer was truncated and is unusable.
+        """
         response = _build_response(key, body, deltas, ends)
         if self.custom_id is not None:
             envelope = {"status_code": 200, "request_id": key, "body": response}
@@ -82,10 +85,11 @@ class RowRequest(NamedTuple):
         return {"id": key, "input": self.fields, **result, "error": None}
 
     def _format_answer(self, response: JsonObject) -> JsonObject:
-        """Extract the fields of a record from a chat completion. Raises BadStateError if truncation made it useless."""
+        """Extract a record's fields from a chat completion. Raises BadStateError if truncation made it unusable."""
         message = response["choices"][0]["message"]
         reason = response["choices"][0]["finish_reason"]
         is_structured = "json_schema" in self.defaults or "tools" in self.defaults
+        # Truncated prose is still usable, unlike truncated JSON, a truncated tool call or no text at all.
         if reason == "length" and (is_structured or not message["content"]):
             raise BadStateError("the token limit or the context cut off the answer", code="truncated")
         details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
@@ -111,7 +115,7 @@ def _build_response(key: str, body: Body, deltas: list[ChoiceDelta], ends: list[
 
 @dataclass(frozen=True, slots=True)
 class RequestBuilder:
-    """The command's options that affect the results."""
+    """Builds each row's request from the command's options that affect the results."""
 
     model: str | None
     find_default_model: Callable[[], str]
@@ -121,7 +125,10 @@ class RequestBuilder:
     embedding_defaults: JsonObject
 
     def select_model(self, row: Row) -> str:
-        """Return the model under its shortest name, so that another spelling does not change a row."""
+        """Return a row's model: `--model`, else the one in its OpenAI request, else the default.
+
+        The name is shortened to its catalog form, so that another spelling does not change the row's hash.
+        """
         is_openai_request = row.prompt is None
         requested = row.fields["body"].get("model") if is_openai_request else None
         if self.model is None and requested and isinstance(requested, str):
@@ -146,7 +153,7 @@ class RequestBuilder:
             body = {"input": row.prompt}
         else:
             body = {"messages": [{"role": "user", "content": row.prompt}]}
-        body = {**body, "model": model, **self._add_system_prompt(body)}
+        body = {**body, "model": model, **self._build_system_override(body)}
         body.pop("stream", None)
         defaults = self.embedding_defaults if url == EMBEDDING_URL else self.chat_defaults
         input_fields = None if is_openai_request else row.fields
@@ -154,8 +161,8 @@ class RequestBuilder:
         request.to_node_request(request.parse())  # Only to validate it.
         return request
 
-    def _add_system_prompt(self, body: JsonObject) -> JsonObject:
-        """Return `messages` with the system prompt prepended if they start with a user message, or else no field."""
+    def _build_system_override(self, body: JsonObject) -> JsonObject:
+        """Return a `messages` field with `--system` prepended if they start with a user message, or else {}."""
         match body.get("messages"):
             case [{"role": "user"}, *_] as messages if self.system:
                 return {"messages": [{"role": "system", "content": self.system}, *cast("list[object]", messages)]}

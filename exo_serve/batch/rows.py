@@ -13,6 +13,7 @@ from exo_cli.api import BadDataError, Hint, JsonObject, UsageError, parse_json_l
 HELP_HINT = "exo batch --help"
 InputFormat = Literal["lines", "csv", "jsonl"]
 Line = tuple[int, str]
+"""A line number and the text of that line."""
 _FORMAT_BY_SUFFIX: dict[str, InputFormat] = {
     ".csv": "csv", ".tsv": "csv", ".json": "jsonl", ".jsonl": "jsonl", ".ndjson": "jsonl",
 }  # fmt: skip
@@ -20,7 +21,7 @@ _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20
 _MAX_CELL_CHARACTERS = 16 << 20
 """No request holds more. The default of `csv` is shorter than many contexts."""
-# Quotes and colons rule out the braces of a JSON example.
+# Matches an escaped brace, {{NAME}} or {NAME}. A name has no quotes or colons, so JSON examples are left alone.
 _PLACEHOLDER = re.compile(r"""\\\{|\{\{([^{}"':\n]+)\}\}|\{([^{}"':\n]+)\}""")
 
 
@@ -54,9 +55,13 @@ def format_value(value: object) -> str:
 def read_rows(
     file: str, input_format: InputFormat | None, template: str | None, warn: Callable[[str], None]
 ) -> Iterator[Row | BadDataError]:
-    """Yield each row that is not blank, or its error. Raises ExoError if the rest of the file cannot be read."""
-    names = _list_placeholders("{prompt}" if template is None else template)
-    if not names:
+    """Parse the input file and yield each non-blank row with its prompt, or that row's error.
+
+    The format is `input_format`, else that of the file's suffix, else a guess. Raises ExoError if the rest of the file
+    cannot be read.
+    """
+    placeholders = _list_placeholders("{prompt}" if template is None else template)
+    if not placeholders:
         raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
     lines: Iterator[Line] = dropwhile(_is_blank, read_lines(file))
     head = list(islice(lines, _MAX_TITLE_LINES))  # A title may precede the header of a CSV file.
@@ -65,16 +70,18 @@ def read_rows(
     lines = chain(head, lines)
     input_format = input_format or _FORMAT_BY_SUFFIX.get(Path(file).suffix.lower())
     if input_format is None:
-        input_format = _guess_format(head[0], names)
+        input_format = _guess_format(head[0], placeholders)
         warn(f"reading the input as {input_format}")
+
     rows: Iterable[tuple[int, JsonObject] | BadDataError]
     if input_format == "csv":
-        rows = _read_csv(file, head, lines, names)
+        rows = _read_csv(file, head, lines, placeholders)
     elif input_format == "jsonl":
         rows = _read_jsonl(file, lines)
     else:
         rows = ((number, {"line": text}) for number, text in lines if text.strip())
         template = template or "{line}"
+
     for row in rows:
         if isinstance(row, BadDataError):
             yield row
@@ -88,45 +95,45 @@ def _is_blank(line: Line) -> bool:
     return not text.strip()
 
 
-def _normalize(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.strip().casefold()
 
 
 def _list_placeholders(template: str) -> set[str]:
-    return {_normalize(double or single) for double, single in _PLACEHOLDER.findall(template) if double or single}
+    return {_normalize_name(double or single) for double, single in _PLACEHOLDER.findall(template) if double or single}
 
 
-def _guess_format(first: Line, names: set[str]) -> InputFormat:
+def _guess_format(first_line: Line, placeholders: set[str]) -> InputFormat:
     """Guess the format from the first line and the names of the template's placeholders."""
-    _, text = first
+    _, text = first_line
     starts_like_json = re.match(r'\s*(\{\s*("|$)|\[\s*(\{|$))', text)
     if starts_like_json:
         return "jsonl"
-    has_columns = names not in ({"prompt"}, {"line"})
-    return "csv" if has_columns or _find_header([first], names) else "lines"
+    template_names_columns = placeholders not in ({"prompt"}, {"line"})
+    return "csv" if template_names_columns or _find_header([first_line], placeholders) else "lines"
 
 
 def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -> Row | BadDataError:
     """Fill the template with a row's fields, or return the row's error. An OpenAI batch request gets no prompt."""
     if template is None and isinstance(fields.get("body"), dict):
         return Row(line, fields, None)
-    values = {_normalize(name): value for name, value in fields.items()}
-    texts = list[str]()
+    values_by_normalized_name = {_normalize_name(name): value for name, value in fields.items()}
+    substituted_texts = list[str]()
 
     def substitute(match: re.Match[str]) -> str:
         name = match[1] or match[2]
         if name is None:  # An escaped brace.
             return "{"
-        value = fields[name] if name in fields else values[_normalize(name)]
+        value = fields[name] if name in fields else values_by_normalized_name[_normalize_name(name)]
         text = format_value(value)
-        texts.append(text)
+        substituted_texts.append(text)
         return text
 
     try:
         prompt = _PLACEHOLDER.sub(substitute, template or "{prompt}")
     except KeyError as error:
         return row_error(file, line, f"no value for {{{error.args[0]}}}; the row has: {', '.join(fields)[:200]}")
-    if not "".join(texts).strip():
+    if not "".join(substituted_texts).strip():
         return row_error(file, line, "the fields of the prompt are empty")
     return Row(line, fields, prompt)
 
@@ -139,8 +146,8 @@ def _read_jsonl(file: str, lines: Iterable[Line]) -> Iterator[tuple[int, JsonObj
             continue
         starts_json_document = is_first and (text.lstrip().startswith("[") or text.strip() == "{")
         if starts_json_document:
-            program = quote(".[]" if "[" in text else ".")
-            hint = Hint(f"jq -c {program} {quote(file)}", "converts it to JSONL")
+            jq_filter = quote(".[]" if "[" in text else ".")
+            hint = Hint(f"jq -c {jq_filter} {quote(file)}", "converts it to JSONL")
             raise row_error(file, number, "expected one JSON object per line", hint)
         is_first = False
         try:
@@ -154,13 +161,16 @@ def _read_jsonl(file: str, lines: Iterable[Line]) -> Iterator[tuple[int, JsonObj
             yield row_error(file, number, "not a JSON object")
 
 
-def _find_header(head: list[Line], names: set[str]) -> tuple[int, str] | None:
-    """Return the line number and delimiter of the first line that has a column for each name."""
+def _find_header(head: list[Line], placeholders: set[str]) -> tuple[int, str] | None:
+    """Return the line number and delimiter of the first line with a column for every placeholder, or None.
+
+    If several delimiters work, the one that gives the most columns wins.
+    """
     for number, text in head:
         n_columns_by_delimiter = dict[str, int]()
         for delimiter in _DELIMITERS:
-            cells = next(csv.reader([text[:100_000]], delimiter=delimiter), [])
-            if names <= {_normalize(cell) for cell in cells}:
+            cells = next(csv.reader([text[:100_000]], delimiter=delimiter), [])  # Within csv's default field limit.
+            if placeholders <= {_normalize_name(cell) for cell in cells}:
                 n_columns_by_delimiter[delimiter] = len(cells)
         if n_columns_by_delimiter:
             return number, max(n_columns_by_delimiter, key=lambda delimiter: n_columns_by_delimiter[delimiter])
@@ -168,13 +178,13 @@ def _find_header(head: list[Line], names: set[str]) -> tuple[int, str] | None:
 
 
 def _read_csv(
-    file: str, head: list[Line], lines: Iterable[Line], names: set[str]
+    file: str, head: list[Line], lines: Iterable[Line], placeholders: set[str]
 ) -> Iterator[tuple[int, JsonObject] | BadDataError]:
     """Find the header in `head`, then yield the line number and fields of each record after it, or its error."""
-    found = _find_header(head, names)
+    found = _find_header(head, placeholders)
     if found is None:
         number, text = head[0]
-        reason = f"no header has the columns {', '.join(sorted(names))}; the first line is: {text[:200]}"
+        reason = f"no header has the columns {', '.join(sorted(placeholders))}; the first line is: {text[:200]}"
         raise row_error(file, number, reason, Hint("exo batch --template '{COLUMN}'", "names the columns to use"))
     header_line, delimiter = found
     table_lines = ((number, text) for number, text in lines if number >= header_line)
@@ -183,8 +193,9 @@ def _read_csv(
     header = [name.strip() for name in header_cells]
     if repeated := [name for name in header if name and header.count(name) > 1]:
         raise row_error(file, header_line, f"the column {repeated[0]!a} appears twice")
-    while not header[-1]:
+    while not header[-1]:  # Trailing delimiters add unnamed columns.
         header.pop()
+
     for number, cells in records:
         extra_cells = cells[len(header) :]
         if any(cell.strip() for cell in extra_cells):

@@ -77,7 +77,7 @@ def launch(
         raise UsageError("--api-key-file requires --print, since the private server needs no key", "exo launch --help")
     AGENTS[agent].check_managed_settings()
     name = normalize_model_name(model) if model else ""
-    options = _list_other_options(host, print_only, api_key_file)
+    options = _list_non_placement_options(host, print_only, api_key_file)
     request = ModelRequest(AGENTS[agent], name, context, kv_bits, options, tuple(arguments or ()))
     if print_only:
         _print_script(host, request, api_key_file)
@@ -85,7 +85,8 @@ def launch(
         raise typer.Exit(_run_session(host, request))
 
 
-def _list_other_options(host: Host, print_only: bool, api_key_file: Path | None) -> tuple[str, ...]:
+def _list_non_placement_options(host: Host, print_only: bool, api_key_file: Path | None) -> tuple[str, ...]:
+    """Rebuild the command-line options that do not affect placement, so that suggested commands can repeat them."""
     options = ["--print"] if print_only else []
     if api_key_file is not None:
         options += ["--api-key-file", str(api_key_file)]
@@ -96,11 +97,12 @@ def _list_other_options(host: Host, print_only: bool, api_key_file: Path | None)
 
 def _run_session(host: Host, request: ModelRequest) -> int:
     """Start a node and place the model if needed, run the agent against a private server, and return its exit code."""
-    agent, arguments = request.agent, request.arguments
+    agent = request.agent
+    arguments = request.arguments
     program = shutil.which(agent.name)
     if program is None:
         raise NotFoundError(f"{agent.name} is not installed, or not on PATH", agent.install_command)
-    # Report invalid settings before a model is downloaded and loaded.
+    # A dry run with a dummy backend reports invalid settings before a model is downloaded and loaded.
     agent.configure(Backend("", request.model, request.wanted_tokens), arguments, Path())
     require_server_packages("exo launch")
     from exo_serve.launch.session import SessionContext, run_agent
@@ -110,62 +112,71 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         if not request.model:
             request = _ask_for_model(host, client, request)
         model, instances = find_instances(client, request)
-        item = prepare_instance(host, client, replace(request, model=model), instances)
-        is_preset = model == item.get("preset") or model in item.get("presets", ())
-        name = model if is_preset else item["model"]
-        context_tokens = item["context_tokens"]
-        backend = _describe_backend(host, name, context_tokens, _fetch_model_info(client, model, item))
-        placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(item)}
-        server = SessionContext(host.async_client(), aliases={name: model}, model=name, placement=placement)
+        instance = prepare_instance(host, client, replace(request, model=model), instances)
+        is_preset = model == instance.get("preset") or model in instance.get("presets", ())
+        alias = model if is_preset else instance["model"]
+        context_tokens = instance["context_tokens"]
+        backend = _describe_backend(host, alias, context_tokens, _fetch_model_info(client, model, instance))
+        # The server places the model again with these options if it is evicted during the session.
+        placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(instance)}
+        server = SessionContext(host.async_client(), aliases={alias: model}, model=alias, placement=placement)
 
         def configure(url: str, directory: Path) -> AgentSettings:
             return agent.configure(replace(backend, url=url), arguments, directory)
 
         exit_code = run_agent(host, server, program, configure)
-        _mention_saved_prefixes(host, client)  # An agent may clear the screen when it starts.
+        _mention_saved_prefixes(host, client)  # Only now, because an agent may clear the screen when it starts.
         return exit_code
 
 
 def _ask_for_model(host: Host, client: Client, request: ModelRequest) -> ModelRequest:
-    """Return the request with the model that the user picks, if any. Typed options override the recommended ones."""
+    """Let the user pick a model, and return the request with it, or unchanged if no question was asked.
+
+    The model's recommended options apply unless `--context` or `--kv-bits` was given.
+    """
     choice = host.offer_model(client, "agent")
     if not choice:
         return request
-    has_typed_options = request.context_tokens or request.kv_bits
-    if choice.options and not has_typed_options:
+    has_explicit_options = request.context_tokens or request.kv_bits
+    if choice.options and not has_explicit_options:
         request = replace(request, **choice.options)
     return replace(request, model=choice.name)
 
 
 def _mention_saved_prefixes(host: Host, client: Client) -> None:
-    """Suggest `--save-prefixes` after the first session on a node that lacks it."""
+    """Suggest `--save-prefixes` (a prefix cache on disk) unless the node has it. A marker file prevents repeats."""
     marker = host.paths.state / "save-prefixes-mentioned"
     with suppress(ExoError, OSError):
         if marker.exists() or "--save-prefixes" in client.call(rpc.node())["item"].get("options", ""):
             return
         marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         marker.touch()
-        verb = "start" if client.hello.get("solo") else "restart"
+        is_temporary_node = client.hello.get("solo")
+        verb = "start" if is_temporary_node else "restart"
         explanation = "keep conversations on disk, so that they are not prefilled again after a reload"
         host.console.hint(Hint(f"exo node {verb} --save-prefixes 20GB", explanation))
 
 
 def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) -> None:
-    """Print the settings for the local node's server, or else for `exo serve` on its default address."""
-    item = None
+    """Print a shell script that runs the agent against the local node's HTTP server, or else `exo serve`.
+
+    Nothing is started. If the server or the model is not running, tell the user which commands would start them.
+    """
+    instance = None
     info = rpc.ModelInfo()
     server = None
     try:
         with _connect(host, request, start=False) as client:
             model, instances = find_instances(client, request)
             request = replace(request, model=model)
-            item = request.select_instance(instances)
-            info = _fetch_model_info(client, model, item)
+            instance = request.select_instance(instances)
+            info = _fetch_model_info(client, model, instance)
             if host.endpoint.socket_path:  # The node is local.
                 server = client.call(rpc.node())["item"].get("server")
     except UnavailableError:
-        if not request.model:
+        if not request.model:  # With a model name, the script can be written without a node.
             raise
+
     url = f"http://{DEFAULT_LISTEN}"
     missing_commands = list[list[str]]()
     if server is None:
@@ -174,14 +185,15 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
     else:
         url = _get_local_url(server)
         api_key_file = api_key_file or _get_key_file(host, server)
-    if item is None:
-        max_tokens = info.get("context_length") or find_context_length(host, request.model)
-        request.check_context(max_tokens)
-        context_tokens = min(request.wanted_tokens, max_tokens or request.wanted_tokens)
+    if instance is None:
+        model_max_tokens = info.get("context_length") or find_context_length(host, request.model)
+        request.check_context(model_max_tokens)
+        context_tokens = min(request.wanted_tokens, model_max_tokens or request.wanted_tokens)
         kv_option = ("--kv-bits", str(request.kv_bits)) if request.kv_bits else ()
         missing_commands.insert(0, ["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
     else:
-        context_tokens = item["context_tokens"]
+        context_tokens = instance["context_tokens"]
+
     backend = replace(_describe_backend(host, request.model, context_tokens, info), url=url)
     if api_key_file is not None:
         require_server_packages("--api-key-file")
@@ -212,18 +224,18 @@ def _get_key_file(host: Host, server: rpc.Server) -> Path | None:
 
 
 def _connect(host: Host, request: ModelRequest, *, start: bool) -> Client:
-    """Connect to the node. With `start`, start one if needed, provided that a model is named or can be asked for."""
+    """Connect to the node. With `start`, start one if needed, unless no model is named and we cannot prompt."""
     may_start = start and (bool(request.model) or host.console.can_ask)
     try:
         return host.connect_or_start("session", start=may_start)
     except UnavailableError as error:
-        if not request.model and error.details.get("reason") == "absent":
+        if not request.model and error.details.get("reason") == "absent":  # No node is running.
             raise no_model_error(request) from None
         raise
 
 
 def _fetch_model_info(client: Client, model: str, item: rpc.Instance | None) -> rpc.ModelInfo:
-    """Return a model's size and capabilities, or nothing if it is neither placed nor stored."""
+    """Return a model's size and capabilities, or {} if it is neither placed nor stored."""
     with suppress(ExoError):
         target = item.get("placement_id", item["model"]) if item else model
         return client.call(rpc.model_info(model=target), deadline_seconds=120)["item"]
@@ -231,15 +243,16 @@ def _fetch_model_info(client: Client, model: str, item: rpc.Instance | None) -> 
 
 
 def _describe_backend(host: Host, name: str, context_tokens: int, info: rpc.ModelInfo) -> Backend:
+    """Describe the model for an agent, leaving the URL empty. Warn if its capabilities have to be guessed."""
     capabilities = info.get("capabilities", [])
     has_template = "tools" in capabilities  # Every model whose chat template could be read has tools.
     if not has_template:
-        images = "" if capabilities else " and cannot see images"
-        host.console.info(f"warning: cannot read the chat template of {name}; assuming that it reasons{images}")
+        vision_caveat = "" if capabilities else " and cannot see images"
+        host.console.info(f"warning: cannot read the chat template of {name}; assuming that it reasons{vision_caveat}")
     return Backend(
-        "",
-        name,
-        context_tokens,
+        url="",
+        model=name,
+        context_tokens=context_tokens,
         has_vision="vision" in capabilities,
         can_reason="thinking" in capabilities or not has_template,
         n_parameters=info.get("parameters"),

@@ -22,25 +22,25 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "supports_vision": backend.has_vision,
     }
     writes_diffs = backend.n_parameters is None or backend.n_parameters >= _MIN_DIFF_PARAMETERS
-    model = {
+    model_settings = {
         "name": name,
         "edit_format": "diff" if writes_diffs else "whole",
         # aider would send a temperature of 0, at which reasoning tends to loop.
         "use_temperature": not backend.can_reason,
         "accepts_settings": ["reasoning_effort"] if backend.can_reason else [],
     }
-    # These parameters override every variable and every model's entry.
-    request = {"api_base": url, "base_url": url, "api_key": backend.api_key, "max_tokens": backend.output_tokens}
-    # A saved .env file overrides the environment, and this one is read last.
+    # As `aider/extra_params`, these override the environment and the settings of every model.
+    request_params = {"api_base": url, "base_url": url, "api_key": backend.api_key, "max_tokens": backend.output_tokens}
+    # The user's .env files override the environment, so put these in an --env-file, which aider reads last.
     variables = {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": backend.api_key, **bypass_proxies()}
-    files = {
+    content_by_option = {
         "model-metadata-file": _dump({name: metadata}),
-        "model-settings-file": _dump([model, {"name": "aider/extra_params", "extra_params": request}]),
+        "model-settings-file": _dump([model_settings, {"name": "aider/extra_params", "extra_params": request_params}]),
         "env-file": "".join(f"{key}={_dump(value)}\n" for key, value in variables.items()),
     }
     options = {
         **dict.fromkeys(("model", "weak-model", "editor-model"), name),
-        **{option: directory / option for option in files},
+        **{option: directory / option for option in content_by_option},
         "openai-api-base": url,
         "timeout": TIMEOUT_SECONDS,
         "max-chat-history-tokens": backend.context_tokens // 4,
@@ -48,7 +48,7 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
     flags = [f"--{option}={value}" for option, value in options.items()]
     return AgentSettings(
         arguments=(*flags, *arguments),
-        files={directory / option: content for option, content in files.items()},
+        files={directory / option: content for option, content in content_by_option.items()},
     )
 
 

@@ -14,10 +14,10 @@ _MAX_FILE_TOKENS = 25_000  # Claude Code's default.
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
     """Point Claude Code at the backend with variables, and a settings file that includes the user's `--settings`."""
-    routing = {
+    routing_env = {
         "ANTHROPIC_BASE_URL": backend.url,
         "ANTHROPIC_AUTH_TOKEN": backend.api_key,
-        # Any of these would take precedence.
+        # Clear the variables that would take precedence over that URL and token.
         "ANTHROPIC_API_KEY": "",
         "ANTHROPIC_UNIX_SOCKET": "",
         **{f"CLAUDE_CODE_USE_{provider}": "" for provider in _PROVIDERS},
@@ -27,7 +27,7 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "ANTHROPIC_SMALL_FAST_MODEL": backend.model,
         "CLAUDE_CODE_SUBAGENT_MODEL": backend.model,
     }
-    limits = {
+    limits_env = {
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(backend.context_tokens),
         "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(backend.output_tokens),
         "CLAUDE_CODE_FILE_READ_MAX_OUTPUT_TOKENS": str(min(_MAX_FILE_TOKENS, backend.context_tokens // 4)),
@@ -37,16 +37,18 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "CLAUDE_STREAM_IDLE_TIMEOUT_MS": str(TIMEOUT_MS),
         "CLAUDE_ASYNC_AGENT_STALL_TIMEOUT_MS": str(TIMEOUT_MS),
     }
-    # Saved settings override the environment, and --settings overrides those. Only the last --settings counts.
+
+    # Saved settings override the environment, so repeat the variables in a --settings file, which overrides both.
+    # Claude Code reads only the last --settings, so merge the user's into ours.
     user_settings, other_arguments = _extract_settings(arguments)
-    # Auto mode lets a classifier model approve commands. Without it, Claude Code asks the user.
-    defaults: JsonObject = {"env": limits, "disableAutoMode": "disable", "permissions": {"deny": []}}
+    # Disable auto mode, in which a classifier model approves commands, so that Claude Code asks the user.
+    defaults: JsonObject = {"env": limits_env, "disableAutoMode": "disable", "permissions": {"deny": []}}
     settings = merge_settings(defaults, user_settings)
-    settings = merge_settings(settings, {"env": routing})
+    settings = merge_settings(settings, {"env": routing_env})
     settings["permissions"]["deny"] = [*settings["permissions"]["deny"], "WebSearch"]  # It runs on Anthropic's servers.
     path = directory / "settings.json"
     # With this variable, no settings file can select a provider, including those that are not listed above.
-    variables = {**routing, **limits, "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1"}
+    variables = {**routing_env, **limits_env, "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1"}
     return AgentSettings(variables, ("--settings", str(path), *other_arguments), {path: json.dumps(settings)})
 
 

@@ -69,16 +69,19 @@ def _describe_model(backend: Backend) -> JsonObject:
 
 
 def _check_saved_proxy() -> None:
-    """Raise ConflictError if Codex's .env file, which nothing overrides, would send prompts through a proxy."""
+    """Raise ConflictError if a proxy is set and Codex's .env file has a `no_proxy` that omits our server.
+
+    That file overrides the `no_proxy` that we set, so prompts would go through the proxy.
+    """
     path = Path(os.environ.get("CODEX_HOME") or Path.home() / ".codex", ".env")
     is_readable = path.is_file() and os.access(path, os.R_OK)
     text = path.read_text(errors="replace") if is_readable else ""
-    saved = dict(_ENV_ASSIGNMENT.findall(text))
-    variables = {**os.environ, **saved}
+    saved_variables = dict(_ENV_ASSIGNMENT.findall(text))
+    variables = {**os.environ, **saved_variables}
     proxies = [value.strip("\"' ") for name, value in variables.items() if name.lower() in {"http_proxy", "all_proxy"}]
     if not any(proxies):
         return
-    for name, value in saved.items():
+    for name, value in saved_variables.items():
         if name.lower() != "no_proxy":
             continue
         exempt_hosts = re.split(r"[\s,\"']", value)

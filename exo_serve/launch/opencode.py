@@ -37,7 +37,7 @@ def _configure(backend: Backend, arguments: Sequence[str], _directory: Path) -> 
         "model": name,
         "small_model": name,
         "agent": {agent: {"model": name} for agent in _BUILT_IN_AGENTS},
-        # A custom agent, a command or a resumed session can name its own provider.
+        # Allow only exo, because a custom agent, a command or a resumed session can name another provider.
         "enabled_providers": ["exo"],
         "disabled_providers": [],
         "share": "disabled",

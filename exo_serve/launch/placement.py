@@ -1,4 +1,8 @@
-"""Find or place an instance with a context in which an agent can work."""
+"""Find or place (load on the cluster) an instance of a model with enough context for an agent.
+
+A limit is a context length and a KV cache precision (`kv_bits`, None if unquantized). When a placement does not fit,
+the node reports the limits that would, most precise cache first.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -32,8 +36,8 @@ class ModelRequest:
     """The agent and the options of `exo launch`.
 
     Attributes:
-        context_tokens: A minimum.
-        other_options: The typed options that do not affect placement, which hints repeat.
+        context_tokens: The minimum context length from `--context`, if given.
+        other_options: The command-line options that do not affect placement, for suggested commands to repeat.
         arguments: The arguments for the agent.
     """
 
@@ -49,6 +53,7 @@ class ModelRequest:
         return max(self.context_tokens or DEFAULT_CONTEXT_TOKENS, self.agent.min_context_tokens)
 
     def format_command(self) -> str:
+        """Return the `exo launch` command line for this request."""
         options = {"-m": self.model, "--context": self.context_tokens, "--kv-bits": self.kv_bits}
         words = ["exo", "launch", self.agent.name]
         for flag, value in options.items():
@@ -60,7 +65,7 @@ class ModelRequest:
         return " ".join(map(quote, words))
 
     def select_instance(self, instances: Sequence[rpc.Instance]) -> rpc.Instance | None:
-        """Return the instance with the longest context among those that the agent and the options allow."""
+        """Return the instance with the longest context that meets the minimum and `--kv-bits`, or None."""
         min_tokens = max(self.context_tokens or 0, self.agent.min_context_tokens)
         usable = (
             item
@@ -74,7 +79,7 @@ class ModelRequest:
         return self.context_tokens is not None and self.context_tokens < self.agent.min_context_tokens
 
     def check_context(self, max_tokens: int | None) -> None:
-        """Raise UsageError if the agent cannot work with this context, or the model's `max_tokens` do not allow it."""
+        """Raise UsageError unless the agent's minimum <= `--context` <= the model's `max_tokens`, where known."""
         if max_tokens is not None and max_tokens < self.agent.min_context_tokens:
             raise _too_small_error(self, max_tokens)
         if max_tokens is not None and max_tokens < (self.context_tokens or 0):
@@ -101,12 +106,12 @@ def _too_small_error(request: ModelRequest, max_tokens: int) -> UsageError:
         f"{request.model} is too small for {request.agent.name}: it supports at most {max_tokens} tokens of context, "
         f"and {request.agent.name} needs at least {request.agent.min_context_tokens}"
     )
-    others = _suggest_other_agent(request, [{"context_tokens": max_tokens, "kv_bits": request.kv_bits}])
-    return UsageError(message, Hint(_FIT_HINT, "recommends a model"), *others, details={"context_length": max_tokens})
+    hints = _suggest_other_agent(request, [{"context_tokens": max_tokens, "kv_bits": request.kv_bits}])
+    return UsageError(message, Hint(_FIT_HINT, "recommends a model"), *hints, details={"context_length": max_tokens})
 
 
 def _suggest_other_agent(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> list[str]:
-    """Return at most one command that launches an agent for which one of the limits is enough."""
+    """Return the launch command of the first agent whose minimum context fits one of `limits`, or [] if none does."""
     for limit in limits:
         for other in AGENTS.values():
             if limit["context_tokens"] >= other.min_context_tokens:
@@ -133,34 +138,36 @@ def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc
 def prepare_instance(
     host: Host, client: Client, request: ModelRequest, instances: Sequence[rpc.Instance]
 ) -> rpc.Instance:
-    """Return a ready instance: one of `instances` if its context is long enough, or else the best that fits."""
-    item = request.select_instance(instances)
-    if item is None or item["context_tokens"] < request.wanted_tokens:
-        if request.has_short_context:  # Otherwise the node knows best what the model supports.
+    """Return a ready instance: one of `instances` if it has the wanted context, or else the best that fits."""
+    instance = request.select_instance(instances)
+    if instance is None or instance["context_tokens"] < request.wanted_tokens:
+        # Reject a `--context` below the agent's minimum here. The node checks the model's maximum when it places it.
+        if request.has_short_context:
             request.check_context(find_context_length(host, request.model))
-        item = _place_best(host, client, request, item)
-    if not _can_chat(item):
+        instance = _place_best(host, client, request, instance)
+    if not _can_chat(instance):
         raise UsageError(f"{request.model} is not a chat model", _FIT_HINT)
-    if item.get("status") == "ready":
-        return item
-    return host.wait_until_ready(client, item, None)
+    if instance.get("status") == "ready":
+        return instance
+    return host.wait_until_ready(client, instance, None)
 
 
 def _can_chat(item: rpc.Instance) -> bool:
     return "completion" in item.get("capabilities", ["completion"])
 
 
-def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.Instance | None) -> rpc.Instance:
-    """Place the model with the wanted context or, unless the user chose it, with the best one that is possible.
+def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc.Instance | None) -> rpc.Instance:
+    """Place the model with the wanted context, falling back to a smaller limit each time the node refuses.
 
-    Return the instance that is already `placed` instead if a new one would not have a much longer context.
+    There is no fallback if the user gave `--context`. `existing` is a usable instance with less context than wanted,
+    and is returned unless a new one would have `_MIN_GAIN` times as much. Raises the refusal if nothing is usable.
     """
-    choice: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
+    attempt: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
     while True:  # Each refusal shortens the context or shrinks the cache.
         try:
-            gpu_choice = _keep_on_gpu(host, client, request, choice)
-            return host.place(client, _build_params(request, gpu_choice))
-        except UsageError as error:
+            gpu_limit = _shrink_to_fit_gpu(host, client, request, attempt)
+            return host.place(client, _build_params(request, gpu_limit))
+        except UsageError as error:  # The context may exceed the model's maximum.
             max_tokens = error.details.get("context_length")
             if not isinstance(max_tokens, int):
                 raise
@@ -168,31 +175,35 @@ def _place_best(host: Host, client: Client, request: ModelRequest, placed: rpc.I
                 raise _too_small_error(request, max_tokens) from None
             refusal: ExoError = error
             cause = f"{request.model} supports only {max_tokens} tokens of context"
-            limits: list[rpc.ContextLimit] = [{"context_tokens": max_tokens, "kv_bits": choice["kv_bits"]}]
+            feasible_limits: list[rpc.ContextLimit] = [{"context_tokens": max_tokens, "kv_bits": attempt["kv_bits"]}]
         except InfeasibleError as error:
             refusal = error
-            cause = f"{choice['context_tokens']} tokens of context do not fit in memory"
-            limits = cast("rpc.Nearest", error.details.get("nearest") or {}).get("contexts", [])
-        alternatives = [limit for limit in limits if limit != choice]
-        best = None if request.context_tokens else _choose_limit(request, alternatives)
-        if placed and (best is None or best["context_tokens"] < _MIN_GAIN * placed["context_tokens"]):
-            host.console.info(f"warning: {cause}; using {placed['instance_id']}, with {placed['context_tokens']}")
-            return placed
-        if best is None:
-            raise _explain_refusal(refusal, request, limits)
-        _warn_of_limit(host, cause, best)
-        choice = best
+            cause = f"{attempt['context_tokens']} tokens of context do not fit in memory"
+            feasible_limits = cast("rpc.Nearest", error.details.get("nearest") or {}).get("contexts", [])
+
+        alternatives = [limit for limit in feasible_limits if limit != attempt]
+        fallback = None if request.context_tokens else _choose_limit(request, alternatives)
+        if existing and (fallback is None or fallback["context_tokens"] < _MIN_GAIN * existing["context_tokens"]):
+            host.console.info(f"warning: {cause}; using {existing['instance_id']}, with {existing['context_tokens']}")
+            return existing
+        if fallback is None:
+            raise _explain_refusal(refusal, request, feasible_limits)
+        _warn_of_limit(host, cause, fallback)
+        attempt = fallback
 
 
 def _build_params(request: ModelRequest, limit: rpc.ContextLimit) -> rpc.PlaceParams:
     params: rpc.PlaceParams = {"model": request.model, "context_tokens": limit["context_tokens"], "evict": True}
-    if limit["kv_bits"]:  # Null would override a preset's.
+    if limit["kv_bits"]:  # An explicit None would override a preset's `kv_bits`.
         params["kv_bits"] = limit["kv_bits"]
     return params
 
 
-def _keep_on_gpu(host: Host, client: Client, request: ModelRequest, limit: rpc.ContextLimit) -> rpc.ContextLimit:
-    """Return a smaller context or cache that the agent can work with, if `limit` would move the model to a CPU."""
+def _shrink_to_fit_gpu(host: Host, client: Client, request: ModelRequest, limit: rpc.ContextLimit) -> rpc.ContextLimit:
+    """Return a smaller limit that keeps the model on the GPU, if `limit` would move it to a CPU.
+
+    Return `limit` itself if the user gave `--context`, or if no smaller limit suits the agent.
+    """
     if request.context_tokens:
         return limit
     planned = host.plan(client, _build_params(request, limit))
@@ -210,12 +221,13 @@ def _warn_of_limit(host: Host, cause: str, limit: rpc.ContextLimit) -> None:
 
 
 def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> rpc.ContextLimit | None:
-    """Return the best limit that the agent can work with, or None.
+    """Return the best of `limits` that has enough context for the agent, or None.
 
-    `limits` has the most precise KV cache first. A less precise one wins only if its context is much longer.
+    `limits` has the most precise KV cache first. A less precise one wins only with `_MIN_GAIN` times the context.
     """
     best = None
     for limit in limits:
+        # With `--kv-bits`, only that precision is allowed. Without it, an unquantized or 8-bit cache is.
         is_allowed = limit["kv_bits"] in (request.kv_bits, request.kv_bits or _MIN_AUTO_KV_BITS)
         min_tokens = _MIN_GAIN * best["context_tokens"] if best else request.agent.min_context_tokens
         if is_allowed and limit["context_tokens"] >= min_tokens:
@@ -224,11 +236,15 @@ def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> 
 
 
 def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> ExoError:
-    """Replace the hints of `exo place` with launches that would work."""
+    """Rebuild the node's placement error with `exo launch` commands as hints, one per limit that suits the agent.
+
+    If no limit does, suggest another agent or model. State the agent's minimum if the most precise limit is below it.
+    """
     if not limits:
         return error
     agent = request.agent
-    most_precise, longest = limits[0], limits[-1]
+    most_precise = limits[0]
+    longest = limits[-1]
     hints = [
         replace(request, **limit).format_command()
         for limit in limits

@@ -37,7 +37,7 @@ class _DeferredErrors(logging.Handler):
 
 @dataclass(slots=True, kw_only=True)
 class SessionContext(ServerContext):
-    """A server that can place only the session's model, which may be evicted while the user takes a break."""
+    """Server state that loads the session's model on demand, in case it was evicted while idle, and no other model."""
 
     model: str
     placement: Mapping[str, object]
@@ -51,7 +51,11 @@ class SessionContext(ServerContext):
 
 
 def run_agent(host: Host, context: ServerContext, program: str, configure: Callable[[str, Path], AgentSettings]) -> int:
-    """Run `program` with the settings for the server's URL and a temporary directory. Return a shell's exit code."""
+    """Run the agent `program` against a private server, and return its exit code as a shell would report it.
+
+    `configure` builds the agent's settings from the server's URL and a temporary directory. The server's warnings and
+    errors are printed after the agent exits.
+    """
     errors = _DeferredErrors()
     logger = logging.getLogger("exo_serve")
     logger.addHandler(errors)

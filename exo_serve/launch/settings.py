@@ -71,8 +71,8 @@ class Agent:
     routing_keys: str = ""
 
     def check_managed_settings(self, root: Path = Path("/")) -> None:
-        """Raise ConflictError if an administrator has chosen the agent's server."""
-        # One pattern serves JSON, JSON with comments, and TOML.
+        """Raise ConflictError if a system-wide config file selects the agent's server, which we cannot override."""
+        # Matches `key:` or `key =` for a routing key, in JSON, JSON with comments, or TOML.
         assignment = re.compile(rf"""(?:^|[{{,])\s*["']?({self.routing_keys})["']?\s*[:=]""", re.MULTILINE)
         paths = (path for pattern in self.managed_files for path in sorted(root.glob(pattern)))
         for path in paths:
