@@ -136,6 +136,12 @@ def test_offline_search_uses_catalog_and_prints_notice(exo, monkeypatch):
     assert (len(unfiltered.out.splitlines()) > 50, unfiltered.err) == (True, "")
 
 
+@pytest.mark.parametrize("term", ["model/", ":latest"])
+def test_search_term_without_a_name_matches_everything(exo, monkeypatch, term):
+    monkeypatch.setenv("EXO_OFFLINE", "1")
+    assert exo("models", "search", term, "-o", "name").out == exo("models", "search", "-o", "name").out != ""
+
+
 def test_search_without_matches_prints_empty_list(exo, node):
     node(search_models=reply_with({"revision": 7, "items": []}))
     assert exo("models", "search", "no such model", "-o", "json").out.endswith('"items": []}\n')

@@ -164,7 +164,7 @@ def _normalize_term(term: str) -> str:
 
 def _term_pattern(term: str) -> re.Pattern[str]:
     """Compile a search term so that `8b` does not match 8bit, 1.8b or 48b."""
-    return re.compile((r"(?<![\d.])" if term[0].isdigit() else "") + re.escape(term) + "(?!it)")
+    return re.compile((r"(?<![\d.])" if term[:1].isdigit() else "") + re.escape(term) + "(?!it)")
 
 
 def _catalog_item(entry: CatalogEntry) -> rpc.SearchResult:
