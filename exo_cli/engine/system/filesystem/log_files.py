@@ -41,7 +41,7 @@ def read_lines_after(
             if cursor is None:
                 cursor = LogCursor(stat.st_ino, max(0, stat.st_size - MAX_READ_BYTES))
             elif cursor.inode != stat.st_ino:  # The file was rotated: finish the old one, and start the new one next.
-                return _read_rotated_tail(path, cursor), LogCursor(stat.st_ino, 0)
+                return _read_rotated(path, cursor, LogCursor(stat.st_ino, 0))
             elif cursor.offset > stat.st_size:  # The file was truncated.
                 cursor = LogCursor(stat.st_ino, 0)
             return _read_lines(file, cursor, include_partial=include_partial)
@@ -49,16 +49,18 @@ def read_lines_after(
         return [], cursor  # not created yet, or being rotated
 
 
-def _read_rotated_tail(path: Path, cursor: LogCursor) -> list[str]:
-    """Return the lines after `cursor` in the rotated file. Return no lines if the cursor belongs to another file."""
-    try:
-        with rotated_path(path).open("rb") as file:
-            if os.fstat(file.fileno()).st_ino != cursor.inode:
-                return []
-            lines, _ = _read_lines(file, cursor, include_partial=True)
-            return lines
-    except FileNotFoundError:
-        return []
+def _read_rotated(path: Path, cursor: LogCursor, new_start: LogCursor) -> tuple[list[str], LogCursor]:
+    """Return lines after `cursor` in the rotated file, and the next cursor, which is `new_start` once all are read.
+
+    Return no lines if the cursor belongs to another file.
+    """
+    with suppress(FileNotFoundError), rotated_path(path).open("rb") as file:
+        stat = os.fstat(file.fileno())
+        if stat.st_ino == cursor.inode:
+            is_last_read = stat.st_size - cursor.offset <= MAX_READ_BYTES
+            lines, next_cursor = _read_lines(file, cursor, include_partial=is_last_read)
+            return lines, new_start if is_last_read else next_cursor
+    return [], new_start
 
 
 def _read_lines(file: BinaryIO, cursor: LogCursor, *, include_partial: bool) -> tuple[list[str], LogCursor]:

@@ -30,6 +30,20 @@ def test_rotation_between_reads_loses_no_lines(tmp_path):
     assert read_lines_after(path, cursor)[0] == ["e"]
 
 
+def test_reader_that_is_megabytes_behind_a_rotation_loses_no_lines(tmp_path):
+    path = tmp_path / "node.log"
+    path.touch()
+    received, cursor = read_lines_after(path, None)
+    written = [f"{index:0999}" for index in range(2500)]
+    path.write_text("\n".join(written))
+    path.replace(rotated_path(path))
+    path.write_text("new\n")
+    for _ in range(5):
+        lines, cursor = read_lines_after(path, cursor)
+        received += lines
+    assert received == [*written, "new"]
+
+
 def test_long_unterminated_line_is_returned(tmp_path):
     path = tmp_path / "node.log"
     path.write_text("x" * 70_000)
