@@ -279,13 +279,13 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
     events = log.placed
     first = log.base.index + 1
     end = events[-1].index + 1 if events else first  # An event inserted at `end` is appended.
-    insertion_indexes = [index for index, _ in added]
-    for index in (*without, *insertion_indexes):
-        if not first <= index <= end:
-            raise NotFoundError(
-                f"the log has no record {index}: valid indexes are {first} to {end - 1}",
-                f"exo replay {quote_path(path)}",
-            )
+    missing = [index for index in without if not first <= index < end]
+    missing += [index for index, _ in added if not first <= index <= end]
+    if missing:
+        raise NotFoundError(
+            f"the log has no record {missing[0]}: valid indexes are {first} to {end - 1}",
+            f"exo replay {quote_path(path)}",
+        )
     edited_events = log.apply_edits(without, [(index, _load_event(Path(file))) for index, file in added])
     result = evaluate_edit(log, edited_events)
     item: EditCheck = {

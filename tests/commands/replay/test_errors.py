@@ -79,6 +79,7 @@ def bad_inputs(tmp_path, monkeypatch, zstd_bomb):
         (("empty", "--without", "0"), 12, "empty contains no event log"),
         (("empty", "--export", "-"), 12, "empty contains no event log"),
         ((STALE, "--at", "-99999"), 3, "has fewer than 99999 records"),
+        ((STALE, "--without", "97"), 3, "has no record 97: valid indexes are 0 to 96"),
         ((STALE, "--at", str(1 << 64)), 3, "has no record 18446744073709551616"),
         ((STALE, "--at", "9" * 5000), 2, "invalid index or timestamp"),
         ((STALE, "--events", "--from", "9" * 4200, "--to", "x"), 2, "--to"),
