@@ -217,6 +217,19 @@ def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | Non
     return describe_conversion_loss(model.card.model_id, model.headers, native=is_native)
 
 
+def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str | None:
+    """Return a note if only its image projector keeps a GGUF file off the mlx engine, which is faster there."""
+    request = resolved.request
+    card = resolved.command.model_card
+    if resolved.command.engine != "llamacpp" or not card.projector_bytes or request.capability == "vision":
+        return None
+    model = request.formats[0]
+    text_only = replace(model, card=model.card.model_copy(update={"projector_bytes": None, "capabilities": None}))
+    if _choose_variant(state, replace(request, formats=[text_only]), resolved.params).command.engine != "mlx":
+        return None
+    return f"{card.model_id} runs on llama.cpp to read images; for text alone, `exo place --engine mlx` is faster"
+
+
 class PlacementResolver:
     """Resolves requests on the node that takes them."""
 
@@ -245,6 +258,8 @@ class PlacementResolver:
                 resolved.notes["unmeasured_nodes"] = still_unmeasured
         if warning := await plan_in_thread(self._node, _describe_conversion, resolved):
             resolved.notes["conversion_warning"] = warning
+        if note := await plan_in_thread(self._node, _describe_projector_cost, resolved):
+            resolved.notes["format_note"] = "; ".join(filter(None, (resolved.notes.get("format_note"), note)))
         command, note = await plan_in_thread(self._node, apply_tuning, resolved.command)
         if note:
             resolved.notes["tuning_note"] = note

@@ -14,6 +14,7 @@ from tokenizers import Tokenizer
 
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, card_from_headers
+from exo_cli.engine.core.models.gguf_projector import add_projector
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes
 from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached
@@ -214,21 +215,7 @@ def test_outdated_conversion_is_replaced_and_correct_prefixes_survive(tmp_path, 
         assert [tokens for tokens, _ in read_legacy_prefixes(saved.parent, folder, "stored")] == expected
 
 
-@pytest.mark.parametrize(
-    ("kind", "rows", "engine", "expected"),
-    [
-        (Type.Q6_K, 32, "mlx", None),
-        (Type.Q2_K, 8, "mlx", None),
-        (Type.Q2_K, 600, "llamacpp", None),
-        (Type.Q2_K, 600, "mlx", "the mlx engine requantizes 50% of the weights of m (Q2_K), which lowers its quality"),
-    ],
-)
-async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkeypatch, kind, rows, engine, expected):
-    tensors = {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K), Type.Q4_K)}
-    card, headers = read_gguf(
-        write_llama_gguf(tmp_path, tensors | {"output.weight": (random_blocks(kind, rows), kind)}), "m"
-    )
-
+async def plan_placement(monkeypatch, card, headers, engine, **facts):
     def returning(value):
         return lambda *_, **__: pass_check(value)
 
@@ -243,12 +230,43 @@ async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkey
         gguf_headers=returning(headers),
         check_model=pass_check,
     )
-    state = make_state(nodes={"a": make_node_facts("a", engines=("mlx", "llamacpp"))})
+    state = make_state(nodes={"a": make_node_facts("a", engines=("mlx", "llamacpp"), **facts)})
     options = SimpleNamespace(keep_alive_seconds=None)
     node = SimpleNamespace(state=state, store=store, options=options, engine_name=str, secret=None, node_id="a")
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     reply = await instances.InstanceHandlers(node).place({"model": "m", "engine": engine, "dry_run": True}, None)
-    assert (reply["item"].get("conversion_warning", "").partition(";")[0] or None) == expected
+    return reply["item"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "rows", "engine", "expected"),
+    [
+        (Type.Q6_K, 32, "mlx", None),
+        (Type.Q2_K, 8, "mlx", None),
+        (Type.Q2_K, 600, "llamacpp", None),
+        (Type.Q2_K, 600, "mlx", "the mlx engine requantizes 50% of the weights of m (Q2_K), which lowers its quality"),
+    ],
+)
+async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkeypatch, kind, rows, engine, expected):
+    tensors = {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K), Type.Q4_K)}
+    card, headers = read_gguf(
+        write_llama_gguf(tmp_path, tensors | {"output.weight": (random_blocks(kind, rows), kind)}), "m"
+    )
+    item = await plan_placement(monkeypatch, card, headers, engine)
+    assert (item.get("conversion_warning", "").partition(";")[0] or None) == expected
+
+
+@pytest.mark.parametrize(
+    ("engine", "has_kernels", "has_note"), [("auto", True, True), ("auto", False, False), ("llamacpp", True, False)]
+)
+async def test_placement_says_if_a_projector_costs_the_faster_engine(
+    tmp_path, monkeypatch, engine, has_kernels, has_note
+):
+    tensors = dict.fromkeys(("token_embd.weight", "blk.0.ffn_up.weight"), (random_blocks(Type.Q4_K, 512), Type.Q4_K))
+    card, headers = read_gguf(write_llama_gguf(tmp_path, tensors), "m")
+    facts = {"backends": ("mlx_cpu", "llamacpp_cpu"), "fast_kernels": True, "gguf_kernels": has_kernels}
+    item = await plan_placement(monkeypatch, add_projector(card, 1), headers, engine, **facts)
+    assert (item["engine"], "--engine mlx" in item.get("format_note", "")) == ("llamacpp", has_note)
 
 
 @pytest.mark.parametrize("pre_tokenizer", ["llama3", "llama-v3", "falcon3", "pixtral"])
