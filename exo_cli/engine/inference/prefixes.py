@@ -1,5 +1,6 @@
 """A cached token sequence, and how much of it a later prompt can reuse on either engine."""
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -40,11 +41,12 @@ class PrefixEntry:
 
         It must be rewindable, be at least as long, and share `old`'s prompt, checkpoints and most of its tokens.
         """
-        n_shared = common_prefix_length(self.tokens, old.tokens)
         min_shared = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, SUPERSEDED_FRACTION * len(old.tokens))
         min_shared = max((min_shared, *old.checkpoints))  # Another conversation may differ only in its last words.
         can_rewind = self.is_trimmable or bool(self.checkpoints)
-        return can_rewind and n_shared >= min_shared and len(self.tokens) >= len(old.tokens)
+        if not can_rewind or len(self.tokens) < len(old.tokens):
+            return False
+        return shares_prefix(self.tokens, old.tokens, math.ceil(min_shared))
 
 
 def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:
@@ -60,6 +62,13 @@ def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Call
         if not positions or is_affordable(positions):
             return positions
         interval *= 2
+
+
+def shares_prefix(left: list[int], right: list[int], length: int) -> bool:
+    """Return whether two sequences start with the same `length` tokens. This is quick if the last of those differ."""
+    if min(len(left), len(right)) < length:
+        return False
+    return length == 0 or (left[length - 1] == right[length - 1] and left[:length] == right[:length])
 
 
 def common_prefix_length(left: Sequence[int], right: Sequence[int]) -> int:

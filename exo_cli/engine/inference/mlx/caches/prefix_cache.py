@@ -10,7 +10,13 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
-from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, SUPERSEDED_FRACTION, PrefixEntry, common_prefix_length
+from exo_cli.engine.inference.prefixes import (
+    MIN_PREFIX_TOKENS,
+    SUPERSEDED_FRACTION,
+    PrefixEntry,
+    common_prefix_length,
+    shares_prefix,
+)
 
 _TRIM_DIVISOR = 8
 
@@ -37,8 +43,8 @@ class PrefixIndex:
         best_id = 0
         longest = MIN_PREFIX_TOKENS - 1
         for cache_id, entry in self.entries.items():
-            if entry.tokens[longest : longest + 1] != tokens[longest : longest + 1]:
-                continue  # A fast check: to beat `longest`, an entry must match at that position.
+            if not shares_prefix(entry.tokens, tokens, longest + 1):
+                continue
             shared_length = min(common_prefix_length(entry.tokens, tokens), len(tokens) - 1)
             length = entry.usable_length(shared_length)
             if length > longest:
