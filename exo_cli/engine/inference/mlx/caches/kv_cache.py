@@ -84,11 +84,20 @@ def _compact_windows(cache: PromptCache) -> None:
 
 @dataclass(slots=True)
 class _BatchCache:
-    """A batched KV cache with `count` rows."""
+    """A batched KV cache. `rows` has the index in `cache` of each row that is still in the batch.
+
+    Removed rows stay in `cache` until it is next used. Filtering copies the whole batch, so rows that finish in the
+    same step share one copy.
+    """
 
     cache: PromptCache = field(default_factory=list)
-    count: int = 0
+    rows: list[int] = field(default_factory=list)
+    has_removed_rows: bool = False
     log: SnapshotLog = field(default_factory=SnapshotLog)
+
+    @classmethod
+    def create(cls, cache: PromptCache, n_rows: int) -> "_BatchCache":
+        return cls(cache, list(range(n_rows)))
 
 
 class KVCacheStore:
@@ -157,41 +166,43 @@ class KVCacheStore:
         return self._detached[cache_id]
 
     def batch_cache(self, batch: int) -> PromptCache:
-        return self._batches[batch].cache
+        """Return a batch's cache, first filtering out any rows that have been removed."""
+        source = self._batches[batch]
+        if source.has_removed_rows:
+            for layer_cache in source.cache:
+                layer_cache.filter(source.rows)
+            self._batches[batch] = _BatchCache.create(source.cache, len(source.rows))
+        return source.cache
 
     def batch_size(self, batch: int) -> int:
-        return self._batches[batch].count
+        return len(self._batches[batch].rows)
 
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
         """Move the `count` rows of a detached cache to the end of a batch."""
         incoming = self.get(cache_id)
-        target = self._batches[batch]
+        n_rows = self.batch_size(batch)
         del self._detached[cache_id]
-        if target.count == 0:
-            # An unbatched cache decodes faster than a batch of one.
-            target.cache = incoming
+        if n_rows == 0:
+            cache = incoming  # An unbatched cache decodes faster than a batch of one.
         else:
-            target.cache = _to_batch_cache(target.cache, target.count)
-            for layer_cache, new in zip(target.cache, _to_batch_cache(incoming, count), strict=True):
+            cache = _to_batch_cache(self.batch_cache(batch), n_rows)
+            for layer_cache, new in zip(cache, _to_batch_cache(incoming, count), strict=True):
                 layer_cache.extend(new)
-        target.count += count
-        target.log = SnapshotLog()
+        self._batches[batch] = _BatchCache.create(cache, n_rows + count)
 
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Remove a row from a batch and store it under `cache_id`, or discard it if that is 0."""
         source = self._batches[batch]
+        removed = source.rows[row]
+        remaining = [index for index in source.rows if index != removed]
         if cache_id:
-            self._detached[cache_id] = source.cache if source.count == 1 else _extract_row(source.cache, row)
-        remaining = [index for index in range(source.count) if index != row]
+            self._detached[cache_id] = _extract_row(source.cache, removed) if remaining else source.cache
         if len(remaining) > 1:
-            for layer_cache in source.cache:
-                layer_cache.filter(remaining)
+            self._batches[batch] = _BatchCache(source.cache, remaining, has_removed_rows=True)
         elif remaining:  # The last row becomes an unbatched cache, which decodes faster.
-            source.cache = _extract_row(source.cache, remaining[0])
+            self._batches[batch] = _BatchCache.create(_extract_row(source.cache, remaining[0]), 1)
         else:
-            source.cache = []
-        source.count = len(remaining)
-        source.log = SnapshotLog()
+            del self._batches[batch]
 
     def prepare_decode(self, batch: int, length: int, n_tentative: int) -> None:
         """Take the snapshots that a rollback needs, before a pass of `length` positions.

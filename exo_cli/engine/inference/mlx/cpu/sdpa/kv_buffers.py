@@ -152,7 +152,12 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
 
 
 def _round_up_capacity(n_positions: int) -> int:
-    return n_positions + -n_positions % CACHE_GROWTH_TOKENS
+    """Round up to a power of two, and beyond `CACHE_GROWTH_TOKENS` to a multiple of that.
+
+    A batch is copied with all its spare room whenever a request joins or leaves it, so short rows get little.
+    """
+    step = min(CACHE_GROWTH_TOKENS, 1 << (n_positions - 1).bit_length())
+    return n_positions + -n_positions % step
 
 
 def _reallocate(
