@@ -126,7 +126,9 @@ def measure_row(
 
 
 def build_llamacpp(program: str = "llama-batched-bench") -> Path:
-    """Build a llama.cpp program for this CPU, unless that has been done, and return its path."""
+    """Return a llama.cpp program from the build in `LLAMACPP_PREFIX`, or else build it for this CPU, once."""
+    if prefix := os.environ.get("LLAMACPP_PREFIX"):
+        return Path(prefix, "bin", program).resolve()
     script = Path(__file__).parent.parent / "tools" / "llamacpp-native.sh"
     return Path(subprocess.check_output(["sh", script, program], text=True).strip(), program)
 

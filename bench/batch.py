@@ -1,4 +1,4 @@
-"""`exo batch` against llama.cpp's server on the same GGUF file, and a chat's first token during a job.
+"""`exo batch` against a native `llama-server` on the same GGUF file, and a chat's first token during a job.
 
 BATCH_CASES selects among rate, mlx and llamacpp. BENCH_ROUNDS sets the rounds of the first.
 """
@@ -14,8 +14,10 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from bench.architectures import build_llamacpp
+from bench.gguf_models import start_peer
 from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import Server, exo_server, llamacpp_server
+from bench.servers import Server, exo_server
 from bench.throughput import WORDS, make_prompt
 from exo_cli.engine.core.fair_share import MLX_SEATS
 from exo_cli.engine.inference.mlx.generation.scheduler import INTERLEAVED_CHUNK_TOKENS
@@ -84,13 +86,13 @@ def measure_client_rate(url: str, notes: Sequence[str], n_threads: int) -> float
     return len(notes) / (time.perf_counter() - start)
 
 
-def compare_rates(exo: Server, baseline: Server) -> Iterator[Measurement]:
+def compare_rates(exo: Server, baseline_url: str) -> Iterator[Measurement]:
     rates, baseline_rates = list[float](), list[float]()
     measure_batch_rate(exo, make_notes("warmup", MLX_SEATS))
-    measure_client_rate(baseline.url, make_notes("warmup", MLX_SEATS), MLX_SEATS)
+    measure_client_rate(baseline_url, make_notes("warmup", MLX_SEATS), MLX_SEATS)
     for index in range(int(os.environ.get("BENCH_ROUNDS", "3"))):
         rates.append(measure_batch_rate(exo, make_notes(index, N_ROWS)))
-        baseline_rates.append(measure_client_rate(baseline.url, make_notes(index, N_ROWS), 2 * MLX_SEATS))
+        baseline_rates.append(measure_client_rate(baseline_url, make_notes(index, N_ROWS), 2 * MLX_SEATS))
     ratio, spread = median_ratio(rates, baseline_rates), relative_spread(baseline_rates)
     yield Measurement("exo batch / llama-server", ratio, 1.5, spread=spread)
     yield Measurement("  exo batch", statistics.median(rates), unit="rows/s")
@@ -137,8 +139,8 @@ def run() -> Iterator[Measurement]:
     if {"rate", "mlx"} & {*cases}:
         with exo_server(gguf) as exo:
             if "rate" in cases:
-                with llamacpp_server(gguf, n_slots=MLX_SEATS) as baseline:
-                    yield from compare_rates(exo, baseline)
+                with start_peer(build_llamacpp("llama-server"), gguf, "-np", MLX_SEATS) as (url, _):
+                    yield from compare_rates(exo, url)
             if "mlx" in cases:
                 yield measure_overtaking("mlx", exo)
                 yield from measure_first_token("mlx", exo)

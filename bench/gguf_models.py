@@ -76,10 +76,10 @@ def place(node: Node, url: str, file: Path) -> Iterator[Endpoint]:
 
 
 @contextmanager
-def start_peer(program: Path, file: Path) -> Iterator[Endpoint]:
+def start_peer(program: Path, file: Path, *extra_options: object) -> Iterator[Endpoint]:
     port, threads = free_port(), usable_cpu_count()
     url, options = f"http://127.0.0.1:{port}", ["--host", "127.0.0.1", "--port", port, "-c", 8192, "-t", threads]
-    command, output = list(map(str, [program, "-m", file, *options])), subprocess.DEVNULL
+    command, output = list(map(str, [program, "-m", file, *options, *extra_options])), subprocess.DEVNULL
     with (
         tempfile.TemporaryDirectory() as logs,
         subprocess.Popen(command, cwd=logs, stdout=output, stderr=output) as peer,

@@ -21,12 +21,12 @@ from pathlib import Path
 
 import psutil
 
+from bench.architectures import build_llamacpp
 from bench.gguf_models import GRANITE_SIZES
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from tests.e2e.cluster import filter_by_argument, wait_until
-from tests.engine.inference.llamacpp_env import find_program
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
 from tests.support.ports import free_port
@@ -122,8 +122,7 @@ def measure(model: Path, program: Path, n_rounds: int) -> Iterator[Measurement]:
 
 
 def run() -> Iterator[Measurement]:
-    program = find_program("llama-server")
-    assert program, "needs make llama-server, or llama-server on PATH"
+    program = build_llamacpp("llama-server")
     cache, file = ModelCache(Path("build/test-models").resolve()), os.environ.get("BENCH_GGUF")
     for model in [Path(file).absolute()] if file else (cache.gguf(size, "Q4_K_M") for size in GRANITE_SIZES):
         yield from measure(model, program, int(os.environ.get("BENCH_ROUNDS", "3")))

@@ -67,7 +67,7 @@ def streams(ask: Chat, rng: random.Random) -> float:
 
 COMPARISONS: dict[Setup, dict[str, list[tuple[str, Workload, float | None]]]] = {
     Setup("LAN"): {
-        "lookup": [("edit", answer(EDIT, 72), 1.4), ("long edit", answer(LONG_EDIT, 160), 1.4)],
+        "lookup": [("edit", answer(EDIT, 72), 1.4), ("long edit", answer(LONG_EDIT, 160), 1.5)],
         "none": [("prefill 256", prefill, 1.6), ("decode", answer(EDIT, 24), 0.89), ("8 streams", streams, None)],
     },
     Setup("20 ms", one_way_seconds=0.01): {
