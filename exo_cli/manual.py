@@ -243,8 +243,7 @@ def _format_literal(value: object, indent: str) -> str:
 def _build_completion_node(command: Any, context: Any) -> dict[str, Any]:
     """Build the completion entry of a command: its help, subcommands, options and arguments."""
     option_entries = dict[str, tuple[str, CompletionKind]]()
-    command_name = context.command_path.partition(" ")[2]
-    field_choices = [*get_command_fields(command_name), "help"]
+    field_choices = [*get_command_fields(_command_name(context)), "help"]  # `--fields help` lists the fields.
     for option in visible_options(command, context):
         kind = field_choices if option.name == "fields" else _completion_kind(option, context)
         for flag in _option_flags(option, long_last=False):
@@ -265,6 +264,11 @@ def _build_completion_node(command: Any, context: Any) -> dict[str, Any]:
     }
 
 
+def _command_name(context: Any) -> str:
+    """Return a command's path without the leading `exo`, such as `models pull`."""
+    return str(context.command_path.partition(" ")[2])
+
+
 def _option_flags(option: Any, *, long_last: bool) -> list[str]:
     """Return an option's flags with the long ones last or first. typer's own order for --help is not stable."""
     return sorted((*option.opts, *option.secondary_opts), key=lambda flag: flag.startswith("--") is long_last)
@@ -282,11 +286,10 @@ def _completion_kind(parameter: Any, context: Any) -> CompletionKind:
         or _KINDS_BY_FLAG.get(parameter.opts[0])
         or COMPLETION_KINDS.get(parameter.metavar or "", kind_from_type)
     )
-    if isinstance(kind, str):
-        command_name = context.command_path.partition(" ")[2]
-        narrower_kinds = _NARROWER_KINDS.get(command_name, {})
-        return narrower_kinds.get(kind, kind)
-    return kind
+    if not isinstance(kind, str):  # Fixed choices are the same for every command.
+        return kind
+    narrower_kinds = _NARROWER_KINDS.get(_command_name(context), {})
+    return narrower_kinds.get(kind, kind)
 
 
 # -- man pages --------------------------------------------------------------------------------------------------------
@@ -415,7 +418,8 @@ def render_generated_files() -> dict[str, str]:
     schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.render_schema_files().items()}
     scripting_header = f'.TH EXO\\-SCRIPTING 7 {_page_date()} "exo {__version__}" "exo Manual"'
     scripting_page = markdown_to_man(SCRIPTING_GUIDE.read_text(encoding="utf-8"), "exo-scripting", scripting_header)
-    setting_keys = [key for key, _ in config_options(_build_completion_node(*build_root_command()))]
+    command_tree = _build_completion_node(*build_root_command())
+    setting_keys = [key for key, _ in config_options(command_tree)]
     command_pages = render_command_pages()
     topic_pages = {f"man/{page.parent.name}/{page.name}": page.read_text(encoding="utf-8") for page in TOPIC_PAGES}
     return {
@@ -440,12 +444,8 @@ def validate_exit_code_page() -> list[str]:
     ]
 
 
-def main(argv: list[str]) -> int:
-    """Update the generated files (`write`) or report the outdated ones (`check`), and return the exit code."""
-    if argv not in (["write"], ["check"]):
-        sys.stderr.write("usage: python -m exo_cli.manual write|check\n")
-        return 2
-    expected = render_generated_files()
+def _find_outdated_files(expected: dict[str, str]) -> tuple[list[str], list[str]]:
+    """Return the paths that are missing or differ from their `expected` text, and those no longer generated."""
     generated_globs = ("man/man1/*.1", "exo_cli/schemas/*.json", "docs/reference/commands/*.md")
     present = {str(path.relative_to(REPO_ROOT)) for pattern in generated_globs for path in REPO_ROOT.glob(pattern)}
     stale = []
@@ -453,7 +453,16 @@ def main(argv: list[str]) -> int:
         file = REPO_ROOT / path
         if not file.is_file() or file.read_text(encoding="utf-8") != text:
             stale.append(path)
-    obsolete = sorted(present - expected.keys())
+    return stale, sorted(present - expected.keys())
+
+
+def main(argv: list[str]) -> int:
+    """Update the generated files (`write`) or report the outdated ones (`check`), and return the exit code."""
+    if argv not in (["write"], ["check"]):
+        sys.stderr.write("usage: python -m exo_cli.manual write|check\n")
+        return 2
+    expected = render_generated_files()
+    stale, obsolete = _find_outdated_files(expected)
     exit_code_errors = validate_exit_code_page()
     sys.stderr.writelines(f"{error}\n" for error in exit_code_errors)
     if argv == ["check"]:

@@ -97,19 +97,23 @@ class ChangeApplier:
         self._pending_deletes = [change for change in plan.changes if change.action == "deleted"]
 
         for change in self._desired:
-            if change.instance_id is None:  # a new instance
-                instance = self._place_or_free_memory(change)
-                change.instance_id = instance["instance_id"]
-                plan.placement_ids[change.instance_id] = instance.get("placement_id", change.instance_id)
-                self._starting_ids.append(change.instance_id)
-            elif change.to_node_request:  # an existing instance with a new keep-alive
-                params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
-                self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
+            self._create_or_update(change)
             self._report_change(change)
 
         self._wait_until_ready([str(change.instance_id) for change in self._desired])
         self._delete(self._pending_deletes)
         return self._list_reported_changes()
+
+    def _create_or_update(self, change: InstanceChange) -> None:
+        if change.instance_id is None:  # a new instance
+            instance = self._place_or_free_memory(change)
+            change.instance_id = instance["instance_id"]
+            # Later requests send these IDs as their precondition, which must include this run's own changes.
+            self._plan.placement_ids[change.instance_id] = instance.get("placement_id", change.instance_id)
+            self._starting_ids.append(change.instance_id)
+        elif change.to_node_request:  # an existing instance with a new keep-alive
+            params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
+            self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
 
     def _list_reported_changes(self) -> list[InstanceChange]:
         """Return the changes of earlier plans to instances that the last plan omits, then the last plan's changes."""
@@ -129,17 +133,16 @@ class ChangeApplier:
         try:
             return self._place(change)
         except InfeasibleError:  # The cluster has changed since the plan.
-            if not self._pending_deletes or not self._free_memory(change):
+            has_freed_memory = self._pending_deletes and self._free_memory(change)
+            if not has_freed_memory:
                 raise
         return self._place(change)
 
     def _free_memory(self, change: InstanceChange) -> bool:
-        """Delete the instances whose memory `change` needs, and return whether there were any.
-
-        First wait until the earlier creations are ready, and check that the remaining ones still fit.
-        """
+        """Once earlier creations are ready, delete the instances whose memory `change` needs. Return False if none."""
         self._wait_until_ready(self._starting_ids)
         self._starting_ids = []
+        # This recomputes `change.delete_first`, and raises if the remaining creations no longer fit.
         schedule_deletions(self._client, [*self._desired, *self._pending_deletes], self._plan.precondition)
         self._delete(change.delete_first)
         return bool(change.delete_first)

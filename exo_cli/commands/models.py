@@ -114,12 +114,12 @@ def add(
     host = Host.of(ctx)
     if file is not None and modelfile is not None:
         raise UsageError("--file cannot be used with --modelfile", "exo models add --help")
-    parsed_modelfile = Modelfile("") if modelfile is None else load_modelfile(modelfile, host.console.info)
-    if file is None:
-        params = dict(parsed_modelfile.params)
-    else:
-        document = load_json(file, "--file", _EXPORT_HINT)
-        params = _parse_preset_document(document)
+    parsed_modelfile = Modelfile(file="")  # Without --modelfile, it sets no parameters.
+    if modelfile is not None:
+        parsed_modelfile = load_modelfile(modelfile, warn=host.console.info)
+    params = dict(parsed_modelfile.params)
+    if file is not None:
+        params = _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
 
     # Command-line options override the values from either file.
     overrides = {
@@ -134,7 +134,8 @@ def add(
     if sampling := build_sampling_params(ctx.params):
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
 
-    for key, option in (("name", "NAME"), ("from", "--from")):
+    required_options = {"name": "NAME", "from": "--from"}
+    for key, option in required_options.items():
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
     with parsed_modelfile.locate_errors(params):
@@ -235,12 +236,14 @@ def list_models(
 ) -> None:
     """List the models on a machine (same as exo models)."""
     host = Host.of(ctx)
-    sort = sort or (ctx.parent.params.get("sort") if ctx.parent else None)  # as in `exo models --sort size list`
+    if not sort and ctx.parent:  # The option may precede the subcommand: `exo models --sort size list`.
+        sort = ctx.parent.params.get("sort")
     if not cluster:
         _print_models(host, sort, prefix, cache=cache)
         return
     reply = host.call(rpc.cluster_models(), deadline_seconds=60)
-    reply["items"] = _hide_conversions(host, _select_models(reply["items"], sort, prefix), cache=cache)
+    items = _select_models(reply["items"], sort, prefix)
+    reply["items"] = _hide_conversions(host, items, cache=cache)
     host.show_list(views.NODE_MODEL, reply, "no models")
     for unresponsive_node in reply.get("silent") or ():
         host.console.info(f"no response from {unresponsive_node}")
@@ -352,26 +355,28 @@ def _for_each_model(
     """
     host = Host.of(ctx)
     errors = list[ExoError]()
-    results: rpc.ListResult[rpc.Model] = {"revision": None, "items": []}
+    json_list: rpc.ListResult[rpc.Model] = {"revision": None, "items": []}
     prints_json_list = len(names) > 1 and host.format is Format.JSON
-    for name in dict.fromkeys(map(normalize_model_name, names)):
+    unique_names = dict.fromkeys(map(normalize_model_name, names))
+    for name in unique_names:
         try:
             reply = action(name)
         except ExoError as error:
-            if suggestions := cast("list[str]", error.details.get("suggestions")):
-                error.hints = tuple(f"exo models {ctx.info_name} {quote(suggestion)}" for suggestion in suggestions)
+            if similar_names := cast("list[str]", error.details.get("suggestions")):  # Offer this command for each.
+                error.hints = tuple(f"exo models {ctx.info_name} {quote(similar)}" for similar in similar_names)
             if len(names) == 1:
                 raise
             errors.append(error)
             continue
         if prints_json_list:
-            results = {"revision": reply.get("revision"), "items": [*results["items"], reply["item"]]}
+            json_list["revision"] = reply.get("revision")
+            json_list["items"].append(reply["item"])
         elif field:
             host.show_field(views.MODEL, reply, field)
         else:
             host.show_item(views.MODEL, reply)
     if prints_json_list:
-        host.show_list(views.MODEL, results)
+        host.show_list(views.MODEL, json_list)
     if errors:
         host.fail_all(errors)
 
@@ -415,11 +420,13 @@ def search(
     reply = call_model_rpc(host, rpc.search_models(words=query))
     shown_ids = {item["model"] for item in previewed}
     reply["items"] = [item for item in reply["items"] if item["model"] not in shown_ids]
-    # A note says why the results are incomplete, in which case "no more on Hugging Face" would be untrue.
-    if reply["items"] or not (previewed and reply.get("note")):
-        host.show_list(views.MODEL_SEARCH_RESULT, reply, "no more on Hugging Face" if previewed else "no models found")
-    if reply.get("note"):
-        host.console.info(str(reply["note"]))
+    incomplete_note = reply.get("note")  # Why results may be missing, if so.
+    if not previewed:
+        host.show_list(views.MODEL_SEARCH_RESULT, reply, "no models found")
+    elif reply["items"] or not incomplete_note:  # An incomplete search must not claim that there are no more.
+        host.show_list(views.MODEL_SEARCH_RESULT, reply, "no more on Hugging Face")
+    if incomplete_note:
+        host.console.info(str(incomplete_note))
 
 
 @app.command()
@@ -447,17 +454,19 @@ def fit(
     for one request, from a node's measured speed or else its memory bandwidth.
     """
     host = Host.of(ctx)
-    if recommended and (list_all or words):
-        raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
     is_terminal_table = host.console.on_terminal and host.format is Format.TABLE and not host.fields
-    wants_list = list_all or bool(words)
-    if recommended or (is_terminal_table and not wants_list):
+    if list_all or words:
+        if recommended:
+            raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
+        _print_fits(host, words or (), as_summary=is_terminal_table and not list_all)
+        return
+
+    if recommended or is_terminal_table:
         was_printed = _print_recommendations(host, as_summary=is_terminal_table, is_required=recommended)
         if was_printed:
             return
-    shows_best_matches = is_terminal_table and bool(words) and not list_all
-    _print_fits(host, words or (), as_summary=shows_best_matches)
-    if host.format is Format.PLAIN and not wants_list:
+    _print_fits(host, words=(), as_summary=False)
+    if host.format is Format.PLAIN:
         host.console.info("for recommendations: exo models fit --recommended")
 
 
@@ -506,24 +515,31 @@ def _print_recommendations(host: Host, *, as_summary: bool, is_required: bool) -
     try:
         reply = call_model_rpc(host, rpc.recommend_models())
     except UsageError as error:
-        if is_required or not error.message.startswith("unknown method"):
+        is_old_node = error.message.startswith("unknown method")
+        if is_required or not is_old_node:
             raise
         host.console.info("the running node is too old to recommend models")
         return False
-    if not (reply["items"] or is_required):
+    if not reply["items"] and not is_required:
         return False
+
     notes = reply.get("note", "").splitlines()
-    if not as_summary:
+    if as_summary:
+        _print_recommendation_summary(host, reply["items"], notes)
+    else:
         host.show_list(recommendations.RECOMMENDATION, reply, "no recommended model fits")
         for note in notes:
             host.console.info(note)
-        return True
-    for line in recommendations.format_recommendations(reply["items"]):
+    return True
+
+
+def _print_recommendation_summary(host: Host, items: list[rpc.Recommendation], notes: list[str]) -> None:
+    for line in recommendations.format_recommendations(items):
         host.console.prose(line)
     for note in notes:
-        host.console.prose(sanitize(f"{note[:1].upper()}{note[1:]}."))
+        sentence = f"{note[:1].upper()}{note[1:]}."
+        host.console.prose(sanitize(sentence))
     host.console.prose("Speeds are rough estimates. To list every model that fits: exo models fit --all")
-    return True
 
 
 @app.command("import")

@@ -4,9 +4,11 @@ from collections.abc import Callable, Iterator
 
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.placement.device_budgets import device_items
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_text import describe_device, describe_reservations
 from exo_cli.engine.core.protocol.instance_json import runner_items
 from exo_cli.engine.core.replay.cursor import CursorView
+from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.replay import format_event_row, format_finding
@@ -77,11 +79,7 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
             listed_instances.add(instance_id)
             yield format_line(instance_id, f"instance {instance_id} of {runner['model']}")
         runner_id = str(runner["runner_id"])
-        since = f" since record {state.runners[runner_id].since_index}" if runner_id in state.runners else ""
-        error = f": {runner['error']}" if runner["error"] else ""
-        location = f" on {runner['node_id']}" if runner["node_id"] else " (orphaned)"
-        status = runner["status"] or "not started"
-        yield format_line(runner_id, f"  runner {runner_id}{location}: {status}{since}{error}")
+        yield format_line(runner_id, f"  {_describe_runner(runner, state)}")
         if reservations := runner.get("reservations"):
             yield format_line(runner_id, f"    {describe_reservations(reservations)}")
 
@@ -94,3 +92,12 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
     for task_id, task in state.tasks.items():
         if task.task_status in ACTIVE_TASK_STATUSES:
             yield format_line(task_id, f"{task.type} {task_id} of {task.instance_id}: {task.task_status}")
+
+
+def _describe_runner(runner: rpc.Runner, state: State) -> str:
+    runner_id = str(runner["runner_id"])
+    location = f" on {runner['node_id']}" if runner["node_id"] else " (orphaned)"
+    status = runner["status"] or "not started"
+    since = f" since record {state.runners[runner_id].since_index}" if runner_id in state.runners else ""
+    error = f": {runner['error']}" if runner["error"] else ""
+    return f"runner {runner_id}{location}: {status}{since}{error}"

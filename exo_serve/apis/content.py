@@ -81,7 +81,8 @@ def convert_image(source: object, fallback: Fallback) -> Parts:
     becomes a note ("placeholder").
     """
     if fallback == "skip":
-        return _non_empty_texts(_replace_unsupported("image", fallback))
+        warn_ignored("content of type", "image")
+        return []
     if isinstance(source, str) and (match := _INLINE_IMAGE.fullmatch(source)):
         return [InlineImage(match[1], optional=fallback != "reject")]
     if fallback == "reject":
@@ -119,6 +120,7 @@ def _convert_json_part(part: Any, fallback: Fallback) -> Parts:
     """Convert the JSON of a content part in any API, or a list of parts, to texts and images."""
     match part:
         case {"type": "image_url" | "input_image" | "image"}:
+            # OpenAI's APIs put the image under `image_url`, and Anthropic's under `source`.
             source = part.get("image_url") or part.get("source") or part
             if isinstance(source, dict):
                 source = source.get("url") or source.get("data")
@@ -130,7 +132,7 @@ def _convert_json_part(part: Any, fallback: Fallback) -> Parts:
         case {"type": "search_result", "content": body}:
             return _non_empty_texts(part.get("title"), part.get("source")) + _convert_json_part(body, fallback)
         case {"file": {"file_data": str(url)}} | {"file_data": str(url)} if decoded := _decode_text_file(url):
-            return [decoded]
+            return [decoded]  # A file that is not text falls through, to be treated as unsupported.
         case str(text) | {"text": str(text)} | {"refusal": str(text)} | {"tool_name": str(text)}:
             return _non_empty_texts(text)
         case list():

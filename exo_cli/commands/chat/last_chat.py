@@ -106,28 +106,36 @@ def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_o
         raise NotFoundError("--continue: no conversation is saved; only those at a terminal are", "exo chat") from None
     fields, messages = load_saved_chat(path, host.console.info, "--continue", ("model", "settings"))
 
-    own_system_prompt = conversation.system_prompt  # Loading the saved messages replaces it.
+    configured_prompt = conversation.system_prompt  # Read it first: it is part of the messages that are replaced.
     conversation.messages = messages
     conversation.unanswered_prompt = None
+    # The configured system prompt applies if it was typed, or if the saved messages have none.
     is_system_typed = "system" in typed_options or "system_file" in typed_options
-    if own_system_prompt and (is_system_typed or not conversation.system_prompt):
-        conversation.set_system_prompt(own_system_prompt)
+    if configured_prompt and (is_system_typed or not conversation.system_prompt):
+        conversation.set_system_prompt(configured_prompt)
 
     model = fields.get("model")
     if isinstance(model, str) and "model" not in typed_options:
         conversation.model = conversation.requested_model = model
     settings = fields.get("settings")
-    if not isinstance(settings, dict):
-        settings = {}
-    for key, value in settings.items():
-        is_overridden = key in typed_options or _CONFLICTING_OPTIONS.get(key) in typed_options
-        is_valid = isinstance(value, _SETTING_TYPES.get(key, ()))  # False for an unknown key
-        if not is_valid:
+    if isinstance(settings, dict):
+        for key in _restore_settings(conversation, settings, typed_options):
             host.console.info(f"warning: {path}: ignoring the setting {key!a:.40}")
-        elif not is_overridden:
-            _restore_setting(conversation, key, value)
     for line in _format_recap(conversation, age_seconds):
         host.console.info(line)
+
+
+def _restore_settings(conversation: Conversation, settings: JsonObject, typed_options: Collection[str]) -> list[str]:
+    """Apply the saved settings that no typed option overrides. Return the keys that are unknown or mistyped."""
+    invalid_keys = []
+    for key, value in settings.items():
+        if key not in _SETTING_TYPES or not isinstance(value, _SETTING_TYPES[key]):
+            invalid_keys.append(key)
+            continue
+        is_overridden = key in typed_options or _CONFLICTING_OPTIONS.get(key) in typed_options
+        if not is_overridden:
+            _restore_setting(conversation, key, value)
+    return invalid_keys
 
 
 def _restore_setting(conversation: Conversation, key: str, value: Any) -> None:

@@ -5,26 +5,14 @@ from typing import Annotated, Any
 
 import typer
 
-from exo_cli.api import (
-    Client,
-    ConflictError,
-    EndpointOption,
-    Host,
-    UsageError,
-)
+from exo_cli.api import Client, ConflictError, EndpointOption, Host, UsageError
 from exo_cli.commands.node.options import collect_typed_options, parse_node_options, suggest_restart
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.commands.node.service import find_service
 from exo_cli.commands.node.start import start_detached
 from exo_cli.config.settings import get_settings
-from exo_cli.engine.client.daemon import (
-    connect_if_running,
-    stop_node,
-    wait_for_restart,
-)
-from exo_cli.engine.client.service import (
-    LaunchDaemonService,
-)
+from exo_cli.engine.client.daemon import connect_if_running, stop_node, wait_for_restart
+from exo_cli.engine.client.service import LaunchDaemonService
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
@@ -62,22 +50,11 @@ def restart(
     cli_options = collect_typed_options(ctx)
     reset = ctx.params["reset"]
     node_selector = node and node.removeprefix("node/")
-    is_local = host.selected_endpoint is None
-    is_local_by_default = is_local and node_selector is None
-
-    # Reject invalid option changes before anything is stopped.
-    with suggest_restart(has_other_options=bool(cli_options)):
-        parse_node_options(ctx.params)
-    _warn_about_ignored_settings(ctx)
-    if node_selector is not None and (cli_options or reset):
-        _check_is_own_node(host, node_selector, cli_options, reset=reset)
-    changes_remembered_options = reset or without_one_offs(cli_options)
-    if is_local and changes_remembered_options:
-        _check_no_service(host, cli_options, reset=reset)
-        _check_server(host, cli_options, reset=reset)
+    _check_options(ctx, node_selector, cli_options, reset=reset)  # before anything is stopped
 
     # Ask the node to restart itself, or start it if it is the local node and is stopped.
-    client = connect_if_running() if is_local_by_default else host.connect()
+    is_default_node = host.selected_endpoint is None and node_selector is None
+    client = connect_if_running() if is_default_node else host.connect()
     if client is None:
         _start_stopped_node(ctx, _merge_with_remembered(host, cli_options, reset=reset))
         return
@@ -85,19 +62,39 @@ def restart(
         try:
             target = _request_restart(client, node_selector, cli_options, reset=reset)
         except UsageError as error:
-            is_older_local_node = is_local_by_default and error.message.startswith("unknown method")
+            is_older_local_node = is_default_node and error.message.startswith("unknown method")
             if not is_older_local_node:
                 raise
             _replace_older_node(ctx, client, cli_options, reset=reset)
             return
-        is_connected = target["node_id"] == client.hello.get("node_id")  # The node that we talk to is restarting.
+        is_connected_node = target["node_id"] == client.hello.get("node_id")
+    _wait_and_report(host, target, timeout, is_connected_node=is_connected_node)
 
+
+def _check_options(ctx: typer.Context, node_selector: str | None, cli_options: JsonObject, *, reset: bool) -> None:
+    """Raise ExoError if the options are invalid, or cannot be applied to the selected node."""
+    host = Host.of(ctx)
+    with suggest_restart(has_other_options=bool(cli_options)):
+        parse_node_options(ctx.params)  # raises if one is invalid
+    _warn_about_ignored_settings(ctx)
+    if node_selector is not None and (cli_options or reset):
+        _check_is_own_node(host, node_selector, cli_options, reset=reset)
+    is_local = host.selected_endpoint is None
+    changes_remembered_options = reset or without_one_offs(cli_options)
+    if is_local and changes_remembered_options:
+        _check_no_service(host, cli_options, reset=reset)
+        _check_server(host, cli_options, reset=reset)
+
+
+def _wait_and_report(host: Host, target: rpc.Restarting, timeout: float, *, is_connected_node: bool) -> None:
+    """Wait until `target` rejoins. `is_connected_node` means that it is the node that this command talks to."""
+    is_local = is_connected_node and host.selected_endpoint is None
     host.console.progress(f"restarting the node, pid {target['pid']}")
-    mismatch = wait_for_restart(host.endpoint, target, timeout, host.console.info, is_local=is_local and is_connected)
+    mismatch = wait_for_restart(host.endpoint, target, timeout, warn=host.console.info, is_local=is_local)
     host.console.end_progress()
     if mismatch:
         host.console.info(f"warning: {sanitize(mismatch)}; it rejoins once all nodes run the same version")
-    elif is_connected:
+    elif is_connected_node:
         _describe_restarted(host, host.call(rpc.node())["item"], is_local=is_local)
     host.console.data(f"restarted {sanitize(target['node_id'])}")
 
@@ -178,13 +175,13 @@ def _start_stopped_node(ctx: typer.Context, options: JsonObject) -> None:
             f"starting the node in the background; options: {sanitize(format_options(options)) or 'none'}"
         )
         parsed = parse_node_options(ctx.params | without_one_offs(options))
-        start_detached(host, parsed, ["--reset", *to_arguments(options)])
+        start_detached(host, parsed, ["--reset", *to_arguments(options)])  # `options` replace the remembered ones.
         return
     # A service cannot be given options that apply to one start only, such as --peer.
     if single_start_options := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
         hint = f"exo node restart && exo node restart {format_options(single_start_options)}"
         raise ConflictError(f"the service in {service.file} is stopped, and starts only with its own options", hint)
-    service.start(changed=True)
+    service.start(changed=True)  # This forces a start even if the service manager still has the job loaded.
     host.console.info(f"started the service defined in {service.file}")
 
 
@@ -202,7 +199,7 @@ def _replace_older_node(ctx: Any, client: Client, cli_options: JsonObject, *, re
         arguments = argv[argv.index("start") + 1 :]
     except (psutil.Error, ValueError):
         raise ConflictError("the node is too old to restart", "exo node stop && exo node start --detach") from None
-    if not reset:
+    if not reset:  # Parse the old arguments as `exo node start` would.
         start_command = ctx.parent.command.commands["start"]
         with start_command.make_context("start", arguments, parent=ctx.parent) as start_ctx:
             old_options = without_one_offs(collect_typed_options(start_ctx))

@@ -204,7 +204,7 @@ class State:
         clone.memory_limits = self.memory_limits
         for name in _DICT_FIELDS:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
-        clone.downloads = {node: dict(models) for node, models in self.downloads.items()}
+        clone.downloads = {node: dict(models) for node, models in self.downloads.items()}  # the only nested dicts
         return clone
 
     @property
@@ -221,17 +221,15 @@ class State:
         return not (self.nodes.keys() | set(self.voters)) - {node_id}
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
-        """Return a runner's instance, or None if it has none.
-
-        A runner ID normally starts with its instance's ID. All instances are searched only if that lookup neither finds
-        the runner nor names a deleted instance.
-        """
+        """Return a runner's instance, or None if it has none."""
         instance_id = instance_id_from_runner_id(runner_id)
         instance = self.instances.get(instance_id)
         if instance is not None and instance.shard_for_runner(runner_id):
             return instance
-        if instance is None and instance_id in self.past_instances:
+        was_deleted = instance is None and instance_id in self.past_instances
+        if was_deleted:
             return None
+        # A runner ID normally starts with its instance's ID. This one may not, so search all instances.
         return next((candidate for candidate in self.instances.values() if candidate.shard_for_runner(runner_id)), None)
 
     def shard_of_runner(self, runner_id: str) -> Shard | None:
@@ -324,7 +322,8 @@ def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:
     """Return whether every runner of an instance, other than `ignoring`, can accept requests."""
     for shard in instance.shards:
         runner = state.runners.get(shard.runner_id)
-        if shard.runner_id != ignoring and (runner is None or runner.status.type not in SERVING):
+        is_runner_serving = runner is not None and runner.status.type in SERVING
+        if not is_runner_serving and shard.runner_id != ignoring:
             return False
     return True
 
@@ -337,12 +336,12 @@ def load(dumped: object) -> State:
 def strip_unhashed_fields(value: object) -> object:
     """Recursively remove the fields that the hash ignores: timestamps, and the fields that older versions lack."""
     if isinstance(value, dict):
-        mapping = cast("dict[str, object]", value)
-        return {
-            key: strip_unhashed_fields(child)
-            for key, child in mapping.items()
-            if key not in _NOT_HASHED and (child or key not in _HASHED_IF_SET)
-        }
+        stripped = dict[str, object]()
+        for key, child in cast("dict[str, object]", value).items():
+            is_hashed = bool(child) if key in _HASHED_IF_SET else key not in _NOT_HASHED
+            if is_hashed:
+                stripped[key] = strip_unhashed_fields(child)
+        return stripped
     if isinstance(value, list):
         return [strip_unhashed_fields(child) for child in cast("list[object]", value)]
     return value

@@ -47,7 +47,8 @@ def resolve_item(
             break
     if not matches:
         raise NotFoundError(f"{kind} {query!a} not found", hint)
-    _require_unique(query, (str(item[identity or keys[0]]) for item in matches), kind, hint)
+    identity_key = identity or keys[0]
+    _require_unique(query, (str(item[identity_key]) for item in matches), kind, hint)
     return matches[0]
 
 
@@ -86,14 +87,15 @@ async def expand_alias(node: ModelHost, name: str) -> str:
         UsageError: the name abbreviates several models.
     """
     name = normalize_hub_name(name)
-    if name.startswith("/"):
+    if name.startswith("/"):  # A local path is not an alias.
         cards = (instance.served_card for instance in desired_instances(node.state))
-        paths = [Path(card.path) for card in cards if card.path]
-        return await trio.to_thread.run_sync(_normalize_path, name, paths)
+        placed_paths = [Path(card.path) for card in cards if card.path]
+        return await trio.to_thread.run_sync(_normalize_path, name, placed_paths)
     if name.endswith(":latest") and (preset := await find_preset(node, name)):
-        return preset.name
+        return preset.name  # The same name without Ollama's default tag.
     placed = {instance.served_card.model_id for instance in desired_instances(node.state)}
-    if not name or name in placed or name in node.state.instances or _is_catalog_name(name):
+    needs_no_expansion = not name or name in placed or name in node.state.instances or _is_catalog_name(name)
+    if needs_no_expansion:
         return name
     stored = set[str]()
     with suppress(OSError):  # An unreadable model directory must not keep the user from managing instances.
@@ -110,7 +112,8 @@ def _match_alias(name: str, placed: set[str], stored: set[str]) -> str:
     without_revisions = {model.partition("@")[0] for model in stored}
     if name in stored or name in without_revisions:
         return name
-    # A short name that was never downloaded must not hide a peer's model whose name differs only in case.
+    # `stored` lists every catalog name, downloaded or not. As an alias target, one could hide a peer's model whose name
+    # differs only in case, so leave them out.
     stored_ids = {model for model in stored if not _is_catalog_name(model)}
     for candidates in (placed, stored_ids):
         matches = sorted(candidate for candidate in candidates if is_model_alias(name, candidate))
@@ -143,19 +146,22 @@ async def resolve_model_name(node: ModelHost, name: str) -> str:
 
 async def resolve_model_source(node: ModelHost, name: str) -> str:
     """Return the name, preset or path under which the store finds the model that a name or instance ID refers to."""
-    name = await resolve_request_target(node, name)
-    instance = next((instance for instance in desired_instances(node.state) if serves_model(instance, name)), None)
+    target = await resolve_request_target(node, name)
+    instance = next((instance for instance in desired_instances(node.state) if serves_model(instance, target)), None)
     if instance is None:
-        return name
+        return target
     card = instance.served_card
-    if placement_status(node.state, name).latest_instance:  # The name is an instance or placement ID.
-        name = card.model_id
-    is_local = card.origin in {None, node.node_id}
-    if card.path and is_local and "/" not in name:  # A model placed by path may have no name in the store.
+    is_instance_id = placement_status(node.state, target).latest_instance is not None
+    model = card.model_id if is_instance_id else target
+
+    # A model that this node placed by path has a bare name, which the store may not know.
+    is_from_this_node = card.origin in {None, node.node_id}
+    is_bare_name = "/" not in model
+    if card.path and is_from_this_node and is_bare_name:
         stored_names = await trio.to_thread.run_sync(node.store.names)
-        if name not in stored_names:
+        if model not in stored_names:
             return card.path
-    return name
+    return model
 
 
 # Instances and runners
@@ -238,5 +244,6 @@ def resolve_instance_or_host(query: str, state: State) -> rpc.Instance:
     with suppress(NotFoundError):
         return resolve_instance(query, state, items)
     with suppress(NotFoundError):
-        query = match_runners(query, state, runner_items(state))[0]["instance_id"]
-    return resolve_instance(query, state, items)
+        runners = match_runners(query, state, runner_items(state))
+        query = runners[0]["instance_id"]  # They all belong to one instance.
+    return resolve_instance(query, state, items)  # If no runner matched either, this raises the first error again.

@@ -100,7 +100,7 @@ class Recommender:
     def recommend_all(self) -> tuple[list[rpc.Recommendation], str | None]:
         """Return the best model for each purpose, followed by the better ones that one more machine would allow.
 
-        The second value is None, unless that machine would improve no choice: then it says what the machine would add.
+        If that machine would improve no choice, also return a note that says what it would add instead.
         """
         current = {purpose: self.recommend(purpose) for purpose in PURPOSES}
         items = [item for item in current.values() if item]
@@ -114,39 +114,45 @@ class Recommender:
                 upgrades.append({**new, "with_node_like": node_name})
         if upgrades:
             return items + upgrades, None
-        largest = with_extra_node._find_largest()
-        benefit = "run a second model at the same time"
-        if largest and largest is not self._find_largest():
-            benefit += f", or models up to {largest.name} ({format_bytes(largest.storage_bytes)})"
-        return items, f"one more node like {node_name} would {benefit}"
+        return items, f"one more node like {node_name} would {self._describe_gain(with_extra_node)}"
+
+    def _describe_gain(self, with_extra_node: "Recommender") -> str:
+        gain = "run a second model at the same time"
+        new_largest = with_extra_node._find_largest()
+        if new_largest is None or new_largest is self._find_largest():
+            return gain
+        return f"{gain}, or models up to {new_largest.name} ({format_bytes(new_largest.storage_bytes)})"
 
     def describe_unused_cards(self) -> Iterator[str]:
         """Yield a note for each GPU that llama.cpp cannot use, and then what a GPU build of it would gain."""
         unused_gpus = []
         for node in self.state.nodes.values():
             for device in node.facts.devices:
-                is_unused = device.device_id in advise(node.facts.devices, "llamacpp")
+                is_unused = device.device_id in advise(node.facts.devices, engine="llamacpp")  # Keyed by idle GPU.
                 if is_unused and device.backend != "metal":
                     unused_gpus.append((node.facts.name, device))
+        if not unused_gpus:
+            return
         for host, device in unused_gpus:
             subject = "no engine can" if device.is_idle else "llama.cpp cannot"
             caveat = ", an integrated GPU that may not beat the CPU" if may_be_slow(device) else ""
             yield f"{subject} use {device.device_id} on {host}{caveat}; to enable it, run there: exo engine install"
-        if unused_gpus:
-            upgraded = replace(self, state=assume_gpu_builds(self.state))
-            item = upgraded.recommend("agent")
-            if item and _is_better(item, self.recommend("agent")):
-                yield f"with a GPU build of llama.cpp, an agent would get {item['name']}"
+
+        with_gpu_builds = replace(self, state=assume_gpu_builds(self.state))
+        upgrade = with_gpu_builds.recommend("agent")
+        if upgrade and _is_better(upgrade, old=self.recommend("agent")):
+            yield f"with a GPU build of llama.cpp, an agent would get {upgrade['name']}"
 
     def _simulate_extra_node(self) -> tuple[str, "Recommender"]:
         """Return the name of the node with the most memory, and a recommender for a cluster with a copy of it."""
-        nodes = (node.facts for node in self.state.nodes.values())
-        facts = max(nodes, key=lambda facts: (not facts.is_client, facts.memory_bytes))
-        host = facts.host and copy_with(facts.host, {"host_id": _SECOND_NODE_ID})
+        all_facts = (node.facts for node in self.state.nodes.values())
+        original = max(all_facts, key=lambda facts: (not facts.is_client, facts.memory_bytes))  # Clients run no models.
+        # The copy needs an identity of its own, or the planner would take it for a second node on the same machine.
+        host = copy_with(original.host, {"host_id": _SECOND_NODE_ID}) if original.host else None
         identity = {"name": _SECOND_NODE_ID, "addresses": (f"{_SECOND_NODE_ID}:1",), "endpoints": (), "host": host}
-        second = Node(facts=copy_with(facts, identity))
-        state = replace(self.state, nodes={**self.state.nodes, _SECOND_NODE_ID: second})
-        return facts.name, replace(self, state=state)
+        extra_node = Node(facts=copy_with(original, identity))
+        state = replace(self.state, nodes={**self.state.nodes, _SECOND_NODE_ID: extra_node})
+        return original.name, replace(self, state=state)
 
     def _find_largest(self) -> CatalogEntry | None:
         """Return the largest catalog model that the cluster can run for chat, however slowly."""
@@ -195,8 +201,9 @@ class Recommender:
         limit: rpc.ContextLimit | None = None
         if options.kv_bits:
             limit = {"context_tokens": plan.context_tokens, "kv_bits": options.kv_bits}
-            context = "" if plan.context_tokens == LAUNCH_CONTEXT_TOKENS else f" --context {plan.context_tokens}"
-            command += f"{context} --kv-bits {options.kv_bits}"
+            if plan.context_tokens != LAUNCH_CONTEXT_TOKENS:  # The command's default needs no flag.
+                command += f" --context {plan.context_tokens}"
+            command += f" --kv-bits {options.kv_bits}"
         return {
             "purpose": purpose,
             "name": entry.name,

@@ -18,8 +18,8 @@ def card_from_adapter_config(
     """Build an adapter's card. `folder` is its directory, or None for a hub download. Raises ValueError."""
     parsed = parse_adapter_config(config)
     # Runners pad each LoRA rank to a multiple of RANK_MULTIPLE. The memory estimate uses the rank that grows the most.
-    padding_ratios = {rank: (-rank % RANK_MULTIPLE) / rank for rank in parsed.ranks}
-    most_padded_rank = max(parsed.ranks, key=padding_ratios.__getitem__)
+    padding = {rank: -rank % RANK_MULTIPLE for rank in parsed.ranks}  # the distance up to the next multiple
+    most_padded_rank = max(parsed.ranks, key=lambda rank: padding[rank] / rank)
     lora = LoraInfo(base_model=_locate_base_model(parsed.base_model, folder), rank=most_padded_rank)
     fields = {"model_id": name, "family": "lora", "lora": lora, "storage_bytes": storage_bytes, "embedding_bytes": 0}
     # A card requires a model's dimensions, which an adapter does not have.

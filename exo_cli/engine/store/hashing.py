@@ -62,19 +62,19 @@ async def check_files(
     Raises:
         BadDataError: a file in another program's directory is damaged.
     """
-    if card.digest:
-        if await trio.to_thread.run_sync(lookup.find, card, layers):  # Cached checksums already match the digest.
-            return
-        if await _hash_originals(lookup, card, on_progress):
+    is_pinned = bool(card.digest)
+    if is_pinned:
+        matching_copy = await trio.to_thread.run_sync(lookup.find, card, layers)  # Uses only cached checksums.
+        if matching_copy or await _hash_originals(lookup, card, on_progress):
             return
 
     copy = await trio.to_thread.run_sync(lookup.describe_copy, card, layers)
-    if copy is None:
+    if copy is None:  # There is no manifest to check against yet.
         return
     folder, manifest = copy
     names = manifest.select(file_selection(card, layers)).files
     # For a hub model, check only the weights: users may edit its config, provided that they do so on every rank.
-    files = [folder / name for name in names if card.digest or is_weight_file(name)]
+    files = [folder / name for name in names if is_pinned or is_weight_file(name)]
     await integrity.hash_files(lookup.checksums, files, on_progress)
 
     def discard_or_report_damage() -> None:

@@ -40,6 +40,7 @@ _MAX_HELLO_DOUBLINGS = 8
 MASTER_TIMEOUT_SECONDS = 3.0
 MAX_SUBMIT_BATCH = 64
 SUBMIT_RETRY_SECONDS = 0.5
+_BACKOFF_RESET_PROTOCOL = 4
 
 
 @dataclass(slots=True)
@@ -170,8 +171,8 @@ class Follower:
         self.link = MasterLink(self.link.seeds, peers=dict.fromkeys(peers), contacted=self.link.contacted)
         self.reorder_buffer = ReorderBuffer(next_index)
         self._next_hello_at = float("-inf")
-        # Drop the backoff: rejoining takes several handshakes, and requests wait for it. Older recordings keep it.
-        if (self.facts.protocol or 1) >= 4:
+        # Drop the backoff, because rejoining takes several handshakes and requests wait for it.
+        if (self.facts.protocol or 1) >= _BACKOFF_RESET_PROTOCOL:  # An older node's recording must replay unchanged.
             self._hello_attempts = 0
 
     def send_request(self, address: str, message: Message, effects: Effects) -> None:
@@ -191,37 +192,40 @@ class Follower:
     ) -> Message | None:
         """Complete a request (`envelope` is None if it failed). Return the body if the caller must act on it."""
         request = self._inflight.pop(request_id, None)
-        request_body = request.message if request else None
-        body = envelope.body if envelope else None
-        if isinstance(request_body, SubmitRequest):
+        sent = request.message if request else None
+        response = envelope.body if envelope else None
+        if isinstance(sent, SubmitRequest):
             self._submitting = False
-            if request_body.term != self.link.term:
+            if sent.term != self.link.term:
                 return None  # the previous master's log may be lost, so these commands are resubmitted
-        if isinstance(request_body, VoteRequest | AddressUpdate):  # their failure does not affect the master link
-            return body if isinstance(body, VoteResponse) else None
-        if request and isinstance(request_body, Hello) and not isinstance(body, Welcome):
-            self._record_failed_hello(request.address, body, error, effects)
-            return body
-
-        if body is None or isinstance(body, ErrorResponse):
-            # A request to the master failed. Back off, and restart any catch-up by looking for the master again.
+        if isinstance(sent, VoteRequest | AddressUpdate):  # their failure does not affect the master link
+            return response if isinstance(response, VoteResponse) else None
+        if request and isinstance(sent, Hello) and not isinstance(response, Welcome):
+            self._record_failed_hello(request.address, response, error, effects)
+            return response
+        if response is None or isinstance(response, ErrorResponse):  # a request to the master failed
             self.delay_submit(now)
-            if request_body is not None and self.link.phase in {"joining", "catching"}:
-                self.link.phase = "seeking"
+            if request is not None and self.link.phase in {"joining", "catching"}:
+                self.link.phase = "seeking"  # restart the catch-up by looking for the master again
             return None
-        if isinstance(body, LogTail | Snapshot):  # proof of a live master, even if its heartbeats are lost
+        return self._handle_success(response, now, effects)
+
+    def _handle_success(self, response: Message, now: Now, effects: Effects) -> Message | None:
+        """Update the link from a successful response, and return it if the caller must act on it."""
+        if isinstance(response, LogTail | Snapshot):  # proof of a live master, even if its heartbeats are lost
             self.link.master_seen_at = now.seconds
-        if isinstance(body, LogTail):
-            return self._handle_tail(body, effects)
-        return body if isinstance(body, Welcome | Snapshot | SubmitResponse) else None
+        if isinstance(response, LogTail):
+            return self._handle_tail(response, effects)
+        return response if isinstance(response, Welcome | Snapshot | SubmitResponse) else None
 
     def _record_failed_hello(self, address: str, response: Message | None, error: str, effects: Effects) -> None:
         """Record why a peer sent no `Welcome`: its rejection, or else the transport's `error`."""
         self.link.last_rejection = response.reason if isinstance(response, ErrorResponse) else ""
-        is_duplicate_id = isinstance(response, ErrorResponse) and response.code == "duplicate_id"
-        # A lost node is expected to fail, and `IdentityGuard` handles a duplicate ID.
-        if address not in self.lost_addresses and not is_duplicate_id:
-            self.record_peer_error(address, self.link.last_rejection or error, effects)
+        if address in self.lost_addresses:
+            return  # a lost node is expected to fail
+        if isinstance(response, ErrorResponse) and response.code == "duplicate_id":
+            return  # `IdentityGuard` handles this
+        self.record_peer_error(address, self.link.last_rejection or error, effects)
 
     def _handle_tail(self, tail: LogTail, effects: Effects) -> LogTail | None:
         """Update the link from a tail response, and return the tail if its records can be appended."""
@@ -255,6 +259,7 @@ class Follower:
         effects.messages.append(Subscribe(welcome.master_address, "events"))
         addresses = dict.fromkeys((welcome.master_address, *welcome.peers.values()))
         effects.messages += [Subscribe(address, "gossip") for address in addresses if address != self.address]
+
         if link.cluster_id != welcome.cluster_id or link.term < welcome.term:
             link.cluster_id = welcome.cluster_id
             self._reset_for_term(welcome.term)
@@ -320,12 +325,13 @@ class Follower:
         """
         if term > self.link.term:
             self._reset_for_term(term)
-        if self.link.phase not in {"catching", "following"}:
+        if self.link.phase in {"seeking", "joining"}:
             return False
         if not self.link.log_matches:
             self.link.phase = "catching"
             self.request_tail(last_term, effects)
-        return self.link.log_matches and term == self.link.term
+            return False
+        return term == self.link.term  # an older term means a deposed master
 
     def drop_submission(self, command_id: str) -> None:
         """Stop forwarding a command whose client request timed out."""
@@ -354,13 +360,12 @@ class Follower:
         self._next_submit_at = now.seconds + SUBMIT_RETRY_SECONDS
 
     def flush_outbox(self, now: Now, effects: Effects) -> None:
-        """Send the next batch of queued commands, with at most one request in flight.
-
-        Wait until the log matches the master's, because earlier reports that it lacks must be resubmitted first.
-        """
-        if self._submitting or not self.outbox or now.seconds < self._next_submit_at:
+        """Send the next batch of queued commands, with at most one request in flight."""
+        is_backing_off = now.seconds < self._next_submit_at
+        if not self.outbox or self._submitting or is_backing_off:
             return
-        if self.link.phase != "following" or not self.link.log_matches:
+        is_in_sync = self.link.phase == "following" and self.link.log_matches
+        if not is_in_sync:  # the master's log may lack earlier reports, which must be resubmitted first
             return
         self._submitting = True
         batch = tuple(self.outbox[:MAX_SUBMIT_BATCH])

@@ -31,38 +31,40 @@ def select_projector(
         model: The first part of the model, one of the relative `paths`.
         read_header: Returns the header of a path, or None if it is unreadable.
     """
-    model_name = _parse_model_name(model)
-
-    def sort_key(path: str) -> tuple[bool, int, int, str]:
-        _, tensor_type = split_gguf_name(path)
-        preference = (*_PREFERRED_TYPES, tensor_type).index(tensor_type)  # Any other type comes last.
-        has_other_name = _parse_model_name(path) != model_name
-        depth = path.count("/")
-        return has_other_name, -depth, preference, path
-
     candidates = [path for path in paths if is_projector_file(path) and _is_beside_or_above(path, model)]
     if not candidates or model in candidates:  # A projector has no projector.
         return None
     model_header = read_header(model)
     if model_header is None:
         return None
+    model_name = _parse_model_name(model)
+    model_header_name = _normalize(model_header.metadata.get("general.name"))
     variants = gguf_variants(paths)
     is_only_model = all(_parse_model_name(variants[variant]) == model_name for variant in exclude_draft_heads(variants))
 
-    fallback = None
-    for path in sorted(candidates, key=sort_key):
+    fallback: str | None = None
+    for path in sorted(candidates, key=lambda path: _rank_projector(path, model_name)):
         header = read_header(path)
         if header is None or not projects_into(header, model_header):
             continue
         file_name = _parse_model_name(path)
         header_name = _read_model_name(header)
-        has_same_header_name = header_name and header_name == _normalize(model_header.metadata.get("general.name"))
-        if file_name == model_name or has_same_header_name:
+        if file_name == model_name or (header_name and header_name == model_header_name):
             return path
         is_unnamed = file_name in _GENERIC_NAMES and not header_name
-        if is_only_model and (is_repository or is_unnamed):
-            fallback = fallback or path
+        is_acceptable = is_only_model and (is_repository or is_unnamed)
+        if is_acceptable and fallback is None:
+            fallback = path
     return fallback
+
+
+def _rank_projector(path: str, model_name: str) -> tuple[bool, int, int, str]:
+    """Return a sort key that prefers the model's own name, then the nearest directory, then `_PREFERRED_TYPES`."""
+    _, tensor_type = split_gguf_name(path)
+    type_rank = (*_PREFERRED_TYPES, tensor_type).index(tensor_type)  # Any other type comes last.
+    has_other_name = _parse_model_name(path) != model_name
+    depth = path.count("/")
+    return has_other_name, -depth, type_rank, path
 
 
 def projects_into(projector: "Header", model: "Header") -> bool:

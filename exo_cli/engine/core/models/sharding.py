@@ -31,6 +31,8 @@ def count_tensor_units(config: Mapping[str, object]) -> TensorUnits | None:
     if (blocks := _split_dimensions(config)) is None:
         return None
     attention, recurrent, mlps = blocks
+    # Dimensions of one kind must divide alike, hence their gcd, which is 0 if there are none. Of the MLPs only the
+    # first counts, which is the experts' if the model has any.
     return TensorUnits(
         attention=math.gcd(*(dimension.n_units for dimension in attention)),
         recurrent=math.gcd(*(dimension.n_units for dimension in recurrent)),
@@ -53,7 +55,7 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
         return None
     fields = get_text_config(config)
     attention = [_attention_dimension(fields)]
-    sliding_fields = fields.get("attention_other_setting")
+    sliding_fields = fields.get("attention_other_setting")  # Overrides for the sliding-window layers.
     if isinstance(sliding_fields, dict):
         attention.append(_attention_dimension({**fields, **sliding_fields}))
     recurrent = []
@@ -62,9 +64,10 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
         head_size = read_size(fields, "linear_value_head_dim")
         heads_per_group = max(1, n_heads // n_groups)
         recurrent.append(SplitDimension(n_groups, heads_per_group, head_size, _max_group_size(fields, "out_proj")))
-    widths = (read_size(fields, key) for key in _MLP_KEYS)
-    alignment = _max_group_size(fields, "down_proj")
-    return attention, recurrent, [SplitDimension(width, alignment=alignment) for width in widths if width]
+    mlp_widths = (read_size(fields, key) for key in _MLP_KEYS)
+    mlp_alignment = _max_group_size(fields, "down_proj")
+    mlps = [SplitDimension(width, alignment=mlp_alignment) for width in mlp_widths if width]
+    return attention, recurrent, mlps
 
 
 def _attention_dimension(fields: Mapping[str, object]) -> SplitDimension:
@@ -86,4 +89,5 @@ def _max_group_size(fields: Mapping[str, object], module: str) -> int:
     if not isinstance(quantization, dict):
         return 1
     overrides = [value for path, value in quantization.items() if path.endswith(module) and isinstance(value, dict)]
-    return max(read_size(settings, "group_size") for settings in (quantization, *overrides)) or _THIRD_PARTY_GROUP_SIZE
+    largest = max(read_size(settings, "group_size") for settings in (quantization, *overrides))
+    return largest or _THIRD_PARTY_GROUP_SIZE  # Formats other than MLX's may state no group size.

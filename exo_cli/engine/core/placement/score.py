@@ -94,12 +94,13 @@ def _delays_recovery(candidate: Candidate) -> bool:
 def _measure_change(candidate: Candidate) -> tuple[float, bool]:
     """Return a sort key for a replacement: its download, then whether its layout differs from all that it replaces."""
     plan = candidate.plan
-    replaced_instances = candidate.plan.problem.scope.former
+    replaced_instances = plan.problem.scope.former
     if not replaced_instances:
         return 0, False
     layout = [(shard.node_id, shard.layers, shard.share) for shard in plan.shards]
     old_layouts = ([(shard.node_id, shard.layers, shard.share) for shard in shards] for shards in replaced_instances)
-    return plan.download_fraction, layout not in old_layouts
+    is_new_layout = layout not in old_layouts
+    return plan.download_fraction, is_new_layout
 
 
 def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
@@ -108,13 +109,17 @@ def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], f
     A plan whose speed was observed must not lose to an untried one only because predictions are optimistic. So an
     untried plan is assumed to be slower than predicted by the smallest observed factor, up to `MAX_SHARED_ERROR`.
     """
-    plans = (candidate.plan for candidate in candidates if candidate.plan.problem.speed.has_observations)
-    slowdowns = [plan.expected_seconds / plan.unobserved_seconds for plan in plans if plan.speed_source == "observed"]
-    assumed_slowdown = min([*slowdowns, MAX_SHARED_ERROR])
+    plans = (candidate.plan for candidate in candidates)
+    observed_plans = [plan for plan in plans if plan.problem.speed.has_observations and plan.speed_source == "observed"]
+    if not observed_plans:
+        return lambda candidate: candidate.plan.expected_seconds
+    # `expected_seconds` takes the observations into account, and `unobserved_seconds` is the bare prediction.
+    slowdowns = [plan.expected_seconds / plan.unobserved_seconds for plan in observed_plans]
+    assumed_slowdown = min(*slowdowns, MAX_SHARED_ERROR)
 
     def token_seconds(candidate: Candidate) -> float:
         plan = candidate.plan
-        if not slowdowns or plan.speed_source == "observed":
+        if plan.speed_source == "observed":
             return plan.expected_seconds
         return max(plan.expected_seconds, assumed_slowdown * plan.unobserved_seconds)
 
@@ -127,25 +132,24 @@ def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     on_cpus = [candidate for candidate in candidates if not candidate.plan.relies_on_gpus]
     token_seconds = _create_time_key(candidates)
 
-    def is_worthwhile(candidate: Candidate) -> bool:
-        on_fewer_nodes = (other for other in on_cpus if len(other.plan.shards) < len(candidate.plan.shards))
-        return all(token_seconds(candidate) < token_seconds(other) for other in on_fewer_nodes)
-
-    return on_gpus if any(map(is_worthwhile, on_gpus)) else list(candidates)
+    for on_gpu in on_gpus:
+        smaller_rivals = (on_cpu for on_cpu in on_cpus if len(on_cpu.plan.shards) < len(on_gpu.plan.shards))
+        if all(token_seconds(on_gpu) < token_seconds(rival) for rival in smaller_rivals):
+            return on_gpus
+    return list(candidates)
 
 
 def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the plans with the longest context, counting up to `CONTEXT_DEFAULT`.
+    """Keep the plans with the longest context, or with that of a stored format if a download would gain too little."""
 
-    If that is less than twice the longest context of an already downloaded format, that context is enough.
-    """
-    lengths = [min(candidate.plan.context_tokens, CONTEXT_DEFAULT) for candidate in candidates]
-    pairs = list(zip(candidates, lengths, strict=True))
-    longest = max(lengths)
-    longest_stored = max((length for candidate, length in pairs if candidate.is_stored), default=0)
+    def useful_tokens(candidate: Candidate) -> int:
+        return min(candidate.plan.context_tokens, CONTEXT_DEFAULT)
+
+    longest = max(map(useful_tokens, candidates))
+    longest_stored = max((useful_tokens(candidate) for candidate in candidates if candidate.is_stored), default=0)
     is_worth_downloading = longest >= 2 * longest_stored
-    min_length = longest if is_worth_downloading else longest_stored
-    return [candidate for candidate, length in pairs if length >= min_length]
+    min_tokens = longest if is_worth_downloading else longest_stored
+    return [candidate for candidate in candidates if useful_tokens(candidate) >= min_tokens]
 
 
 def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -183,19 +187,20 @@ def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
 
 
 def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Drop the plans that use fewer nodes than the smallest plan that is not clearly slower than the fastest.
+    """Drop the plans that have too few nodes to be fast: fewer than any plan that `_select_fast` keeps."""
+    is_auto = candidates[0].plan.problem.is_auto
+    contenders = candidates if is_auto else _drop_needless_splits(candidates)
+    n_needed = min(len(candidate.plan.shards) for candidate in _select_fast(contenders))
+    return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_needed]
 
-    Unless the strategy is `auto`, a plan on more nodes counts only if it also puts more of the model on GPUs.
-    """
+
+def _drop_needless_splits(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep the plans on the fewest nodes, and those that use more nodes to put more of the model on GPUs."""
     n_fewest = min(len(candidate.plan.shards) for candidate in candidates)
     on_fewest_nodes = [candidate for candidate in candidates if len(candidate.plan.shards) == n_fewest]
-    contenders = candidates
-    if not candidates[0].plan.problem.is_auto:
-        gpu_fraction = max(candidate.plan.gpu_fraction for candidate in on_fewest_nodes)
-        more_on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction > gpu_fraction]
-        contenders = on_fewest_nodes + more_on_gpus
-    min_nodes = min(len(candidate.plan.shards) for candidate in _select_fast(contenders))
-    return [candidate for candidate in candidates if len(candidate.plan.shards) >= min_nodes]
+    fraction_to_beat = max(candidate.plan.gpu_fraction for candidate in on_fewest_nodes)
+    more_on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction > fraction_to_beat]
+    return on_fewest_nodes + more_on_gpus
 
 
 def _list_requested_positions(candidate: Candidate) -> list[int]:
@@ -206,7 +211,7 @@ def _list_requested_positions(candidate: Candidate) -> list[int]:
 
 
 def _download_sort_key(candidate: Candidate) -> tuple[bool, float]:
-    """Return a sort key that is smaller for a plan whose nodes have more of the files."""
+    """Return a sort key that puts stored formats first, and then the plans whose nodes have more of the files."""
     plan = candidate.plan
     fractions = (
         downloaded_fraction(plan.problem.state, shard.node_id, plan.problem.card) for shard in plan.file_shards
@@ -220,9 +225,11 @@ def _converts_weights(candidate: Candidate) -> bool:
     llama.cpp needs neither. In a split, converting pays: MLX overlaps the stages, and each rank reads only its weights.
     """
     plan = candidate.plan
-    if plan.problem.command.engine != "mlx" or plan.problem.card.source != "gguf":
+    is_gguf_on_mlx = plan.problem.command.engine == "mlx" and plan.problem.card.source == "gguf"
+    if not is_gguf_on_mlx:
         return False
-    return candidate.is_lossy or (len(plan.shards) == 1 and not reads_gguf_natively(plan))
+    is_single_node = len(plan.shards) == 1
+    return candidate.is_lossy or (is_single_node and not reads_gguf_natively(plan))
 
 
 def reads_gguf_natively(plan: Plan) -> bool:
@@ -233,7 +240,7 @@ def reads_gguf_natively(plan: Plan) -> bool:
 
 def _select_fast_links(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the splits whose slowest link is not far slower than the best split's. Prefill depends on that link."""
-    if len(candidates[0].plan.shards) == 1:
+    if len(candidates[0].plan.shards) == 1:  # At this point of `choose_best`, all plans have the same node count.
         return list(candidates)
     bottlenecks = list[float]()
     for candidate in candidates:

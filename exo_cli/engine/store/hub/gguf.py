@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from pathlib import Path
 
-from exo_cli.engine.core.errors import PERMANENT, BadDataError, NotFoundError, UsageError
+from exo_cli.engine.core.errors import PERMANENT, BadDataError, ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.models.hub_names import (
     exclude_draft_heads,
@@ -29,17 +29,18 @@ def select_gguf_paths(name: str, paths: Collection[str]) -> list[str]:
         hint = Hint(f"exo place {quote(parsed._replace(tag=''))}", "omit the tag")
         raise NotFoundError(f"{parsed.repository} has no GGUF files", hint, details=PERMANENT)
     matches = match_gguf_tag(list(variants), parsed.tag, parsed.repository)
-    if len(matches) != 1:
-        # List the ambiguous matches, or else every variant. Draft heads go last, so that the hint names a full model.
+
+    def offer_choices(error_class: type[ExoError], problem: str, choices: list[str]) -> ExoError:
+        tags = gguf_tags(choices)
+        hint = Hint(f"exo place {quote(parsed._replace(tag=tags[0]))}", "or another of them")
+        return error_class(f"{parsed.repository} has {problem} (available: {', '.join(tags)})", hint, details=PERMANENT)
+
+    if len(matches) > 1:
+        raise offer_choices(UsageError, "several matching GGUF models", matches)
+    if not matches:
+        # Draft heads go last, so that the hint names a full model.
         all_variants = list(dict.fromkeys([*exclude_draft_heads(variants), *variants]))
-        tags = gguf_tags(matches or all_variants)
-        problem = "several matching GGUF models" if matches else f"no {parsed.tag} file"
-        error_class = UsageError if matches else NotFoundError
-        raise error_class(
-            f"{parsed.repository} has {problem} (available: {', '.join(tags)})",
-            Hint(f"exo place {quote(parsed._replace(tag=tags[0]))}", "or another of them"),
-            details=PERMANENT,
-        )
+        raise offer_choices(NotFoundError, f"no {parsed.tag} file", all_variants)
     first_part = Path(variants[matches[0]])
     parts = [str(part) for part in gguf_parts(first_part)]
     if missing := [part for part in parts if part not in paths]:

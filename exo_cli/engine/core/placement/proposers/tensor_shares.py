@@ -22,21 +22,25 @@ def split_shares(problem: PlacementProblem, ranks: Sequence[RankCapacity]) -> tu
     """
     if not problem.is_sliced(len(ranks)):
         return ()
+    equal_shares = (1,) * len(ranks)
     if (units := problem.card.tensor_units) is None:  # The model can only be divided equally.
-        return (1,) * len(ranks)
+        return equal_shares
     total = units.total_share
-    max_fractions = [rank.max_share for rank in ranks]
+    max_fractions = [rank.max_share for rank in ranks]  # of a layer, as limited by each rank's memory
     max_shares = [int(total * fraction) for fraction in max_fractions]
     fits = min(max_shares) >= 1 and sum(max_shares) >= total
     if not fits:
         spare_bytes = [max(1, rank.spare_bytes) for rank in ranks]
-        return _reduce(_divide(total, spare_bytes, [total] * len(ranks)))
+        return _to_lowest_terms(_divide(total, weights=spare_bytes, limits=[total] * len(ranks)))
+
     node_ids = [rank.node_id for rank in ranks]
     speed_weights = _weigh_by_speed(problem, node_ids, total)
-    can_split_evenly = len({*speed_weights}) == 1 and min(max_shares) * len(ranks) >= total
-    shares = (1,) * len(ranks) if can_split_evenly else _divide(total, speed_weights, max_shares)
+    are_equally_fast = len(set(speed_weights)) == 1
+    equal_shares_fit = min(max_shares) * len(ranks) >= total
+    shares = equal_shares if are_equally_fast and equal_shares_fit else _divide(total, speed_weights, max_shares)
+    # A GPU's kernels are slower for some slice widths, so coarser shares may be faster.
     penalties = [list_penalties(problem.card, problem.state.nodes[node_id].facts.backends) for node_id in node_ids]
-    return _reduce(align_shares(problem.card, shares, speed_weights, max_fractions, penalties))
+    return _to_lowest_terms(align_shares(problem.card, shares, speed_weights, max_fractions, penalties))
 
 
 def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], total: int) -> list[float]:
@@ -45,8 +49,10 @@ def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], total: i
         return [1.0] * len(node_ids)
     on_cpu = runs_on_cpu(problem.command.engine, problem.state.nodes[node_ids[0]].facts)
     fixed_work = _estimate_fixed_work(problem.card, on_cpu=on_cpu)
-    # A rank's share plus the fixed work must be proportional to its speed.
-    return [max(1 / total, (1 + len(node_ids) * fixed_work) * speed / sum(speeds) - fixed_work) for speed in speeds]
+    all_work = 1 + len(node_ids) * fixed_work  # The divided work counts as 1, and every rank adds the fixed work.
+    work_by_rank = [all_work * speed / sum(speeds) for speed in speeds]
+    smallest_share = 1 / total
+    return [max(smallest_share, work - fixed_work) for work in work_by_rank]
 
 
 def _divide(total: int, weights: Sequence[float], limits: Sequence[int]) -> tuple[int, ...]:
@@ -55,7 +61,7 @@ def _divide(total: int, weights: Sequence[float], limits: Sequence[int]) -> tupl
     return tuple(map(len, parts)) if parts else (1,) * len(weights)
 
 
-def _reduce(shares: Sequence[int]) -> tuple[int, ...]:
+def _to_lowest_terms(shares: Sequence[int]) -> tuple[int, ...]:
     divisor = math.gcd(*shares)
     return tuple(share // divisor for share in shares)
 

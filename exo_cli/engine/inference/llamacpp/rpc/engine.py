@@ -50,7 +50,7 @@ class RpcServerEngine:
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Wait for rank 0. The port closes once that has authenticated."""
         resources = self._config.resources
-        tunnel = open_tunnel(ring, rank, rank, resources.ring_key, resources.is_interrupted)
+        tunnel = open_tunnel(ring, own_rank=rank, rank=rank, key=resources.ring_key, cancelled=resources.is_interrupted)
         self._tunnel = self._resources.enter_context(closing(tunnel))
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
@@ -66,8 +66,7 @@ class RpcServerEngine:
         if self._tunnel is None:
             raise EngineError("the rank has not joined its group", "no_ring")
         config = self._config
-        card = self._config.instance.model_card
-        n_layers = len(self._shard.layers)
+        model_id = config.instance.model_card.model_id
         network = self._resources.enter_context(closing(open_network()))
         with network.create_socket() as probe:  # Find a free port.
             probe.bind((LOOPBACK, 0))
@@ -80,11 +79,22 @@ class RpcServerEngine:
             return False
 
         if not server.wait_until(is_listening, cancelled):
-            raise load_error(card.model_id, list(server.log), server.describe_exit())
+            raise load_error(model_id, list(server.log), server.describe_exit())
 
-        cache = TensorCache(config.cache_folder.with_name("rpc-tensors"), card.model_id)
-        relay = RpcRelay(self._tunnel, self._shard.rank, lambda: _connect(network, port), cache, self._fail)
+        cache = TensorCache(config.cache_folder.with_name("rpc-tensors"), model_id)
+        relay = RpcRelay(self._tunnel, self._shard.rank, lambda: _connect(network, port), cache, on_failure=self._fail)
         self._resources.callback(relay.close)
+        self._wait_for_weights(server, relay, on_progress, cancelled)
+        self._is_loaded = True
+        server.supervise(config.resources.on_failure)
+        return LoadResult(relay.weight_bytes, "RPC server, weights as stored")
+
+    def _wait_for_weights(
+        self, server: ServerProcess, relay: RpcRelay, on_progress: Progress, cancelled: Cancelled
+    ) -> None:
+        """Block until rank 0 has sent all weights. Raises EngineError if the server exits or the relay fails."""
+        card = self._config.instance.model_card
+        n_layers = len(self._shard.layers)
         expected_bytes = max(1, count_weight_bytes(card, self._shard.layers))
 
         def poll_transfer() -> bool:
@@ -95,15 +105,11 @@ class RpcServerEngine:
         if not server.wait_until(poll_transfer, cancelled):
             raise load_error(card.model_id, list(server.log), server.describe_exit())
         failure = self._load_failure
-        if isinstance(failure, ServerDisconnectedError):
+        if isinstance(failure, ServerDisconnectedError):  # The server's log and exit status may say why.
             has_exited = server.wait_for_exit()
             raise load_error(card.model_id, list(server.log), server.describe_exit() if has_exited else str(failure))
         if failure is not None:
             raise failure
-
-        self._is_loaded = True
-        server.supervise(config.resources.on_failure)
-        return LoadResult(relay.weight_bytes, "RPC server, weights as stored")
 
     def _start_server(self, network: SharedNetwork, port: int) -> ServerProcess:
         try:
@@ -124,8 +130,10 @@ class RpcServerEngine:
         """Handle an error of the relay. During the load, keep the first for `load` to raise. Later, fail the runner."""
         if not self._is_loaded or self._server is None:
             self._load_failure = self._load_failure or error
-        elif not isinstance(error, ServerDisconnectedError) or not self._server.wait_for_exit():
-            self._config.resources.on_failure(error)  # If the server has exited, `supervise` reports that instead.
+            return
+        if isinstance(error, ServerDisconnectedError) and self._server.wait_for_exit():
+            return  # The server has exited, which `ServerProcess.supervise` reports.
+        self._config.resources.on_failure(error)
 
     def warmup(self, cancelled: Cancelled) -> None:
         """Do nothing: rank 0's warm-up runs this rank's layers too."""

@@ -73,7 +73,8 @@ class RpcRelay:
             if not self._closed.is_set():
                 self._on_failure(error)
         except OSError as error:
-            if not self._closed.wait(LOSS_GRACE_SECONDS):
+            was_closed = self._closed.wait(LOSS_GRACE_SECONDS)  # Let the rank at fault report first.
+            if not was_closed:
                 self._on_failure(GroupLostError(f"rank {self._rank} lost its connection to rank 0: {error}"))
         finally:
             self._cache.close()
@@ -92,10 +93,11 @@ class RpcRelay:
             digest, block = payload[:DIGEST_BYTES], payload[DIGEST_BYTES:]
             self._send_weights(block)
             self._cache.store(digest, block)
-        elif (cached := self._cache.read(payload)) is not None:  # A CACHED_BLOCK, whose payload is its digest.
-            self._send_weights(cached)
-        else:
-            raise EngineError("the tensor cache was damaged, and has been cleared", "load_failed")
+        else:  # A CACHED_BLOCK, whose payload is its digest.
+            cached_block = self._cache.read(payload)
+            if cached_block is None:
+                raise EngineError("the tensor cache was damaged, and has been cleared", "load_failed")
+            self._send_weights(cached_block)
 
     def _send_weights(self, block: bytes) -> None:
         self._send_to_server(block)
@@ -106,7 +108,7 @@ class RpcRelay:
             if (connection := self._connection) is not None:
                 connection.sendall(data)
                 return
-        raise ServerDisconnectedError
+        raise ServerDisconnectedError  # There is no connection, or the write failed.
 
     def _reconnect(self) -> None:
         self._disconnect()

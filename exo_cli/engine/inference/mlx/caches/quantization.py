@@ -77,23 +77,30 @@ def quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
     """Rotate and quantize keys or values [..., D]. Return the levels, packed into uint32 words, and float16 scales."""
     groups = rotate(x).reshape(-1, KV_GROUP_SIZE)
     zero_point = 1 << (bits - 1)
+    scales = _choose_scales(groups, EXTREME_LEVELS[bits], zero_point)
+    levels = (_round_to_levels(groups, scales, zero_point) + zero_point).astype(mx.uint8)
+    packed = levels if bits == 8 else levels[:, ::2] + 16 * levels[:, 1::2]  # 4-bit levels share a byte, low one first.
+    return packed.view(mx.uint32).reshape(*x.shape[:-1], -1), scales.reshape(*x.shape[:-1], -1)
+
+
+def _choose_scales(groups: mx.array, extreme_levels: Sequence[float], zero_point: int) -> mx.array:
+    """Return a float16 scale [N, 1] for each group [N, G]: the one of C candidates with the least squared error."""
     lowest = groups.min(axis=-1, keepdims=True)
     highest = groups.max(axis=-1, keepdims=True)
-    extremes = mx.where(highest < -lowest, lowest, highest)
-    # Try one scale for each of the extreme levels, and keep the one with the least squared error.
-    candidates = mx.clip(extremes / mx.array(EXTREME_LEVELS[bits]), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
+    extremes = mx.where(highest < -lowest, lowest, highest)  # The feature of largest magnitude, with its sign.
+    # Each candidate [N, C] puts that feature at one of the extreme levels.
+    candidates = mx.clip(extremes / mx.array(extreme_levels), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
     steps = candidates[..., None]
-    errors = mx.square(groups[:, None] - steps * _round_to_levels(groups[:, None], steps, zero_point)).sum(axis=-1)
-    scales = mx.take_along_axis(candidates, errors.argmin(axis=-1, keepdims=True), axis=-1)
-    levels = (_round_to_levels(groups, scales, zero_point) + zero_point).astype(mx.uint8)
-    packed = levels if bits == 8 else levels[:, ::2] + 16 * levels[:, 1::2]
-    return packed.view(mx.uint32).reshape(*x.shape[:-1], -1), scales.reshape(*x.shape[:-1], -1)
+    dequantized = steps * _round_to_levels(groups[:, None], steps, zero_point)  # [N, C, G]
+    errors = mx.square(groups[:, None] - dequantized).sum(axis=-1)
+    return mx.take_along_axis(candidates, errors.argmin(axis=-1, keepdims=True), axis=-1)
 
 
 def requantize(affine: Sequence[mx.array], bits: int) -> tuple[mx.array, mx.array]:
     """Convert MLX's affine (words, scales, biases), as exo 0.2.0 and 0.3.0 saved them, to this rotated format."""
     words, scales, biases = affine
-    group_size = 32 * words.shape[-1] // (bits * scales.shape[-1])
+    n_features = 32 * words.shape[-1] // bits
+    group_size = n_features // scales.shape[-1]
     scales = scales.astype(mx.float32)
     biases = biases.astype(mx.float32)
     return quantize(mx.dequantize(words, scales, biases, group_size=group_size, bits=bits), bits)

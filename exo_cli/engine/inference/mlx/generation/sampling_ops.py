@@ -46,8 +46,9 @@ def sum_after(x: Array) -> Array:
     """Return the sum of the elements that follow each one in its row."""
     if isinstance(x, mx.array):
         return mx.cumsum(x, axis=-1, reverse=True, inclusive=False)
-    sums = np.zeros_like(x)
-    np.cumsum(x[:, :0:-1], axis=-1, out=sums[:, -2::-1])
+    sums = np.zeros_like(x)  # Nothing follows the last column, so it stays 0.
+    following = x[:, 1:]
+    np.cumsum(following[:, ::-1], axis=-1, out=sums[:, :-1][:, ::-1])  # Accumulate from right to left.
     return sums
 
 
@@ -68,7 +69,7 @@ def gumbel_argmax(scores: Array, seed: int, vocab_size: int, token_ids: Array | 
         return mx.argmax(scores + mx.random.gumbel(scores.shape, key=mx.random.key(seed)), axis=-1)
     [row] = scores
     # Noise cannot lift a token that is further than `SAMPLING_RANGE` below the best, so those are skipped.
-    columns = np.flatnonzero(~(row < row.max() - SAMPLING_RANGE))
+    columns = np.flatnonzero(~(row < row.max() - SAMPLING_RANGE))  # Unlike `>=`, this keeps columns if one is NaN.
     candidates = columns if token_ids is None else token_ids[columns]
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.random_kernel import uniform_at
@@ -76,4 +77,5 @@ def gumbel_argmax(scores: Array, seed: int, vocab_size: int, token_ids: Array | 
         uniform = uniform_at(seed, vocab_size, candidates)
     else:
         uniform = localize(mx.random.uniform(shape=(vocab_size,), key=mx.random.key(seed)))[candidates]
-    return candidates[np.argmax(row[columns] - np.log(-np.log(uniform)), keepdims=True)]
+    noisy_scores = row[columns] - np.log(-np.log(uniform))  # Gumbel noise is -log(-log(uniform)).
+    return candidates[np.argmax(noisy_scores, keepdims=True)]

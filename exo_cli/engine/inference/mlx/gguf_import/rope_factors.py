@@ -23,9 +23,10 @@ def read_rope_factors(config: Config, divisors: Mapping[str, Array]) -> Config:
         factors = {key: divisors[name].tolist() for key, name in LONGROPE_FACTORS.items()}
         return {"rope_scaling": config["rope_scaling"] | factors}
     if by_layer_type := config.get("rope_parameters"):  # Proportional RoPE, in the full-attention layers.
-        share = {"partial_rotary_factor": _measure_rotating_share(divisors[ROPE_FREQS])}
-        return {"rope_parameters": by_layer_type | {"full_attention": by_layer_type["full_attention"] | share}}
-    if np.all(divisors[ROPE_FREQS] == 1):
+        rotating_share = _measure_rotating_share(divisors[ROPE_FREQS])
+        full_attention = by_layer_type["full_attention"] | {"partial_rotary_factor": rotating_share}
+        return {"rope_parameters": by_layer_type | {"full_attention": full_attention}}
+    if np.all(divisors[ROPE_FREQS] == 1):  # No scaling.
         return {}
     return {"rope_scaling": _fit_llama3_scaling(divisors[ROPE_FREQS], config["rope_theta"])}
 
@@ -45,15 +46,19 @@ def _fit_llama3_scaling(divisors: Array, theta: float) -> Config:
     the original context goes from `low` to `high`.
     """
     factor = float(divisors.max())
+    wavelengths = 2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors))
+    rotations = _LLAMA3_ORIGINAL_CONTEXT / wavelengths
     low, high = 1.0, 4.0  # Llama 3's defaults, kept if the ramp has too few points to fit.
-    rotations = _LLAMA3_ORIGINAL_CONTEXT / (2 * np.pi * theta ** (np.arange(len(divisors)) / len(divisors)))
-    ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)  # The frequencies with 0 < s < 1.
-    if len(np.unique(divisors[ramp])) > 1:
-        # Solve for s on the ramp, and fit the line `rotations = low + width * s`.
-        width, low = map(float, np.polyfit((factor / divisors[ramp] - 1) / (factor - 1), rotations[ramp], 1))
+    on_ramp = (divisors > 1.0001) & (divisors < 0.9999 * factor)  # The frequencies with 0 < s < 1.
+    if len(np.unique(divisors[on_ramp])) > 1:
+        ramp_s = (factor / divisors[on_ramp] - 1) / (factor - 1)  # The formula above, solved for s.
+        width, low = map(float, np.polyfit(ramp_s, rotations[on_ramp], deg=1))  # rotations = width * s + low
         high = low + width
-    smooth = np.clip((rotations - low) / (high - low), 0, 1)
-    if not (factor > 1 and 0 < low < high and np.allclose(1 / ((1 - smooth) / factor + smooth), divisors, rtol=1e-4)):
+
+    # Check that these parameters give the divisors back.
+    s = np.clip((rotations - low) / (high - low), 0, 1)
+    is_plausible = factor > 1 and 0 < low < high
+    if not is_plausible or not np.allclose(1 / ((1 - s) / factor + s), divisors, rtol=1e-4):
         raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with scaling other than Llama 3's")
     return {
         "rope_type": "llama3",

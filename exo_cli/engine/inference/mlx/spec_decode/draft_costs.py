@@ -27,6 +27,24 @@ class WindowCost(NamedTuple):
     stage: float
 
 
+def _median_cost(samples: deque[WindowCost]) -> WindowCost:
+    latencies, stages = zip(*samples, strict=True)
+    return WindowCost(median_low(latencies), median_low(stages))
+
+
+def _extrapolate_latencies(measured: dict[int, WindowCost], *, explore: bool) -> dict[int, float]:
+    """Estimate each length's latency as one plain step, plus the lowest measured cost per draft token."""
+    if measured:
+        lowest_per_token = min((cost.latency - 1) / length for length, cost in measured.items())
+        latencies = {length: 1 + max(0.0, lowest_per_token) * length for length in _DRAFT_LENGTHS}
+    else:
+        latencies = {1: _UNMEASURED_COST}  # At first offer only length 1, which risks least.
+    if explore and MAX_DRAFT_TOKENS not in measured:
+        # Assume that the longest draft is cheap, since a large fixed cost would otherwise keep it from being tried.
+        latencies[MAX_DRAFT_TOKENS] = _UNMEASURED_COST
+    return latencies
+
+
 class DraftCosts:
     """The measurements of one instance."""
 
@@ -61,7 +79,8 @@ class DraftCosts:
         # A window costs at least one step. Otherwise even rejected drafts would pay, and no step would be timed again.
         step_seconds = min(median_low(self._step_seconds), seconds)
         samples = self._samples_by_length.setdefault(length, deque(maxlen=_MAX_SAMPLES))
-        samples.append(WindowCost(seconds / step_seconds, min(seconds, stage_seconds) / step_seconds))
+        stage_seconds = min(seconds, stage_seconds)  # A stage cannot outlast its window.
+        samples.append(WindowCost(latency=seconds / step_seconds, stage=stage_seconds / step_seconds))
         self._last_timed[length] = self._n_passes
         self._count_pass()
         if len(samples) < _MIN_SAMPLES:  # The first pass may include compilation, so cap it at one step per position.
@@ -78,8 +97,8 @@ class DraftCosts:
         lengths = [length for length, samples in self._samples_by_length.items() if len(samples) >= _MIN_SAMPLES]
         if not lengths:
             return 1.0
-        samples = self._samples_by_length[max(lengths)]
-        return median_low(cost.stage for cost in samples) / median_low(cost.latency for cost in samples)
+        cost = _median_cost(self._samples_by_length[max(lengths)])
+        return cost.stage / cost.latency
 
     def record_draft_token(self, seconds: float) -> None:
         """Record the time that the draft model took per token."""
@@ -93,31 +112,22 @@ class DraftCosts:
         self._expire(MAX_DRAFT_TOKENS, _COPY_EXPIRY_PASSES)
 
     def estimate_windows(self, *, explore: bool) -> dict[int, WindowCost]:
-        """Return the cost of each draft length that may be tried, or {} until plain steps have been timed.
-
-        At first only length 1 is offered, because it risks least. Then the lengths without samples are extrapolated
-        from the measured ones. `explore` assumes instead that the longest is cheap until it is measured, since a large
-        fixed cost would otherwise keep it from being tried.
-        """
+        """Return the cost of each draft length that may be tried, or {} until plain steps have been timed."""
         if len(self._step_seconds) < _MIN_SAMPLES:
             return {}
-        measured = {  # The median of each field, for the lengths with enough samples.
-            length: WindowCost(*map(median_low, zip(*samples, strict=True)))
+        measured = {
+            length: _median_cost(samples)
             for length, samples in self._samples_by_length.items()
             if len(samples) >= _MIN_SAMPLES
         }
-        latencies = {1: _UNMEASURED_COST}
-        if measured:
-            per_token = max(0.0, min((cost.latency - 1) / length for length, cost in measured.items()))
-            latencies = {length: 1 + per_token * length for length in _DRAFT_LENGTHS}
-        if explore and MAX_DRAFT_TOKENS not in measured:
-            latencies[MAX_DRAFT_TOKENS] = _UNMEASURED_COST
+        extrapolated = _extrapolate_latencies(measured, explore=explore)
         # Unmeasured lengths borrow a measured stage fraction, since timing each one alone would idle the pipeline.
         stage_fraction = self._stage_fraction
-        costs = {length: WindowCost(latency, latency * stage_fraction) for length, latency in latencies.items()}
+        costs = {length: WindowCost(latency, latency * stage_fraction) for length, latency in extrapolated.items()}
         for length, cost in measured.items():
             # The first two samples may be a compilation and a pause, so use the extrapolation until there is a third.
-            latency = cost.latency if len(self._samples_by_length[length]) > _MIN_SAMPLES else latencies[length]
+            is_reliable = len(self._samples_by_length[length]) > _MIN_SAMPLES
+            latency = cost.latency if is_reliable else extrapolated[length]
             costs[length] = WindowCost(latency, latency * (cost.stage / cost.latency))
         return costs
 

@@ -17,14 +17,29 @@ _GROWTH_TOKENS = 256
 
 
 def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int]:
-    """Return the weight and cache sizes of each layer, and the bytes of all other weights.
+    """Return the sizes of each layer, and the bytes of all other weights. `fields` is the language model's config."""
+    cache_sizes, windows = _measure_caches(model)
+    # The size of one head's key and value once latent attention has expanded them.
+    expanded_size = (fields.get("qk_nope_head_dim") or 0) + (fields.get("v_head_dim") or 0)
+    layers = [
+        MeasuredLayer(
+            weight_bytes=_count_bytes(layer.parameters()),
+            window=windows[index].pop() if len(windows[index]) == 1 else None,  # Only if all of its caches agree.
+            expanded_size=expanded_size if fields.get("kv_lora_rank") else 0,
+            **cache_sizes[index],
+        )
+        for index, layer in enumerate(model.layers)
+    ]
+    outer_bytes = _count_bytes(model.parameters()) - sum(layer.weight_bytes for layer in layers)
+    return layers, max(0, outer_bytes)
 
-    `fields` is the language model's config. The caches are filled by two lazy forward passes. `can_advance` is true for
-    the cache classes whose layout is known; any other is measured by its growth between the passes.
-    """
+
+def _measure_caches(
+    model: Any,
+) -> tuple[defaultdict[int | None, Counter[str]], defaultdict[int | None, set[int | None]]]:
+    """Return by layer index the size fields of its `MeasuredLayer`, and its KV caches' windows (None if unlimited)."""
     owners = get_dataflow(model).cache_owners
-    sizes = defaultdict[int | None, Counter[str]](Counter)
-    windows = defaultdict[int | None, set[int | None]](set)
+    # Fill the caches with two lazy passes. One of an unknown class (not `can_advance`) is measured by its growth.
     with probing(model) as cache:
         leaves = list(iter_leaf_caches(cache))
         n_tokens = 2 if all(map(can_advance, leaves)) else _GROWTH_TOKENS
@@ -33,7 +48,8 @@ def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int
         first_sizes = [0 if can_advance(leaf) else _count_elements(leaf.state) for leaf in leaves]
         model(tokens, cache=cache)
 
-    # Add each cache's size to the layer that owns it.
+    sizes = defaultdict[int | None, Counter[str]](Counter)
+    windows = defaultdict[int | None, set[int | None]](set)
     for owner, leaf, first_size in zip(owners, leaves, first_sizes, strict=True):
         if is_recurrent(leaf):
             for state in _list_arrays(leaf.cache):
@@ -46,22 +62,10 @@ def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int
             sizes[owner].update(kv_size=growth_per_token, conv_size=max(0, first_size - growth))
             windows[owner].add(None)
         elif leaf.keys is not None:
-            sizes[owner]["kv_size"] += _count_elements([leaf.keys, leaf.values]) // leaf.keys.shape[2]
+            n_positions = leaf.keys.shape[2]
+            sizes[owner]["kv_size"] += _count_elements([leaf.keys, leaf.values]) // n_positions
             windows[owner].add(getattr(leaf, "max_size", None))
-
-    # The size of one head's key and value once latent attention has expanded them.
-    expanded_size = (fields.get("qk_nope_head_dim") or 0) + (fields.get("v_head_dim") or 0)
-    layers = [
-        MeasuredLayer(
-            weight_bytes=_count_bytes(layer.parameters()),
-            window=windows[index].pop() if len(windows[index]) == 1 else None,
-            expanded_size=expanded_size if fields.get("kv_lora_rank") else 0,
-            **sizes[index],
-        )
-        for index, layer in enumerate(model.layers)
-    ]
-    outer_bytes = _count_bytes(model.parameters()) - sum(layer.weight_bytes for layer in layers)
-    return layers, max(0, outer_bytes)
+    return sizes, windows
 
 
 def _list_arrays(tree: Any) -> list[mx.array]:

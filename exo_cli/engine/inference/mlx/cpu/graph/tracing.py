@@ -71,9 +71,10 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
     leaves = list(iter_leaf_caches(caches))
     states = [state for leaf in leaves if is_recurrent(leaf) for state in get_states(leaf)]
     offset = next((leaf.offset for leaf in leaves if not is_recurrent(leaf)), 0)
-    specs = (*describe(arrays), (getattr(offset, "shape", ()), mx.int32), *describe(states))
+    offset_spec = getattr(offset, "shape", ()), mx.int32  # The offset is an int, or in a batch an array.
+    state_specs = describe(states)
+    specs = (*describe(arrays), offset_spec, *state_specs)
     recorder = _Recorder()
-    events = list[dict[str, Any]]()
 
     def run(*inputs: mx.array) -> list[mx.array]:
         traced = _restore_nones(specs, inputs)
@@ -81,25 +82,38 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
         traced_offset, *traced_states = traced[len(arrays) :]
         return recorder.run(forward, traced_arrays, caches, traced_offset, traced_states)
 
+    events = _export(run, specs, recorder)
+    return _build_graph(events, recorder, state_specs)
+
+
+def _export(run: Callable[..., Any], specs: Sequence[StateSpec], recorder: "_Recorder") -> list[dict[str, Any]]:
+    """Trace `run` on inputs that match `specs`, with native operations sent to `recorder`, and return MLX's events."""
+    events = list[dict[str, Any]]()
     with ExitStack() as stack:
         for owner, name, replacement in _list_hooks():
             stack.enter_context(patches.replace_temporarily(owner, name, replacement))
         stack.callback(setattr, capture, "record", None)
         capture.record = recorder.record
         mx.export_function(events.append, run, *(mx.zeros(*spec) for spec in specs if spec))
+    return events
+
+
+def _build_graph(events: list[dict[str, Any]], recorder: "_Recorder", old_state_specs: Sequence[StateSpec]) -> Graph:
     # Besides an event per primitive, the export has one each for the constants, the inputs and the outputs.
     non_primitives = {event["type"]: event.get(event["type"], ()) for event in events if event["type"] != "primitive"}
     constants = dict(non_primitives["constants"])
     inputs = non_primitives["inputs"]
     output, *state_outputs = non_primitives["outputs"]
     nodes = [recorder.parse(event, constants) for event in events if event["type"] == "primitive"]
-    n_non_state_inputs = len(inputs) - sum(state is not None for state in states)
-    old_specs = describe(states)
-    if any(old not in (None, new) for old, new in zip(old_specs, recorder.state_specs, strict=True)):
-        raise CaptureError("a recurrent state changes its shape or type")
-    old_states = _restore_nones(old_specs, inputs[n_non_state_inputs:])
+
+    for old_spec, new_spec in zip(old_state_specs, recorder.state_specs, strict=True):
+        if old_spec is not None and old_spec != new_spec:
+            raise CaptureError("a recurrent state changes its shape or type")
+    n_state_inputs = sum(spec is not None for spec in old_state_specs)
+    states_start = len(inputs) - n_state_inputs  # The recurrent states are the last inputs.
+    old_states = _restore_nones(old_state_specs, inputs[states_start:])
     new_states = _restore_nones(recorder.state_specs, state_outputs)
-    return Graph(nodes, constants, inputs[:n_non_state_inputs], output, old_states, new_states, recorder.deferred)
+    return Graph(nodes, constants, inputs[:states_start], output, old_states, new_states, recorder.deferred)
 
 
 def _restore_nones(specs: Sequence[StateSpec], items: Sequence[Any]) -> list[Any]:
@@ -134,10 +148,12 @@ class _Recorder:
             else:
                 stand_ins.append(TracedKVCache(leaf, index, offset))
         output = forward(arrays, replace_leaves(caches, iter(stand_ins)))
-        for leaf in itertools.filterfalse(is_recurrent, stand_ins):
-            if leaf.fetched is not None and not leaf.is_bound:  # No recorded operation would store the new keys.
+
+        for kv_cache in itertools.filterfalse(is_recurrent, stand_ins):
+            was_updated = kv_cache.fetched is not None
+            if was_updated and not kv_cache.is_bound:  # No recorded operation would store the new keys.
                 raise CaptureError("a cache is updated outside attention")
-            self.deferred += leaf.deferred
+            self.deferred += kv_cache.deferred
         new_states = [state for leaf in stand_ins if is_recurrent(leaf) for state in get_states(leaf)]
         self.state_specs = describe(new_states)
         return [output, *(state for state in new_states if state is not None), *self._last_effect]
@@ -147,13 +163,16 @@ class _Recorder:
     ) -> list[mx.array]:
         """Add a native operation to the graph as a `Depends` primitive, and return placeholders for its outputs."""
         has_effects = cache is not None or operation.is_collective
-        # An operation with side effects depends on the previous one, which keeps their order. Any operation depends on
-        # the recurrent states stored since the last, so they are computed early: each may be a slice of a large array.
-        dependencies = [*self._last_effect, *self._stored_states] if has_effects else [*self._stored_states]
+        # Compute the recurrent states stored since the last operation early: each may be a slice of a large array.
+        dependencies = self._stored_states
+        if has_effects:  # Side effects keep their order, because each depends on the previous one.
+            dependencies = self._last_effect + dependencies
         placeholders = [mx.broadcast_to(_zero(dtype), shape) for shape, dtype in outputs]
         number = _encode_index(len(self._operations))
         results: list[mx.array] = mx.depends(placeholders, [number, *inputs, *dependencies])
-        self._operations.append((operation, len(inputs), None if cache is None else cache.index))
+
+        cache_index = None if cache is None else cache.index
+        self._operations.append((operation, len(inputs), cache_index))
         self._stored_states.clear()
         if has_effects:
             self._last_effect = results[:1]
@@ -165,13 +184,15 @@ class _Recorder:
         """Convert an exported primitive to a node. A `Depends` that `record` added becomes its native operation."""
         inputs = event["inputs"]
         outputs = event["outputs"]
-        # Inputs are (name, shape, dtype). A model's own `Depends` lacks the uint64 number after the placeholders.
-        is_native = event["name"] == "Depends" and inputs[len(outputs)][2] == mx.uint64
-        if not is_native:
-            return Node(event["name"], event["arguments"], inputs, outputs)
-        (number_name, _, _), *inputs = inputs[len(outputs) :]
-        operation, n_inputs, cache_index = self._operations[int(constants[number_name])]
-        return Node("Operation", (), inputs[:n_inputs], outputs, operation, cache_index)
+        if event["name"] == "Depends":
+            # The inputs start with one placeholder per output. In a native operation, its number comes next.
+            number_index = len(outputs)
+            number_name, _, number_dtype = inputs[number_index]
+            if number_dtype == mx.uint64:  # Otherwise the `Depends` is the model's own.
+                operation, n_operands, cache_index = self._operations[int(constants[number_name])]
+                operands = inputs[number_index + 1 :][:n_operands]  # The rest are only dependencies.
+                return Node("Operation", (), operands, outputs, operation, cache_index)
+        return Node(event["name"], event["arguments"], inputs, outputs)
 
 
 @lru_cache
@@ -224,12 +245,13 @@ def _rope(
     freqs: Any = None,
 ) -> mx.array:
     """Record RoPE on x [B, ..., L, D]. `rotations` caches the cosines and sines, which the layers share."""
-    mx.eval(freqs)  # Raises if they depend on the position. NumPy's implicit evaluation would abort instead.
+    mx.eval(freqs)  # Raises if `freqs` depend on the position. NumPy's implicit evaluation would abort instead.
     base_or_freqs = base if freqs is None else np.asarray(freqs.astype(mx.float32)).tobytes()
-    settings = x.ndim, x.shape[-2], dims, scale, base_or_freqs
-    key = id(offset), *settings
+    length = x.shape[-2]
+    key = id(offset), x.ndim, length, dims, scale, base_or_freqs
     if key not in rotations:
-        rotations[key] = offset, _compute_rotations(offset, *settings)  # Holding the offset keeps its ID unique.
+        cos_and_sin = _compute_rotations(offset, x.ndim, length, dims, scale, base_or_freqs)
+        rotations[key] = offset, cos_and_sin  # Keep `offset` alive, so that no other object gets its `id`.
     _, (cosines, sines) = rotations[key]
     inputs = [x.astype(mx.float32), cosines, sines]
     operation = RowOperation(f"RoPE dims={dims} interleaved={traditional}", compile_rope(dims, interleaved=traditional))
@@ -251,18 +273,17 @@ def _attention(
     queries: mx.array, keys: Any, values: Any, *, scale: float, mask: Any = None, sinks: mx.array | None = None
 ) -> mx.array:
     """Record attention to a stand-in cache as one `cached_attention`, which also appends the new positions."""
-    if not isinstance(keys, CachedArray) or keys.cache.fetched != (keys, values) or not isinstance(mask, CausalMask):
+    is_from_cache = isinstance(keys, CachedArray) and keys.cache.fetched == (keys, values)
+    if not is_from_cache or not isinstance(mask, CausalMask):
         raise CaptureError("attention does not take its keys, values and mask straight from a cache")
-    cache = keys.cache
-    window = mask.window
     return cached_attention(
         queries,
         keys.new,
         values.new,
-        cache,
+        keys.cache,
         scale=scale,
-        window=window,
+        window=mask.window,
         sinks=sinks,
-        is_shared=cache.is_bound,
+        is_shared=keys.cache.is_bound,  # An earlier layer has already appended the new positions.
         is_chunked=mask.is_chunked,
     )
