@@ -54,10 +54,12 @@ async def list_tags(context: ServerContext, exchange: Exchange) -> None:
     instances_by_name = await _fetch_models_by_name(context)
     models = list[JsonObject]()
     for name, instance in instances_by_name.items():
-        is_shortest_name = catalog_name(name) == name
-        if is_shortest_name or name in context.aliases:
-            info = await _fetch_model_info(context, name, instance, brief=instance is None)
-            models.append(ollama_models.format_tag(name, info))
+        has_short_name = catalog_name(name) != name
+        if has_short_name and name not in context.aliases:
+            continue
+        # For a model that is only stored, omit the capabilities, which are slow to read.
+        info = await _fetch_model_info(context, name, instance, brief=instance is None)
+        models.append(ollama_models.format_tag(name, info))
     await exchange.reply(200, {"models": models})
 
 
@@ -85,15 +87,16 @@ async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
     """Download a model, unless it is already placed. A disconnect stops the download; the next pull resumes it."""
     body = parse_body(await exchange.read_body(), ollama_models.ShowRequest)
     name = body.requested_model
-    if not context.may_place(name) or await find_instances(context, name):
-        await find_model(context, name)  # Raises if the model is not placed and clients may not download it.
-    else:
+    needs_download = context.may_place(name) and not await find_instances(context, name)
+    if needs_download:
         request = NodeRequest(rpc.pull_model, [{"model": context.aliases.get(name, name)}])
         with context.open_generation("pull-", request) as generation:
-            if body.stream is not False:
+            if body.stream is not False:  # Ollama streams by default.
                 await stream_generation(exchange, generation, ollama_models.PullSerializer(name))
                 return
             await collect_deltas(exchange, generation)
+    else:
+        await find_model(context, name)  # Raises if the model is not placed and clients may not download it.
     await exchange.reply(200, {"status": "success"})
 
 
@@ -115,7 +118,8 @@ async def _remove_download(context: ServerContext, name: str) -> None:
         await context.node.call(rpc.remove_download(model=name))
     except NotFoundError as error:
         exo_name = name.replace(":", "-")
-        if error.details.get("full_name") != exo_name:  # Never delete by an abbreviated name.
+        # The node reports the `full_name` that it takes `name` for. Any other than `exo_name` would be a guess.
+        if error.details.get("full_name") != exo_name:
             raise
         await context.node.call(rpc.remove_download(model=exo_name))
 
@@ -126,22 +130,29 @@ async def load_or_unload(
     """Handle Ollama's request without a prompt, which loads a model, or unloads it if `keep_alive` is 0."""
     instance = await find_model(context, body.model)
     unloads = ollama_models.parse_keep_alive(body.keep_alive) == 0
-    if unloads and not context.may_place(body.model):
-        raise _read_only_error(context, "unload", body.model, "exo delete")
     if unloads:
+        if not context.may_place(body.model):
+            raise _read_only_error(context, "unload", body.model, "exo delete")
         await unload_model(context, body.model)
     elif instance and instance.get("pending_reason"):  # The model lost its instance and awaits a new one.
         message = f"{instance['model']} is pending: {instance['progress']}"
         raise UnavailableError(message, "exo status", code="placement_pending")
-    elif context.may_place(body.model):
-        # Load the model with the cheapest request that waits for a ready instance: a token count.
-        count_params = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
-        async with apply_placement_options(context, body) as request:
-            count_request = NodeRequest(rpc.chat, [{**request.choices[0], **count_params}])
-            with context.open_generation("load-", count_request) as generation:
-                await collect_deltas(exchange, generation)
+    elif context.may_place(body.model):  # Otherwise `find_model` has found it placed already.
+        await _load_model(context, exchange, body)
     done_reason = "unload" if unloads else "load"
     await exchange.reply(200, ollama.build_document(body, [], done=True, done_reason=done_reason))
+
+
+async def _load_model(
+    context: ServerContext, exchange: Exchange, body: ollama.ChatRequest | ollama.GenerateRequest
+) -> None:
+    """Load a model with the cheapest request that waits for a ready instance: a token count."""
+    count_params = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
+    async with apply_placement_options(context, body) as request:
+        original_params = request.choices[0]
+        count_request = NodeRequest(rpc.chat, [{**original_params, **count_params}])
+        with context.open_generation("load-", count_request) as generation:
+            await collect_deltas(exchange, generation)
 
 
 def _read_only_error(context: ServerContext, action: str, name: str, command: str) -> UsageError:

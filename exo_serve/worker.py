@@ -57,12 +57,13 @@ async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping
         except* Exception:
             _LOG.exception("connection failed")
 
+    # Connections run in the outer nursery, so that they outlive the listeners.
     async with trio.open_nursery() as clients:
         async with trio.open_nursery() as acceptors:
             acceptors.start_soon(partial(trio.serve_listeners, serve_connection, listeners, handler_nursery=clients))
             await stopping.wait()
             acceptors.cancel_scope.cancel()
-        await context.terminated.set()
+        await context.terminated.set()  # This makes Hypercorn close the idle connections.
 
 
 class _Http1Protocol(H11Protocol):
@@ -151,9 +152,9 @@ class _Connection(TCPServer):
 
     async def _write(self, data: bytes) -> None:
         """Send all of `data`. If that fails or times out, close the connection and raise ClientDisconnectedError."""
-        if not self.send_lock.locked():
+        if not self.send_lock.locked():  # A direct write must not overtake one that is in progress.
             # The socket buffer usually has room. A non-blocking write saves a timer and two checkpoints per token.
-            with suppress(OSError):
+            with suppress(OSError):  # `send_all` below retries whatever is not written.
                 n_written = os.write(self.stream.socket.fileno(), data)
                 data = data[n_written:]
             if not data:

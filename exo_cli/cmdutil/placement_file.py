@@ -75,7 +75,6 @@ class InstanceChange:
 
     @property
     def item(self) -> documents.Change:
-        """The JSON representation of this change."""
         return {"instance_id": self.instance_id, "model": self.model, "action": self.action, "why": self.reason}
 
 
@@ -115,8 +114,9 @@ def load_model_specs(file: str) -> list[ModelSpec]:
     if not document:  # otherwise --prune would delete everything after a failed pipe
         raise _file_error("file is empty; use an empty [models] table to declare no models")
     models = document.pop("models", {})
-    if document or not isinstance(models, dict):  # `models` is the only top-level key allowed.
-        bad_key = next(iter(document), "models")
+    unknown_keys = list(document)
+    if unknown_keys or not isinstance(models, dict):
+        bad_key = unknown_keys[0] if unknown_keys else "models"
         raise _file_error(f"{bad_key!a} is not a table of models (e.g. [models.smollm2])")
     return [_parse_model_spec(name, table) for name, table in cast("Mapping[str, object]", models).items()]
 
@@ -127,14 +127,7 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
         raise _file_error(f"{name!a} must be a table: [models.{name}]")
     table = cast("dict[str, Any]", raw)
     for key, value in table.items():
-        if (expected_type := _KEY_TYPES.get(key)) is None:
-            if isinstance(value, dict):  # TOML reads [models.qwen2.5] as the table `5` inside `qwen2`.
-                full_name = _join_dotted_name(f"{name}.{key}", value)
-                raise _file_error(f'a model name that contains a dot must be quoted: [models."{full_name}"]')
-            # Not just a warning: ignoring a misspelled `replicas` would delete instances.
-            raise _file_error(f"{name}: unknown key {key!a}; expected one of {', '.join(_KEY_TYPES)}")
-        if type(value) is not expected_type:
-            raise _file_error(f"{name}: {key} must be {_TYPE_NAMES[expected_type]}")
+        _check_table_entry(name, key, value)
     replicas = table.get("replicas", 1)
     if not 0 <= replicas <= 1000:
         raise _file_error(f"{name}: replicas must be between 0 and 1000")
@@ -147,6 +140,18 @@ def _parse_model_spec(name: str, raw: object) -> ModelSpec:
     except UsageError as error:
         raise _file_error(f"{name}: {error.message.removeprefix('--')}") from None
     return ModelSpec(name, replicas, {"model": normalize_model_name(name), **params})
+
+
+def _check_table_entry(name: str, key: str, value: object) -> None:
+    """Raise BadDataError if a key of the table `[models.NAME]` is unknown, or its value has the wrong type."""
+    if (expected_type := _KEY_TYPES.get(key)) is None:
+        if isinstance(value, dict):  # TOML reads [models.qwen2.5] as the table `5` inside `qwen2`.
+            full_name = _join_dotted_name(f"{name}.{key}", value)
+            raise _file_error(f'a model name that contains a dot must be quoted: [models."{full_name}"]')
+        # Not just a warning: ignoring a misspelled `replicas` would delete instances.
+        raise _file_error(f"{name}: unknown key {key!a}; expected one of {', '.join(_KEY_TYPES)}")
+    if type(value) is not expected_type:
+        raise _file_error(f"{name}: {key} must be {_TYPE_NAMES[expected_type]}")
 
 
 def _join_dotted_name(name: str, table: Mapping[str, object]) -> str:
@@ -206,7 +211,7 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precon
     Raises:
         InfeasibleError: the new instances do not fit even after all deletions.
     """
-    creations = [change for change in changes if change.instance_id is None]
+    creations = [change for change in changes if change.instance_id is None]  # A creation gets its ID once applied.
     deletions = {str(change.instance_id): change for change in changes if change.action == "deleted"}
     if not creations:
         return True
@@ -258,9 +263,9 @@ def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
     plans = []
     for spec in specs:
         require_option_support(client, spec.params)  # Outside the `try`: an old node is not an error in the file.
-        # Force the dry run, since deletions may free the memory it needs.
+        forced_params = spec.params | {"force": True}  # Deletions may free the memory that the model needs.
         try:
-            plan = call_place(client, rpc.place(**spec.params | {"force": True}, dry_run=True))["item"]
+            plan = call_place(client, rpc.place(**forced_params, dry_run=True))["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
         first_name = spec_name_by_model.setdefault(plan["model"], spec.name)
@@ -271,36 +276,41 @@ def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
 
 
 def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
-    """Compare the specs with the cluster's instances, and return the changes with `delete_first` still unset.
-
-    A catalog name can stand for two model IDs, one per weight format (MLX and GGUF). Its spec then manages the
-    instances of both, unless the file lists the other ID separately.
-    """
+    """Compare the specs with the cluster's instances, and return the changes with `delete_first` still unset."""
     listed = client.call(rpc.instances())["items"]
     # A draining instance and its replacement are one placement, represented by the later one.
     by_placement_id = {item.get("placement_id", item["instance_id"]): item for item in listed}
-    all_instances = {item["instance_id"]: item for item in by_placement_id.values()}
     plans = _plan_specs(client, specs)
-    spec_names = {plan.model: plan.spec.name for plan in plans}  # by model ID
+    owners = {plan.model: plan.spec.name for plan in plans}  # the name of the spec that manages each model ID
     changes: list[InstanceChange] = []
     for spec, model, matching_ids in plans:
+        # A catalog name can stand for two model IDs, one per weight format (MLX and GGUF).
         format_ids = list_model_ids(spec.params["model"])
         if model in format_ids:
-            for model_id in format_ids:
-                spec_names.setdefault(model_id, spec.name)
-        instances = {key: item for key, item in all_instances.items() if spec_names.get(item["model"]) == spec.name}
-        # The node picks a format by what is already placed. Pin its choice, so that deletions cannot change it.
-        pinned_spec = spec
-        if instances and model in format_ids:
-            pinned_spec = replace(spec, params={**spec.params, "model": model})
-        existing_matches = [instance_id for instance_id in matching_ids if instance_id in instances]
-        changes += _plan_model_changes(pinned_spec, model, instances, existing_matches)
-    if prune:
-        for instance_id, item in all_instances.items():
-            if item["model"] not in spec_names:
-                changes.append(InstanceChange("deleted", item["model"], instance_id, "not in the file"))
-    placement_ids = {item["instance_id"]: key for key, item in by_placement_id.items() if item["model"] in spec_names}
-    return ChangeSet(changes, list(spec_names), placement_ids)
+            for model_id in format_ids:  # The spec manages both, unless the file lists the other separately.
+                owners.setdefault(model_id, spec.name)
+        owned = {
+            item["instance_id"]: item for item in by_placement_id.values() if owners.get(item["model"]) == spec.name
+        }
+        if owned and model in format_ids:
+            # The node picks a format by what is already placed. Pin its choice, so that deletions cannot change it.
+            spec = replace(spec, params={**spec.params, "model": model})
+        owned_matches = [instance_id for instance_id in matching_ids if instance_id in owned]
+        changes += _plan_model_changes(spec, model, owned, owned_matches)
+
+    placement_ids: dict[str, str] = {}
+    for placement_id, item in by_placement_id.items():
+        if item["model"] in owners:
+            placement_ids[item["instance_id"]] = placement_id
+        elif prune:
+            changes.append(InstanceChange("deleted", item["model"], item["instance_id"], "not in the file"))
+    return ChangeSet(changes, models=list(owners), placement_ids=placement_ids)
+
+
+def _has_reschedule_conflict(spec: ModelSpec, instance: rpc.Instance) -> bool:
+    """Return whether a spec and an instance both have a `reschedule` value, and the two differ."""
+    wanted: bool | None = spec.params.get("reschedule")
+    return wanted is not None and "reschedule" in instance and instance["reschedule"] != wanted
 
 
 def _plan_model_changes(
@@ -308,13 +318,10 @@ def _plan_model_changes(
 ) -> Iterator[InstanceChange]:
     """Yield the changes for one model: keep matching replicas, create the missing ones and delete the rest.
 
-    `node_matching_ids` are the `instances` that the node considers a match for the spec. They must also have the
-    spec's `reschedule` value, if both have one. A different keep-alive is changed in place.
+    `node_matching_ids` are the `instances` that the node considers a match for the spec. A different keep-alive is
+    changed in place.
     """
-    reschedule = spec.params.get("reschedule")
-    matching_ids = node_matching_ids
-    if reschedule is not None:
-        matching_ids = [key for key in matching_ids if instances[key].get("reschedule", reschedule) == reschedule]
+    matching_ids = [key for key in node_matching_ids if not _has_reschedule_conflict(spec, instances[key])]
     working_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
     ready_first = sorted(working_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")
     retained_ids = ready_first[: spec.replicas]
@@ -328,10 +335,10 @@ def _plan_model_changes(
             reason = f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
             yield InstanceChange("changed", model, instance_id, reason, {"keep_alive_seconds": wanted_seconds})
 
-    for index in range(len(retained_ids), spec.replicas):
-        # Without `new`, the node would reuse a matching instance.
-        params = {**spec.params, "new": index > 0 or bool(node_matching_ids)}
-        yield InstanceChange("created", model, None, f"{index} of {spec.replicas} replicas exist", params)
+    for n_existing in range(len(retained_ids), spec.replicas):
+        node_would_reuse_instance = n_existing > 0 or bool(node_matching_ids)
+        params = {**spec.params, "new": node_would_reuse_instance}
+        yield InstanceChange("created", model, None, f"{n_existing} of {spec.replicas} replicas exist", params)
 
     for instance_id, instance in instances.items():
         if instance_id in retained_ids:

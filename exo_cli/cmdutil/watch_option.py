@@ -47,16 +47,18 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
 def _print_deltas(host: Host, kind: views.Kind, deltas: list[Delta]) -> None:
     """Print the changes as JSON lines, or as table rows under a header that is printed only once."""
     if host.json_output:
-        trimmed = (
-            delta._replace(object=host.select_fields(delta.object)) if delta.object else delta for delta in deltas
-        )
-        host.show_json_lines(delta._asdict() for delta in trimmed)
+        host.show_json_lines(_select_delta_fields(host, delta)._asdict() for delta in deltas)
         return
     rows = [_mark_gone(delta.object) if delta.type == "DELETED" else delta.object for delta in deltas if delta.object]
     # SYNCED ends a full listing, which gets its header even if it is empty.
     if rows or any(delta.type == "SYNCED" for delta in deltas):
         host.show_list(kind, {"items": rows})
         host.headers = False
+
+
+def _select_delta_fields(host: Host, delta: Delta) -> Delta:
+    """Reduce a delta's object, if it has one, to the fields that `--fields` selects."""
+    return delta._replace(object=host.select_fields(delta.object)) if delta.object else delta
 
 
 def _mark_gone(item: JsonObject) -> JsonObject:

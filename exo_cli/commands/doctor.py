@@ -135,12 +135,18 @@ def network(
         host.console.info("no known peers; check one with: exo doctor network HOST:PORT")
 
     if failures := [item for item in items if item["status"] not in {OK, "off"}]:
-        # The error names every failure, but repeats the detail only for firewall, link and packet problems.
-        problems = dict.fromkeys(f"{item['peer']}: {item['status']}" for item in failures)
-        to_detail = (item for item in failures if item["status"] == "blocked" or item["service"] in {"link", "packets"})
-        causes = dict.fromkeys(f"\n  {item['detail']}" for item in to_detail)
-        message = "network checks failed: " + ", ".join(problems) + "".join(causes)
-        raise FailedError(message, "exo doctor network -o wide", code="network")
+        raise FailedError(_describe_network_failures(failures), "exo doctor network -o wide", code="network")
+
+
+def _describe_network_failures(failures: Sequence["PortProbe"]) -> str:
+    """Name each distinct failure, then add a line of detail for each firewall, link or packet problem."""
+    summaries = dict.fromkeys(f"{item['peer']}: {item['status']}" for item in failures)
+    detail_lines = dict.fromkeys(
+        f"\n  {item['detail']}"
+        for item in failures
+        if item["status"] == "blocked" or item["service"] in {"link", "packets"}
+    )
+    return "network checks failed: " + ", ".join(summaries) + "".join(detail_lines)
 
 
 @waiting_for("the peers to answer")
@@ -158,8 +164,9 @@ def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) ->
         items = probe_node_ports(address, secret)
         if not with_ring:
             return items
-        is_data_port_ok = items[-1]["status"] == OK
-        ring = probe_ring_port(address, secret) if is_data_port_ok else None
+        _control_port, _events_port, data_port = items
+        # The node opens a ring port only when asked through its data port.
+        ring = probe_ring_port(address, secret) if data_port["status"] == OK else None
         packets = probe_packets(address)
         return items + [item for item in (ring, packets) if item]
 
@@ -173,9 +180,6 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
     The addresses are those of links that start at this node. Links from other nodes cannot be probed from here, so
     their failures are taken from the cluster state. Both lists are empty if the node does not respond.
     """
-    from exo_cli.engine.client.port_probe import describe_ring_firewall
-    from exo_cli.engine.core.topology import RING_PORTS
-
     try:
         with host.connect() as client:
             link_faults = confirm_link_conditions(host, client)
@@ -188,26 +192,33 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
     failure_rows = list(map(_link_fault_row, link_faults))
     reported_links = {(fault.get("peer_id"), fault["id"]) for fault in link_faults}
     for link in links:
-        is_ring_port = link["state"] == "blocked"  # The link is up, but the ports for split models are blocked.
-        sink = link["sink_name"]
         if link["source"] == node_id:
             if link["state"] not in {"unreachable", "unmeasured"}:
                 addresses_to_probe.append(link["address"])
-        elif (link["source"], link["sink"]) in reported_links:
             continue
-        elif link["state"] in _FAILED_LINK_STATUS and _filter_valid_addresses([link["address"]]):
-            reason = describe_ring_firewall(sink) if is_ring_port else f"check the link and the firewall on {sink}"
-            failure_rows.append(
-                {
-                    "peer": link["address"],
-                    "port": RING_PORTS[0] if is_ring_port else int(link["address"].rpartition(":")[2]),
-                    "service": "ring" if is_ring_port else "control",
-                    "status": _FAILED_LINK_STATUS[link["state"]],
-                    "round_trip_ms": None,
-                    "detail": f"from {link['source_name']}: {reason}",
-                }
-            )
+        if (link["source"], link["sink"]) in reported_links:  # Its fault already has a row.
+            continue
+        if link["state"] in _FAILED_LINK_STATUS and _filter_valid_addresses([link["address"]]):
+            failure_rows.append(_failed_link_row(link))
     return addresses_to_probe, failure_rows
+
+
+def _failed_link_row(link: rpc.Link) -> "PortProbe":
+    """Convert another node's failed link to a row of `exo doctor network`."""
+    from exo_cli.engine.client.port_probe import describe_ring_firewall
+    from exo_cli.engine.core.topology import RING_PORTS
+
+    is_ring_port = link["state"] == "blocked"  # The link is up, but the ports for split models are blocked.
+    sink = link["sink_name"]
+    reason = describe_ring_firewall(sink) if is_ring_port else f"check the link and the firewall on {sink}"
+    return {
+        "peer": link["address"],
+        "port": RING_PORTS[0] if is_ring_port else int(link["address"].rpartition(":")[2]),
+        "service": "ring" if is_ring_port else "control",
+        "status": _FAILED_LINK_STATUS[link["state"]],
+        "round_trip_ms": None,
+        "detail": f"from {link['source_name']}: {reason}",
+    }
 
 
 def _link_fault_row(fault: rpc.Fault) -> "PortProbe":
@@ -226,6 +237,7 @@ def _parse_peer_address(text: str) -> str:
     """Normalize HOST[:PORT], adding the default node port if it is missing. Raises UsageError."""
     from exo_cli.engine.net.addresses import join_address, split_address
 
+    # Try the text as HOST:PORT, then as a bare host, then as a bare IPv6 address.
     for address in (text, f"{text}:{DEFAULT_NODE_PORT}", f"[{text}]:{DEFAULT_NODE_PORT}"):
         with suppress(ValueError):
             return join_address(*split_address(address))
@@ -239,15 +251,14 @@ def known_node_addresses(host: Host) -> list[str]:
     try:
         with host.connect() as client:
             local_node = client.call(rpc.node())["item"]
-            # Take only each member's first address.
-            members = [address for node in client.call(rpc.nodes())["items"] for address in node["addresses"][:1]]
+            members = client.call(rpc.nodes())["items"]
     except ExoError:
         return _filter_valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
+    first_addresses = [member["addresses"][0] for member in members if member["addresses"]]
     beacon = local_node.get("beacon")
     discovered = beacon["peers"] if beacon else []
-    return _filter_valid_addresses(
-        [local_node["listen"], *members, *local_node["peer_errors"], *local_node["uncontacted_seeds"], *discovered]
-    )
+    not_connected = [*local_node["peer_errors"].keys(), *local_node["uncontacted_seeds"]]
+    return _filter_valid_addresses([local_node["listen"], *first_addresses, *not_connected, *discovered])
 
 
 def _filter_valid_addresses(addresses: Iterable[str | None]) -> list[str]:
@@ -328,7 +339,7 @@ def check_executables(environment: Mapping[str, str]) -> Iterator[CheckResult]:
             yield CheckResult("program", OK, f"exo is {file}, {description}")
         elif is_first_on_path:
             yield CheckResult("program", FAILED, f"exo is {file}, {description}", f"alias exo={quote(str(own_exo))}")
-        elif file.resolve() != executables[0].resolve():
+        elif file.resolve() != executables[0].resolve():  # Another path to the first program is harmless.
             yield CheckResult("program", WARNING, f"{file}, {description}, comes later on PATH", "type -a exo")
 
 
@@ -371,11 +382,13 @@ def check_disk(host: Host) -> Iterator[CheckResult]:
 
     locations = model_locations(host.paths.models, os.environ)
     usable = list_download_locations(locations)
-    unusable_roots = [location.root for location in locations if location.is_writable and location not in usable]
-    for root in unusable_roots:
-        detail = f"{root} in EXO_MODELS_DIRS is missing or read-only, so downloads go to {usable[0].root}"
-        yield CheckResult("disk", WARNING, detail, f"ls -ld {quote(str(root))}")
-    for name, directory in (("models", usable[0].root), ("log", host.paths.log)):
+    download_root = usable[0].root
+    meant_for_downloads = [location for location in locations if location.is_writable]
+    for location in meant_for_downloads:
+        if location not in usable:
+            detail = f"{location.root} in EXO_MODELS_DIRS is missing or read-only, so downloads go to {download_root}"
+            yield CheckResult("disk", WARNING, detail, f"ls -ld {quote(str(location.root))}")
+    for name, directory in (("models", download_root), ("log", host.paths.log)):
         # The directory may not exist yet, so check the permissions of its nearest existing ancestor.
         existing = next(path for path in (directory, *directory.parents) if path.exists())
         free_bytes = free_disk_bytes(directory)
@@ -417,8 +430,9 @@ def check_ports(*, node_running: bool) -> Iterator[CheckResult]:
     if not node_running:
         base_port = find_free_base_port()
         yield CheckResult("ports", OK, f"a node would use ports {base_port} to {base_port + PORTS_PER_NODE - 1}")
-    # A base port starts a run of PORTS_PER_NODE free ports, so leave out those too close to the end of the range.
-    base_ports = tuple(RING_PORTS)[: 1 - PORTS_PER_NODE]
+    # Look for PORTS_PER_NODE consecutive free ports that all lie within RING_PORTS.
+    n_base_ports = len(RING_PORTS) - PORTS_PER_NODE + 1
+    base_ports = tuple(RING_PORTS[:n_base_ports])
     try:
         find_free_base_port(candidates=base_ports)
     except ConflictError:
@@ -452,15 +466,12 @@ def check_orphaned_runners(host: Host) -> Iterator[CheckResult]:
 
 def _find_lock_holder(lock: Path) -> int | None:
     """Return the PID of the process holding a lock file, or None if it is not locked."""
-    try:
-        with lock.open("rb") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                text = file.read(32).strip()
-                return int(text) if text.isdigit() else None
-    except OSError:
-        return None
+    with suppress(OSError), lock.open("rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:  # The file is locked, and contains the holder's PID.
+            text = file.read(32).strip()
+            return int(text) if text.isdigit() else None
     return None
 
 
@@ -497,7 +508,7 @@ def _build_report(host: Host, results: Sequence[CheckResult]) -> JsonObject:
     findings = []
     for result in results:
         fields = add_aliases("Finding", asdict(result))
-        findings.append({key: value and redactor.redact_text(value) for key, value in fields.items()})
+        findings.append({key: redactor.redact_text(text) if text else text for key, text in fields.items()})
     return {
         "kind": "Report",
         "schema": 1,
@@ -561,14 +572,14 @@ def check_local_network(client: Client) -> Iterator[CheckResult]:
     This command is usually exempt from that block. So the check fails if the command can reach an address that the node
     cannot, and only warns otherwise.
     """
-    report = client.call(rpc.node())["item"].get("isolation_warning") or ""
-    # The report's parts include `ADDRESS: reason` for each peer that the node failed to reach.
-    blocked = [part.partition(": ")[0] for part in report.split("; ") if PRIVACY_NOTE in part]
-    if not blocked:
+    warning = client.call(rpc.node())["item"].get("isolation_warning") or ""
+    peer_errors = warning.split("; ")  # A peer that the node failed to reach appears as `ADDRESS: reason`.
+    blocked_addresses = [error.partition(": ")[0] for error in peer_errors if PRIVACY_NOTE in error]
+    if not blocked_addresses:
         return
     from exo_cli.engine.client.port_probe import diagnose_address
 
-    addresses = _filter_valid_addresses(blocked)
+    addresses = _filter_valid_addresses(blocked_addresses)
     reachable = next((address for address in addresses if diagnose_address(address) == ""), None)  # "" means no error
     evidence = f"{reachable} is reachable from here, but the node" if reachable else "the node"
     yield CheckResult(
@@ -697,12 +708,12 @@ def check_rdma(host: Host, client: Client) -> Iterator[CheckResult]:
     from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 
     local_node = client.call(rpc.node())["item"]
-    if "rdma_devices" not in local_node:
+    if "rdma_devices" not in local_node:  # The node was started without --rdma.
         return
     rdma = detect_rdma(has_jaccl=JACCL_BACKEND in probe_backends(host.paths.cache).names)
-    severity = WARNING if rdma.ports else FAILED
+    severity = WARNING if rdma.ports else FAILED  # `ports` holds only the usable ones.
     for problem in rdma.problems:
-        yield CheckResult("rdma", severity, *problem)
+        yield CheckResult("rdma", severity, problem.cause, problem.remedy)
     if not rdma.ports:
         return
 

@@ -95,14 +95,19 @@ def render_html_timeline(name: str, timeline: Timeline) -> str:
         f"default-src 'none'; script-src '{_csp_hash(script)}'; style-src '{_csp_hash(style)}'; base-uri 'none'; "
         "form-action 'none'"
     )
-    hosts = sorted({lane.get("host") or "" for lane in timeline["lanes"]} - {""})
-    subject = ", ".join(hosts) if len(hosts) <= MAX_TITLE_HOSTS else f"{len(hosts)} nodes"
-    title_text = f"exo replay: {subject} ({name})" if hosts else f"exo replay: {name}"
-    title = html.escape(sanitize(title_text)).encode("ascii", "xmlcharrefreplace").decode()
+    title = _format_html_title(name, timeline)
     page_json = _format_embedded_json(_sanitize_strings(_build_page_data(timeline)))
     return Template(_read_asset("replay.html")).substitute(
         policy=policy, title=title, style=style, script=script, data=page_json
     )
+
+
+def _format_html_title(name: str, timeline: Timeline) -> str:
+    """Return the page's title, escaped as ASCII HTML."""
+    hosts = sorted({host for lane in timeline["lanes"] if (host := lane.get("host"))})
+    subject = ", ".join(hosts) if len(hosts) <= MAX_TITLE_HOSTS else f"{len(hosts)} nodes"
+    title = f"exo replay: {subject} ({name})" if hosts else f"exo replay: {name}"
+    return html.escape(sanitize(title)).encode("ascii", "xmlcharrefreplace").decode()
 
 
 def _read_asset(name: str) -> str:
@@ -212,8 +217,9 @@ _OTHER_GLYPH, _STALE_GLYPH, _REJECTED_GLYPH = Glyph("?", "0"), Glyph(STALE, "7;3
 def render_text_timeline(timeline: Timeline, *, width: int, color: bool) -> Iterator[str]:
     """Yield the terminal timeline: one row per lane, the axis, the legend, incidents, findings and omissions."""
     names = [_format_lane_label(lane) for lane in timeline["lanes"]]
+    longest_name = max(map(len, names), default=0)
     max_label_width = max(8, width // 3)
-    label_width = min(max(map(len, names), default=0), max_label_width)
+    label_width = min(longest_name, max_label_width)
     columns = max(_MIN_COLUMNS, width - label_width - len(_GAP))
     rows = [_rasterize_lane(timeline, lane, columns) for lane in timeline["lanes"]]
     for name, row in zip(names, rows, strict=True):
@@ -257,8 +263,9 @@ def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph 
         is_stale = bool(segment.finding_kinds)
         is_failure = status in {"Failed", "Lost", "Impaired"}
         first_column = int(left)
-        for column in range(first_column, min(columns, math.ceil(right))):
-            coverage = min(right, column + 1) - max(left, column)
+        end_column = min(columns, math.ceil(right))
+        for column in range(first_column, end_column):
+            coverage = min(right, column + 1) - max(left, column)  # the fraction of the column that the segment fills
             priority = _GlyphPriority(is_stale, is_failure, coverage)
             if priority > best_priority[column]:
                 best_priority[column] = priority
@@ -312,18 +319,18 @@ def _render_legend(rows: Sequence[Sequence[Glyph | None]], width: int, *, color:
         ("stale", _STALE_GLYPH),
         ("report rejected", _REJECTED_GLYPH),
     ]
-    line, line_width = "", 0  # `len(line)` would count the color codes too.
+    line: list[str] = []
+    next_column = 0  # where the line's next entry would start; color codes take no space
     for name, glyph in entries:
         if glyph not in used:
             continue
         entry_width = len(f"{glyph.letter} {name}")
-        if line_width and line_width + len(_GAP) + entry_width > width:
-            yield line
-            line, line_width = "", 0
-        gap = _GAP if line_width else ""
-        line += f"{gap}{_render_glyphs([glyph], color=color)} {name}"
-        line_width += len(gap) + entry_width
-    yield line
+        if line and next_column + entry_width > width:
+            yield _GAP.join(line)
+            line, next_column = [], 0
+        line.append(f"{_render_glyphs([glyph], color=color)} {name}")
+        next_column += entry_width + len(_GAP)
+    yield _GAP.join(line)
 
 
 def _render_footer(timeline: Timeline) -> Iterator[str]:

@@ -67,7 +67,7 @@ def truncate(text: str, width: int) -> str:
         cells += display_width(char)
         if cells < width:
             prefix_length = index + 1
-        elif cells > width:
+        elif cells > width:  # Text of exactly `width` cells needs no ellipsis.
             return text[:prefix_length] + "…"
     return text
 

@@ -60,10 +60,11 @@ class RowRequest(NamedTuple):
         explicit_params = {name: value for name, value in choice.items() if value != []}
         params = self.defaults | explicit_params
         if "sampling" in choice:
-            sampling = self.defaults["sampling"] | choice["sampling"]
+            default_sampling = self.defaults["sampling"]
+            sampling = default_sampling | choice["sampling"]
             row_sets_limit = any(self.body.get(name) is not None for name in ("max_tokens", "max_completion_tokens"))
             if not row_sets_limit:  # The choice's limit is then only the API's default, so --max-tokens wins.
-                sampling |= drop_none(max_tokens=self.defaults["sampling"].get("max_tokens"))
+                sampling |= drop_none(max_tokens=default_sampling.get("max_tokens"))
             params["sampling"] = sampling
         return params
 
@@ -105,8 +106,9 @@ class RowRequest(NamedTuple):
 def _build_response(key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
     """Build the API's response, without the time and the cache hits, which differ between runs."""
     if isinstance(body, EmbeddingRequest):
-        merged = merge_results(key, ends, 0)
-        return body.build_response(merged) | drop_none(truncated=merged.truncated or None)
+        merged = merge_results(key, ends, seconds=0)
+        truncation = {"truncated": merged.truncated} if merged.truncated else {}
+        return body.build_response(merged) | truncation
     serializer = ChatSerializer(key, body) if isinstance(body, ChatRequest) else CompletionSerializer(key, body)
     response = serializer.build_response(deltas, ends)
     del response["usage"]["prompt_tokens_details"]
@@ -140,7 +142,7 @@ class RequestBuilder:
         url = EMBEDDING_URL if self.embeds else CHAT_URL
         body = {}
         custom_id = None
-        is_openai_request = row.prompt is None
+        is_openai_request = row.prompt is None  # Such a row has its own URL and body. Any other has just a prompt.
         if is_openai_request:
             url = row.fields.get("url", url)
             body = row.fields["body"]

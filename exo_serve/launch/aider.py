@@ -14,6 +14,21 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
     """Point aider at the backend with command-line options, and files for the model and the environment."""
     name = f"openai/{backend.model}"
     url = f"{backend.url}/v1"
+    file_contents = _build_option_files(backend, name, url)
+    options = {
+        **dict.fromkeys(("model", "weak-model", "editor-model"), name),
+        **{option: directory / option for option in file_contents},  # Each file is named after its option.
+        "openai-api-base": url,
+        "timeout": TIMEOUT_SECONDS,
+        "max-chat-history-tokens": backend.context_tokens // 4,
+    }
+    flags = [f"--{option}={value}" for option, value in options.items()]
+    files = {directory / option: content for option, content in file_contents.items()}
+    return AgentSettings(arguments=(*flags, *arguments), files=files)
+
+
+def _build_option_files(backend: Backend, name: str, url: str) -> dict[str, str]:
+    """Return the content of each configuration file, by the aider option that takes its path."""
     metadata = {
         "litellm_provider": "openai",
         "mode": "chat",
@@ -33,23 +48,11 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
     request_params = {"api_base": url, "base_url": url, "api_key": backend.api_key, "max_tokens": backend.output_tokens}
     # The user's .env files override the environment, so put these in an --env-file, which aider reads last.
     variables = {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": backend.api_key, **bypass_proxies()}
-    content_by_option = {
+    return {
         "model-metadata-file": _dump({name: metadata}),
         "model-settings-file": _dump([model_settings, {"name": "aider/extra_params", "extra_params": request_params}]),
         "env-file": "".join(f"{key}={_dump(value)}\n" for key, value in variables.items()),
     }
-    options = {
-        **dict.fromkeys(("model", "weak-model", "editor-model"), name),
-        **{option: directory / option for option in content_by_option},
-        "openai-api-base": url,
-        "timeout": TIMEOUT_SECONDS,
-        "max-chat-history-tokens": backend.context_tokens // 4,
-    }
-    flags = [f"--{option}={value}" for option, value in options.items()]
-    return AgentSettings(
-        arguments=(*flags, *arguments),
-        files={directory / option: content for option, content in content_by_option.items()},
-    )
 
 
 def _dump(value: object) -> str:

@@ -67,11 +67,9 @@ class ModelRequest:
     def select_instance(self, instances: Sequence[rpc.Instance]) -> rpc.Instance | None:
         """Return the instance with the longest context that meets the minimum and `--kv-bits`, or None."""
         min_tokens = max(self.context_tokens or 0, self.agent.min_context_tokens)
-        usable = (
-            item
-            for item in instances
-            if item["context_tokens"] >= min_tokens and self.kv_bits in (None, get_kv_bits(item))
-        )
+        usable = [item for item in instances if item["context_tokens"] >= min_tokens]
+        if self.kv_bits is not None:
+            usable = [item for item in usable if get_kv_bits(item) == self.kv_bits]
         return max(usable, key=lambda item: item["context_tokens"], default=None)
 
     @property
@@ -141,9 +139,9 @@ def prepare_instance(
     """Return a ready instance: one of `instances` if it has the wanted context, or else the best that fits."""
     instance = request.select_instance(instances)
     if instance is None or instance["context_tokens"] < request.wanted_tokens:
-        # Reject a `--context` below the agent's minimum here. The node checks the model's maximum when it places it.
-        if request.has_short_context:
-            request.check_context(find_context_length(host, request.model))
+        if request.has_short_context:  # `--context` is below the agent's minimum, which the node does not check.
+            max_tokens = find_context_length(host, request.model)
+            request.check_context(max_tokens)  # Always raises; `max_tokens` decides which error.
         instance = _place_best(host, client, request, instance)
     if not _can_chat(instance):
         raise UsageError(f"{request.model} is not a chat model", _FIT_HINT)
@@ -169,7 +167,7 @@ def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc
             return host.place(client, _build_params(request, gpu_limit))
         except UsageError as error:  # The context may exceed the model's maximum.
             max_tokens = error.details.get("context_length")
-            if not isinstance(max_tokens, int):
+            if not isinstance(max_tokens, int):  # The error is about something else.
                 raise
             if max_tokens < request.agent.min_context_tokens:
                 raise _too_small_error(request, max_tokens) from None
@@ -179,17 +177,22 @@ def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc
         except InfeasibleError as error:
             refusal = error
             cause = f"{attempt['context_tokens']} tokens of context do not fit in memory"
-            feasible_limits = cast("rpc.Nearest", error.details.get("nearest") or {}).get("contexts", [])
+            nearest_fits = cast("rpc.Nearest", error.details.get("nearest") or {})
+            feasible_limits = nearest_fits.get("contexts", [])
 
         alternatives = [limit for limit in feasible_limits if limit != attempt]
         fallback = None if request.context_tokens else _choose_limit(request, alternatives)
-        if existing and (fallback is None or fallback["context_tokens"] < _MIN_GAIN * existing["context_tokens"]):
+        if existing and not _is_worth_reloading(existing, fallback):
             host.console.info(f"warning: {cause}; using {existing['instance_id']}, with {existing['context_tokens']}")
             return existing
         if fallback is None:
             raise _explain_refusal(refusal, request, feasible_limits)
         _warn_of_limit(host, cause, fallback)
         attempt = fallback
+
+
+def _is_worth_reloading(existing: rpc.Instance, limit: rpc.ContextLimit | None) -> bool:
+    return limit is not None and limit["context_tokens"] >= _MIN_GAIN * existing["context_tokens"]
 
 
 def _build_params(request: ModelRequest, limit: rpc.ContextLimit) -> rpc.PlaceParams:
@@ -225,12 +228,12 @@ def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> 
 
     `limits` has the most precise KV cache first. A less precise one wins only with `_MIN_GAIN` times the context.
     """
+    # With `--kv-bits`, only that precision is allowed. Without it, an unquantized or 8-bit cache is.
+    allowed_kv_bits: list[int | None] = [None, _MIN_AUTO_KV_BITS] if request.kv_bits is None else [request.kv_bits]
     best = None
     for limit in limits:
-        # With `--kv-bits`, only that precision is allowed. Without it, an unquantized or 8-bit cache is.
-        is_allowed = limit["kv_bits"] in (request.kv_bits, request.kv_bits or _MIN_AUTO_KV_BITS)
         min_tokens = _MIN_GAIN * best["context_tokens"] if best else request.agent.min_context_tokens
-        if is_allowed and limit["context_tokens"] >= min_tokens:
+        if limit["kv_bits"] in allowed_kv_bits and limit["context_tokens"] >= min_tokens:
             best = limit
     return best
 
@@ -244,12 +247,9 @@ def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rp
         return error
     agent = request.agent
     most_precise = limits[0]
-    longest = limits[-1]
-    hints = [
-        replace(request, **limit).format_command()
-        for limit in limits
-        if limit["context_tokens"] >= agent.min_context_tokens
-    ]
+    longest = limits[-1]  # The least precise cache holds the most tokens.
+    suitable_limits = [limit for limit in limits if limit["context_tokens"] >= agent.min_context_tokens]
+    hints = [replace(request, **limit).format_command() for limit in suitable_limits]
     message = error.message
     if most_precise["context_tokens"] < agent.min_context_tokens:
         message = f"{_describe_minimum(agent)}: {message.removeprefix('--context: ')}"

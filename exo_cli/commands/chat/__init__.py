@@ -168,7 +168,7 @@ def chat(
     images = image or []
     is_stdin_free = _is_stdin_unused([prompt_argument, tools, json_schema, system_file, *files, *images])
     typed_options = ctx.params.keys() - implicit_options(ctx).keys()  # the names of those on the command line
-    requested_model = model and normalize_model_name(model)
+    requested_model = normalize_model_name(model) if model else model
     conversation = Conversation(
         model=requested_model,
         requested_model=requested_model,
@@ -191,19 +191,20 @@ def chat(
         _warn_if_model_name(host, prompt[0])
     full_prompt = _build_prompt(host, prompt_argument, files, read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in images]
-    history_path = get_question_path(host)
+    history_path = get_question_path(host)  # where a single prompt and its response are saved
     if resume:
         history_path = find_last_chat(host)
         resume_last_chat(host, conversation, history_path, typed_options)
 
+    typed_text = prompt_argument or ""  # Only this part of the prompt can attach an image by naming it.
     if full_prompt is None or interactive:
         from exo_cli.commands.chat.repl import Repl, run_session
 
         with _connect_session(host, conversation, start) as client:
-            run_session(Repl(host, client, conversation, history, typed_options), full_prompt, prompt_argument or "")
+            run_session(Repl(host, client, conversation, history, typed_options), full_prompt, typed_text)
         return
     conversation.add_prompt(full_prompt)
-    _run_single_prompt(host, conversation, start, prompt_argument or "")
+    _run_single_prompt(host, conversation, start, typed_text)
     if history:
         _save_exchange(host, conversation, history_path, typed_options)
 
@@ -239,15 +240,11 @@ def _is_stdin_unused(files: Sequence[str | None]) -> bool:
 def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_stdin: bool) -> str | None:
     """Join the argument, files and stdin with blank lines. Return None to request an interactive session."""
     if argument == "-":
-        argument = read_prompt_file("-", "")
+        argument = read_prompt_file("-", option="")
     attachments = read_attachments(host, files)
     has_other_input = argument is not None or bool(files)
     stdin_text = read_stdin_text(host, beside_argument=has_other_input) if read_stdin else None
-    # Piped text is untrusted, so an image that it names is not attached. Only warn about it.
-    if image_paths := find_image_paths(stdin_text or ""):
-        path = image_paths[0]
-        if os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises for an inaccessible path
-            host.console.info(f"warning: only the name of {path} is sent; to attach it, add --image {quote(path)}")
+    _warn_if_image_named(host, stdin_text or "")
 
     nonblank_parts = [part.rstrip("\n") for part in (argument, *attachments, stdin_text) if part and part.strip()]
     if nonblank_parts:
@@ -258,6 +255,14 @@ def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_s
     if argument is None and host.console.stdin_is_tty:
         return None
     raise UsageError("no prompt: pass an argument or pipe text to stdin", 'exo chat "Say hello"')
+
+
+def _warn_if_image_named(host: Host, piped_text: str) -> None:
+    """Warn if piped text names an image file. Such text is untrusted, so the image is not attached."""
+    if image_paths := find_image_paths(piped_text):
+        path = image_paths[0]
+        if os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises for an inaccessible path
+            host.console.info(f"warning: only the name of {path} is sent; to attach it, add --image {quote(path)}")
 
 
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool, typed_text: str) -> None:
@@ -274,10 +279,11 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
                 return
             except UnavailableError as error:
                 # Retry if we may have connected to another chat's temporary node just as it was exiting.
-                lost_before_output = error.details.get("reason") == "lost" and not error.details.get("begun")
-                can_retry = lost_before_output and client.hello.get("solo") and attempts_left > 0
-                if not can_retry:
-                    raise
+                is_connection_lost = error.details.get("reason") == "lost"
+                has_printed_output = error.details.get("begun")
+                if is_connection_lost and client.hello.get("solo") and not has_printed_output and attempts_left > 0:
+                    continue
+                raise
 
 
 def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation) -> None:
@@ -289,21 +295,28 @@ def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation
         host.console.info(f"to keep a node running between chats: exo node start --detach && exo place {model}")
 
 
+def _reopen_stdin_on_terminal(host: Host) -> None:
+    """Make stdin read from stderr's terminal. Raises UsageError if stderr is not one."""
+    if not host.console.err.isatty():
+        raise UsageError("--interactive requires a terminal", "exo chat --help")
+    stdin_fd = 0
+    os.dup2(host.console.err.fileno(), stdin_fd)  # Opening /dev/tty would not do, because macOS cannot poll it.
+    sys.stdin = open(stdin_fd, encoding="utf-8", errors="surrogateescape", closefd=False)  # noqa: SIM115
+
+
 @contextmanager
 def _connect_session(host: Host, conversation: Conversation, start: bool) -> Iterator[Client]:
     """Yield a node connection for an interactive session, with stdin on a terminal and any named model placed."""
-    if not host.console.stdin_is_tty:  # The first prompt was piped in, so read the rest from stderr's terminal.
-        if not host.console.err.isatty():
-            raise UsageError("--interactive requires a terminal", "exo chat --help")
-        os.dup2(host.console.err.fileno(), 0)  # macOS cannot poll /dev/tty.
-        sys.stdin = open(0, encoding="utf-8", errors="surrogateescape", closefd=False)  # noqa: SIM115
+    if not host.console.stdin_is_tty:  # The first prompt was piped in.
+        _reopen_stdin_on_terminal(host)
     if "tools" in conversation.request_options:
         raise UsageError(
             "--tools requires a prompt and no session, which cannot return tool results", "exo chat --help"
         )
     with host.connect_or_start("chat", start=start) as client:
         preload_model(host, client, conversation)
-        is_preloaded = client.hello.get("solo") and conversation.auto_place  # Only a temporary node preloads.
+        # `preload_model` places the model only on a temporary (solo) node. On any other, that is left to do here.
+        is_preloaded = client.hello.get("solo") and conversation.auto_place
         if conversation.model is not None and not is_preloaded:
             instances = require_model(host, client, conversation)
             if conversation.keep_alive_seconds is not None and instances:

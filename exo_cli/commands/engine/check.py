@@ -45,17 +45,23 @@ def _test_devices(folder: Path, backend: str, options: NodeOptions) -> list[str]
         raise FailedError(_explain_missing_gpu(folder, backend))
 
     inventory = discover_devices(replace(options, llama_server=build.setting, client=False))
-    # Unless the user chose the devices, reject a GPU build that finds no discrete GPU where the current build does.
-    if backend != "cpu" and not options.devices and not _list_usable_discrete_gpus(inventory):
-        current_inventory = discover_devices(replace(options, llama_server=AUTO, client=False))
-        if lost_gpus := _list_usable_discrete_gpus(current_inventory):
-            raise FailedError(f"it does not find {lost_gpus[0]}, which the current build drives")
+    if backend != "cpu" and not options.devices:  # A user who chose the devices may leave a GPU out on purpose.
+        _check_keeps_discrete_gpu(inventory, options)
 
     llamacpp_names = {gpu.device_id: gpu.llamacpp_name for gpu in inventory.gpus if gpu.llamacpp_name}
     for trial in trio.run(run_llamacpp_trials, llamacpp_names, inventory.environment):
         if trial["status"] != "ok":
             raise FailedError(f"the self-test failed on {trial['device']}: {trial['detail']}")
     return ["cpu", *llamacpp_names]
+
+
+def _check_keeps_discrete_gpu(new_inventory: DeviceInventory, options: NodeOptions) -> None:
+    """Raise FailedError if the new build finds no discrete GPU, although the current build does."""
+    if _list_usable_discrete_gpus(new_inventory):
+        return
+    current_inventory = discover_devices(replace(options, llama_server=AUTO, client=False))
+    if lost_gpus := _list_usable_discrete_gpus(current_inventory):
+        raise FailedError(f"it does not find {lost_gpus[0]}, which the current build drives")
 
 
 def _list_usable_discrete_gpus(inventory: DeviceInventory) -> list[str]:

@@ -47,17 +47,19 @@ class Segment:
         the log was opened.
         """
         offsets = self._load_offsets()
-        slot = (first_index - self.first_index) // _INDEX_STRIDE
+        # Start at the last indexed record at or before `first_index`, and skip ahead from there.
+        segment_start = self.first_index
+        slot = (first_index - segment_start) // _INDEX_STRIDE
+        if slot >= len(offsets):  # The segment ends before `first_index`.
+            return [], 0
+        index = segment_start + slot * _INDEX_STRIDE
+        offset = offsets[slot]
         records: list[Record] = []
         bytes_read = 0
-        if slot >= len(offsets):
-            return records, bytes_read
-        index = self.first_index + slot * _INDEX_STRIDE
-        offset = offsets[slot]  # Start at the nearest indexed record, and skip ahead to `first_index`.
         with self.path.open("rb", buffering=_BUFFER_BYTES) as file:
             file.seek(offset)
             for raw in file:
-                if raw.startswith(_RECORD_PREFIX):
+                if raw.startswith(_RECORD_PREFIX):  # Other lines, such as the header, have no index.
                     if index >= first_index:
                         records.append(self._decode_record(raw, index, offset))
                         bytes_read += len(raw)
@@ -84,15 +86,17 @@ class Segment:
     def follows_gap(self, previous: "Segment") -> bool:
         """Return whether this segment starts at another node's snapshot, and `previous` ends before that snapshot."""
         header = self.read_header()
-        if header is None or header.adopted_from is None:
+        if header is None or header.adopted_from is None:  # The snapshot is not known to be another node's.
             return False
+        snapshot_index = header.base_index
         try:
-            records_at_snapshot, _ = previous.read(header.base_index, header.base_index, limit_bytes=1)
-        except BadDataError:
+            records_at_snapshot, _ = previous.read(first_index=snapshot_index, last_index=snapshot_index, limit_bytes=1)
+        except BadDataError:  # A corrupt record counts as a missing one.
             return True
         return not records_at_snapshot
 
     def _decode_record(self, raw: bytes, index: int, offset: int) -> Record:
+        """Decode the line at byte `offset`. Raises BadDataError unless it is the record with `index`."""
         try:
             line = decode_line(raw)
             if isinstance(line, Record) and line.index == index:

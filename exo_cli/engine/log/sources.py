@@ -110,8 +110,10 @@ class _PrefetchedStream(io.RawIOBase):
 
     def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
         """Fill `buffer` from the prefetched head while that lasts, and then from the stream."""
-        chunk = self._head[: len(buffer)] or self._stream.read(len(buffer))
-        self._head = self._head[len(chunk) :]
+        if chunk := self._head[: len(buffer)]:
+            self._head = self._head[len(chunk) :]
+        else:
+            chunk = self._stream.read(len(buffer))
         buffer[: len(chunk)] = chunk
         return len(chunk)
 
@@ -155,9 +157,11 @@ def peek_head(stream: io.BufferedReader) -> bytes:
 def detect_format(stream: io.BufferedReader) -> SourceFormat:
     """Return "array" (JSON array), "frames" (length-prefixed msgpack) or "ours" (native or unrecognized)."""
     head = peek_head(stream)
-    if head.lstrip()[:1] == b"[":
+    if head.lstrip().startswith(b"["):
         return "array"
+    if head.startswith(b"{"):  # A native log is JSON lines.
+        return "ours"
     # A frame is a 4-byte length followed by a map with one key, the event's name.
-    if len(head) > 5 and head[4] == _MSGPACK_FIXMAP_1 and head[:1] != b"{":
+    if len(head) > 5 and head[4] == _MSGPACK_FIXMAP_1:
         return "frames"
     return "ours"

@@ -69,20 +69,23 @@ def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_by
         return {source: _select_format(source, growth) for source in n_weights}
 
     stored_bits = sum(count * source.type.bits_per_weight for source, count in n_weights.items())
-    limit_bits = MAX_GROWTH * (stored_bits + 8 * other_stored_bytes) - 8 * other_bytes
+    file_bits = stored_bits + 8 * other_stored_bytes
+    limit_bits = MAX_GROWTH * file_bits - 8 * other_bytes  # what remains for the weights in `n_weights`
+    # One type may grow by far more than MAX_GROWTH, if the others leave room.
     for growth_percent in range(220, 99, -1):
         formats = select(growth_percent / 100)
         total_bits = sum(count * formats[source].bits_per_weight for source, count in n_weights.items())
         if total_bits <= limit_bits:
             return formats
-    return select(MAX_GROWTH)
+    return select(MAX_GROWTH)  # The total never fits, so apply the limit to each type alone.
 
 
 def _select_format(source: Source, growth: float) -> Format:
     """Return the exact format if it is small enough, else the largest lossy one within `growth`, else the smallest."""
     stored_bits = source.type.bits_per_weight
     exact = EXACT_FORMATS.get(source.type.name)
-    if exact and exact.bits_per_weight <= max(growth, MAX_GROWTH) * stored_bits:
+    exact_growth = max(growth, MAX_GROWTH)  # A tighter `growth` does not rule out an exact format.
+    if exact and exact.bits_per_weight <= exact_growth * stored_bits:
         return exact
     lossy_formats = [lossy for lossy in _LOSSY_FORMATS if source.columns % lossy.group_size == 0]
     for lossy in reversed(lossy_formats):

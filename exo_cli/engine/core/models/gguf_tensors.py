@@ -30,11 +30,12 @@ def complete_tensors(architecture: GgufArchitecture) -> Tensors:
 
 
 def _split(*parts: tuple[str, Callable[[Config], int]]) -> tuple[Target, ...]:
-    """Return the targets of a tensor that concatenates modules, given each one's path and number of rows."""
+    """Return the targets of a tensor that concatenates modules. Each part is a path and a function for its rows."""
+    row_counters = [count_rows for _, count_rows in parts]
 
     def select_rows(index: int, config: Config) -> list[Rows]:
-        *earlier_sizes, size = [count_rows(config) for _, count_rows in parts[: index + 1]]
-        return [Rows(start=sum(earlier_sizes), size=size)]
+        start = sum(count_rows(config) for count_rows in row_counters[:index])
+        return [Rows(start, size=row_counters[index](config))]
 
     return tuple(Target(path, partial(select_rows, index)) for index, (path, _) in enumerate(parts))
 
@@ -56,7 +57,8 @@ def _deinterleave(path: str, heads_key: str) -> Target:
     def select_rows(config: Config) -> list[Rows]:
         n_heads = config[heads_key]
         head_dim = config["head_dim"]
-        return [Rows(0, n_heads * head_dim, (n_heads, head_dim // 2, 2))]
+        # The file stores each head as pairs of rows. Swapping the grid's last two axes turns them into two halves.
+        return [Rows(start=0, size=n_heads * head_dim, grid=(n_heads, head_dim // 2, 2))]
 
     return Target(path, select_rows)
 

@@ -107,7 +107,9 @@ def check_vocabulary(metadata: Mapping[str, object]) -> int:
         raise UnsupportedGgufError("vocabulary without a score for each token")
     for name in ("eos", "bos", "eot", "eom", "unknown"):
         key = f"tokenizer.ggml.{name}_token_id"
-        token_id = metadata.get(key, None if name == "eos" else 0)  # Only the EOS token is required.
+        if name != "eos" and key not in metadata:  # Only the EOS token is required.
+            continue
+        token_id = metadata.get(key)
         if not isinstance(token_id, int) or not 0 <= token_id < n_tokens:
             raise UnsupportedGgufError(f"header without a valid {key}")
     return n_tokens

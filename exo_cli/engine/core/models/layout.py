@@ -102,21 +102,22 @@ class ModelLayout(FrozenModel):
         specs = self.layers
         attention = sum(spec.mixer_bytes for spec in specs if spec.attention)
         recurrent = sum(spec.mixer_bytes for spec in specs if not spec.attention)
-        divided = sum(spec.active_bytes - spec.replicated_bytes for spec in specs)
-        return attention, recurrent, divided - attention - recurrent
+        mlp = sum(spec.active_bytes - spec.replicated_bytes - spec.mixer_bytes for spec in specs)
+        return attention, recurrent, mlp
 
 
 def grouped_query_attention(
     n_heads: int, n_kv_heads: int, head_dim: int, window: int | None = None, *, can_quantize: bool = True
 ) -> AttentionSpec:
     """Describe grouped-query attention. MLX fuses prefill for three head sizes. A sliding window is not quantized."""
+    is_quantizable = can_quantize and window is None and head_dim % KV_GROUP_SIZE == 0
     return AttentionSpec(
         n_heads=n_heads,
         n_kv_heads=n_kv_heads,
-        kv_size=2 * head_dim,
+        kv_size=2 * head_dim,  # a key and a value
         window=window,
         is_fused=head_dim in (64, 80, 128),
-        kv_group_size=KV_GROUP_SIZE if can_quantize and window is None and head_dim % KV_GROUP_SIZE == 0 else None,
+        kv_group_size=KV_GROUP_SIZE if is_quantizable else None,
     )
 
 

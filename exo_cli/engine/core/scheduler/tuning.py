@@ -87,18 +87,19 @@ def _has_processor_choice(state: State, node_ids: Collection[str]) -> bool:
 
 
 def _list_threads(state: State, instance: Instance) -> Iterator[object]:
-    """Yield other thread counts, with None for the default. A split tries only that, as its nodes share the count."""
+    """Yield the other thread counts to try, with None for the default."""
     if not any(shard.uses_cpu for shard in instance.shards):
         return
-    if len(instance.shards) > 1:
+    if len(instance.shards) > 1:  # The nodes of a split share one count, so try only the default.
         if instance.threads:
             yield None
         return
     facts = state.nodes[instance.node_ids[0]].facts
     default_count = facts.threads or facts.cores
+    current_count = instance.threads or default_count
     counts = (default_count, max(1, default_count // 2), facts.cores, max(1, facts.cores // 2))
     for count in dict.fromkeys(counts):
-        if count != (instance.threads or default_count):
+        if count != current_count:
             yield None if count == default_count else count
 
 
@@ -107,27 +108,32 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
 
     A CPU keeps its default, since a larger batch gains little, and delays cancellation and other clients.
     """
-    if (offload := instance.shards[0].offload) is None:
+    if (offload := instance.shards[0].offload) is None:  # The engine is not llama.cpp.
         return
-    if instance.batch_tokens:
+    if instance.batch_tokens:  # A size was chosen, so try the default.
         yield None
-    if any(shard.devices for shard in instance.shards):
+    uses_gpu = any(shard.devices for shard in instance.shards)
+    if uses_gpu:
+        current_size = offload.batch_tokens
         # For a vision model, a smaller batch would shrink images.
-        min_tokens = offload.batch_tokens if instance.model_card.projector_bytes else 0
-        sizes = (size for size in _GPU_BATCH_TOKENS if min_tokens <= size <= instance.context_tokens // 2)
-        yield from (size for size in sizes if size != offload.batch_tokens)
+        min_size = current_size if instance.model_card.projector_bytes else 0
+        max_size = instance.context_tokens // 2
+        yield from (size for size in _GPU_BATCH_TOKENS if min_size <= size <= max_size and size != current_size)
 
 
 def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
     """Yield the opposite of a single node's expert cache setting: None to drop the cache, or True to add one."""
     shard, *other_shards = instance.shards
     layout = instance.model_card.gguf_layout
-    if other_shards or layout is None or shard.offload is None:
+    if other_shards or layout is None or shard.offload is None:  # Only an unsplit llama.cpp instance can have one.
         return
-    first_gpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
     if shard.offload.expert_cache_bytes:
         yield None
-    elif not instance.expert_cache and can_cache_experts(layout, len(shard.devices), first_gpu_expert_layer):
+        return
+    if instance.expert_cache:  # A cache was already requested, and the plan has none.
+        return
+    first_gpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
+    if can_cache_experts(layout, n_gpus=len(shard.devices), first_expert_layer=first_gpu_expert_layer):
         yield True
 
 
@@ -154,8 +160,9 @@ def decide_reconfigure(state: State, command: ReconfigureInstance, command_id: s
     placement = instance.placement or Placement(placement_id=instance.instance_id)
     if TunableOptions.of(instance) == command.options and placement.is_trial == command.is_trial:
         return ()
-    changes = {**dict(command.options), "placement": copy_with(placement, {"is_trial": command.is_trial})}
-    return replace_in_place(state, copy_with(instance, changes), command_id)
+    new_placement = copy_with(placement, {"is_trial": command.is_trial})
+    reconfigured = copy_with(instance, {**dict(command.options), "placement": new_placement})
+    return replace_in_place(state, reconfigured, command_id)
 
 
 def decide_save(state: State, command: SaveTuning) -> Decision:
@@ -171,11 +178,14 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
     """
     model_and_engine = command.model_card.model_id, command.engine
     tunings = [tuning for tuning in state.tunings if (tuning.model_id, tuning.engine) == model_and_engine]
-    if not tunings or find_existing_instance(state, command):
+    if not tunings or find_existing_instance(state, command):  # An instance that is reused keeps its options.
         return command, None
     node_ids = _plan_node_ids(state, command)
-    saved_options = next((tuning.options for tuning in tunings if {*tuning.node_ids} == node_ids), TunableOptions())
-    options = {key: value for key, value in saved_options if value is not None and getattr(command, key) is None}
+    saved = next((tuning for tuning in tunings if set(tuning.node_ids) == node_ids), None)
+    if saved is None:
+        return command, None
+    # Take the saved values of the options that the command leaves unset.
+    options = {key: value for key, value in saved.options if value is not None and getattr(command, key) is None}
     if not _has_processor_choice(state, node_ids):
         # The CPU may have beaten an integrated GPU, but that must not leave a newly added discrete GPU idle.
         options.pop("processor", None)
@@ -183,10 +193,10 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
         return command, None
     tuned = copy_with(command, options)
     flags = TunableOptions.model_validate(options).format()
-    is_valid = validate_draft(tuned.model_card, tuned.draft, tuned.engine) is None
-    if not is_valid or _plan_node_ids(state, tuned) != node_ids:
-        return command, f"not using {flags} from exo bench --tune, which would not fit on the same nodes now"
-    return tuned, f"using {flags} from exo bench --tune"
+    is_draft_valid = validate_draft(tuned.model_card, tuned.draft, tuned.engine) is None
+    if is_draft_valid and _plan_node_ids(state, tuned) == node_ids:
+        return tuned, f"using {flags} from exo bench --tune"
+    return command, f"not using {flags} from exo bench --tune, which would not fit on the same nodes now"
 
 
 def _plan_node_ids(state: State, command: PlaceInstance) -> set[str]:

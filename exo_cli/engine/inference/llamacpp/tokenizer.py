@@ -11,22 +11,22 @@ class ServerTokenizer:
         self._metadata = backend.metadata
         self._raw = raw
         self.vocab_size: int | None = backend.metadata.vocab_size
-        self._encoded: list[int] = []
+        self._tokens_to_prefetch: list[int] = []
         self._pieces: dict[int, bytes] = {}
 
     def encode(self, text: str, *, add_special_tokens: bool = False) -> list[int]:
         parts = self._metadata.split_prompt(text, raw=self._raw)
-        self._encoded = self._client.tokenize(parts, add_special_tokens=add_special_tokens or not self._raw)
-        return self._encoded
+        self._tokens_to_prefetch = self._client.tokenize(parts, add_special_tokens=add_special_tokens or not self._raw)
+        return self._tokens_to_prefetch
 
     def decode(self, tokens: list[int]) -> str:
         text = b"".join(self._client.token_bytes(tokens)).decode(errors="replace")
         return text.removeprefix(" ") if self._metadata.adds_space_prefix else text
 
     def decode_token(self, token: int) -> str:
-        """Return a token's text. All encoded tokens are fetched at once: a request for each would stall others."""
         if token not in self._pieces:
-            tokens = list({token, *self._encoded})
-            self._pieces |= zip(tokens, self._client.token_bytes(tokens), strict=True)
-            self._encoded = []
+            # Also fetch all tokens of the last `encode`, because a request for each would stall other clients.
+            tokens = list({token, *self._tokens_to_prefetch})
+            self._pieces.update(zip(tokens, self._client.token_bytes(tokens), strict=True))
+            self._tokens_to_prefetch = []
         return self._pieces[token].decode(errors="replace")

@@ -26,7 +26,7 @@ def apply_fixes(model: Any, config: Config) -> None:
         mask_windows(model, list_masked_windows(fields, family))
         model.sanitize = partial(convert_weights, model, config, fixes)
     if config.get(TEXT_HALF_KEY):  # A text-only checkpoint, loaded into the multimodal architecture.
-        sanitize = getattr(model, "sanitize", dict)
+        sanitize = getattr(model, "sanitize", dict)  # `dict` leaves the weights as they are.
         model.sanitize = lambda weights: sanitize(rename_text_half(model, weights))
     if fixes.fix_layers:
         fixes.fix_layers(model, fields)

@@ -49,7 +49,9 @@ def group_gated_norms(model: Any, n_groups: int) -> None:
 def _normalize_in_groups(norm: Any, _inner: patches.Method, x: mx.array, gate: mx.array) -> Any:
     """Apply RMSNorm to each of `n_groups` slices of the last axis, with the SiLU gate before or after it."""
     norm_before_gate = getattr(norm, "norm_before_gate", False)
-    groups = (x if norm_before_gate else x * nn.silu(gate)).reshape(*x.shape[:-1], norm.n_groups, -1)
+    norm_input = x if norm_before_gate else x * nn.silu(gate)
+    groups = norm_input.reshape(*x.shape[:-1], norm.n_groups, -1)
+    # The weight spans all groups, so it is applied once they are joined again.
     normalized = norm.weight * mx.fast.rms_norm(groups, None, norm.eps).reshape(x.shape)
     return normalized * nn.silu(gate) if norm_before_gate else normalized
 

@@ -86,10 +86,10 @@ def find_llama_server() -> Path | None:
     """Return the `llama-server` to run, or None for the wheel. Raises UsageError if a configured one is missing."""
     setting = resolve_setting()
     program = locate_program(setting)
-    if program is None or setting != AUTO:
-        return program
-    build = choose_build(setting)  # With `auto`, the wheel may still beat the program that was found.
-    return build.program if build else None
+    if setting == AUTO and program is not None:  # The wheel may still beat the program that was found.
+        build = choose_build(setting)
+        return build.program if build else None
+    return program
 
 
 def locate_program(setting: str | None = None) -> Path | None:
@@ -151,10 +151,14 @@ def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | 
     program = locate_program(setting)
     if program is None:
         return _inspect_wheel()
-    always_wins = setting != AUTO or program == find_installed_program()
-    wheel = None if always_wins else _inspect_wheel()
-    if wheel is None:
-        return _inspect_program(program, file_stamp(program))
+    is_found_on_path = setting == AUTO and program != find_installed_program()
+    if is_found_on_path and (wheel := _inspect_wheel()):
+        return _choose_program_or_wheel(program, wheel, root)
+    return _inspect_program(program, file_stamp(program))
+
+
+def _choose_program_or_wheel(program: Path, wheel: LlamaBuild, root: Path) -> LlamaBuild:
+    """Return the build of a program found on PATH if it beats the wheel, and otherwise the wheel."""
     # The wheel already drives a Mac's only GPU, so there a program can win only by having an RPC server.
     if sys.platform == "darwin" and find_rpc_server(program) is None:
         return wheel
@@ -180,8 +184,8 @@ def _rank(build: LlamaBuild, root: Path) -> _Rank:
     Several backends may list the same card, so only the backend with the most cards counts. An integrated GPU's name
     may look like a card's, so the count is capped at the number of cards in sysfs, if that lists any.
     """
-    backends = (device.name.rstrip("0123456789") for device in build.devices if not device.looks_integrated)
-    n_cards_by_backend = Counter(backends)
+    card_names = (device.name for device in build.devices if not device.looks_integrated)
+    n_cards_by_backend = Counter(name.rstrip("0123456789") for name in card_names)  # "CUDA1" counts for "CUDA".
     n_cards = max(n_cards_by_backend.values(), default=0)
     n_sysfs_cards = count_pci_cards(root)
     return _Rank(

@@ -154,7 +154,9 @@ class Outage:
     def move_to(self, instance_id: str, instance: InstanceInfo) -> None:
         """Make the outage wait for a replacement instance, or for the original one if that has resumed."""
         self.is_resumed = instance_id == self.instance_ids[0]
-        self.instance_ids[1:] = [] if self.is_resumed else [instance_id]
+        del self.instance_ids[1:]  # Keep the original instance, and forget any earlier replacement.
+        if not self.is_resumed:
+            self.instance_ids.append(instance_id)
         self.status = "down"
         self.placement_id = instance.placement_id
         self.node_ids = instance.node_ids
@@ -247,23 +249,24 @@ class Incident:
 
     @property
     def end(self) -> Position | None:
-        """When the incident was over, or None while it is ongoing.
-
-        That is the end of its last occurrence if it recurs, else of its last outage or condition, else of its faults. A
-        clean stop that caused no outage is over at once.
-        """
-        ends = [occurrence.end for occurrence in self.occurrences]
-        if not ends:
-            ends = [outage.end for outage in self.outages]
-            if self.condition:
-                ends += [fault.cleared for fault in self.faults if fault.condition]
-        if not ends:
-            for fault in self.faults:
-                if fault.condition is None:
-                    ends.append(fault.start if fault.kind == "node_stopped" else fault.cleared)
+        """When the incident was over, or None while it is ongoing."""
+        ends = self._list_part_ends()
         if None in ends:
             return None
         return max(filter(None, ends), key=lambda end: end.index)
+
+    def _list_part_ends(self) -> list[Position | None]:
+        """Return the end of each part that keeps the incident open, with None for a part that is ongoing."""
+        if self.occurrences:
+            return [occurrence.end for occurrence in self.occurrences]
+        outage_ends = [outage.end for outage in self.outages]
+        if self.condition:
+            return outage_ends + [fault.cleared for fault in self.faults if fault.condition]
+        if outage_ends:
+            return outage_ends
+        # Without an outage, the faults themselves count. A clean stop is then over at once.
+        faults = (fault for fault in self.faults if fault.condition is None)
+        return [fault.start if fault.kind == "node_stopped" else fault.cleared for fault in faults]
 
     @property
     def downed_ids(self) -> set[str]:

@@ -23,10 +23,11 @@ def prepare_foreign_weights(model: Any, quantization: ForeignQuantization) -> No
             bits = scheme.get("num_bits") or 4
             if bits != 4:
                 raise EngineError(f"{bits!a}-bit compressed-tensors quantization is not supported", "unsupported_model")
-    if quantization.method == "fp8" and quantization.bits is None:
-        sanitize = getattr(model, "sanitize", dict)
-        block = quantization.settings.get("weight_block_size")
-        model.sanitize = lambda weights: sanitize(_decode_fp8(weights, block or (128, 128)))
+    loads_as_16_bits = quantization.bits is None
+    if quantization.method == "fp8" and loads_as_16_bits:
+        sanitize = getattr(model, "sanitize", dict)  # `dict` leaves the weights as they are.
+        block = quantization.settings.get("weight_block_size") or (128, 128)
+        model.sanitize = lambda weights: sanitize(_decode_fp8(weights, block))
 
 
 def _decode_fp8(weights: Weights, block: Any) -> Weights:
@@ -37,13 +38,14 @@ def _decode_fp8(weights: Weights, block: Any) -> Weights:
             continue
         weight_name = name.rpartition("_scale")[0]
         weight = mx.from_fp8(weights[weight_name], mx.bfloat16)
-        # Scales that are stored as bytes are E8M0 exponents.
+        # Scales that are stored as bytes are E8M0: exponents with a bias of 127.
         factors = 2.0 ** (scale.astype(mx.float32) - 127) if scale.dtype == mx.uint8 else scale
         for axis, size in zip((-2, -1), block, strict=True):
             has_scale_per_block = scale.ndim > 1 and 1 < scale.shape[axis] < weight.shape[axis]
             if has_scale_per_block:
                 if scale.shape[axis] * size < weight.shape[axis]:
                     raise ValueError(f"{name} does not match weight_block_size")
+                # Repeat each block's scale for all of its rows or columns.
                 factors = mx.take(factors, mx.arange(weight.shape[axis]) // size, axis)
         decoded[weight_name] = (weight * factors).astype(mx.bfloat16)
         del decoded[name]

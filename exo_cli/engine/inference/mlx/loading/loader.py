@@ -70,13 +70,13 @@ def select_precision(requested: Literal["auto", "stored", "float32"]) -> Precisi
     if requested != "auto":
         is_float32 = requested == "float32"
         note = "weights in float32: requested" if is_float32 else "weights as stored: requested"
-        return Precision(is_float32, note)
+        return Precision(float32=is_float32, note=note)
     if on_gpu():
         gpu = "an emulated GPU" if emulates_gpu() else "a GPU"
-        return Precision(False, f"weights as stored: on {gpu}")
+        return Precision(float32=False, note=f"weights as stored: on {gpu}")
     if has_cpu_kernels():
-        return Precision(False, "weights as stored, computed by the CPU kernels", fast_kernels=True)
-    return Precision(False, "weights as stored, computed by mlx without the CPU kernels")
+        return Precision(float32=False, note="weights as stored, computed by the CPU kernels", fast_kernels=True)
+    return Precision(float32=False, note="weights as stored, computed by mlx without the CPU kernels")
 
 
 def has_gguf_kernels(precision: Precision) -> bool:
@@ -119,17 +119,18 @@ def compute_in_weight_dtype(model: Any) -> None:
     So would a mix of bfloat16 matrices and float16 scales.
     """
     parameters = _flatten_parameters(model)
-    dtypes = {value.dtype for value in parameters.values() if value.ndim > 1} & {mx.float16, mx.bfloat16}
-    if not dtypes:
+    matrix_dtypes = {value.dtype for value in parameters.values() if value.ndim > 1}
+    if matrix_dtypes.isdisjoint({mx.float16, mx.bfloat16}):
         return
     overflows_float16 = find_family(getattr(model, "model_type", "")).overflows_float16
-    dtype = mx.bfloat16 if overflows_float16 or mx.bfloat16 in dtypes else mx.float16
-    can_cast = getattr(model, "cast_predicate", lambda _: True)
+    target_dtype = mx.bfloat16 if overflows_float16 or mx.bfloat16 in matrix_dtypes else mx.float16
+    # With `cast_predicate`, an mlx-lm model keeps some parameters in float32.
+    may_downcast = getattr(model, "cast_predicate", lambda _name: True)
     while parameters:  # One at a time, so that the model is never in memory twice.
         name, value = parameters.popitem()
-        is_castable = value.dtype == mx.float16 or (value.dtype == mx.float32 and can_cast(name))
-        if is_castable and value.dtype != dtype:
-            value = value.astype(dtype)
+        is_castable = value.dtype == mx.float16 or (value.dtype == mx.float32 and may_downcast(name))
+        if is_castable and value.dtype != target_dtype:
+            value = value.astype(target_dtype)
             mx.eval(value)
             model.load_weights([(name, value)], strict=False)
     mx.clear_cache()
@@ -152,33 +153,38 @@ def _upcast(value: mx.array) -> mx.array:
     return value.astype(mx.float32) if mx.issubdtype(value.dtype, mx.floating) else value
 
 
-def _dequantize_module(module: Any) -> Any:
-    """Return a float32 copy of a quantized module, or None if it is not quantized."""
-    if "scales" not in module:
-        return None
+def _find_dense_type(quantized_type: type) -> Any:
+    """Return the unquantized counterpart of a module class. Raises EngineError if there is none."""
     dense_types: dict[type, Any] = {
         nn.QuantizedLinear: nn.Linear,
         nn.QuantizedEmbedding: nn.Embedding,
         nn.QuantizedShardedToAllLinear: nn.ShardedToAllLinear,
     }
-    if type(module) not in dense_types:
+    if quantized_type not in dense_types:  # Import mlx-lm's layers only if they are needed.
         switches = import_model_module("switch_layers")
         mla = import_model_module("mla")
         dense_types[mla.QuantizedMultiLinear] = mla.MultiLinear
         dense_types[switches.QuantizedSwitchLinear] = switches.SwitchLinear
-    if type(module) not in dense_types:
-        raise EngineError(f"{type(module).__name__} weights cannot be converted to float32", "unsupported_model")
-    if module.mode != "affine":
-        weight = mx.dequantize(module.weight, module.scales, None, module.group_size, module.bits, module.mode)
-    else:
+    if quantized_type not in dense_types:
+        raise EngineError(f"{quantized_type.__name__} weights cannot be converted to float32", "unsupported_model")
+    return dense_types[quantized_type]
+
+
+def _dequantize_module(module: Any) -> Any:
+    """Return a float32 copy of a quantized module, or None if it is not quantized."""
+    if "scales" not in module:
+        return None
+    dense_type = _find_dense_type(type(module))
+    if module.mode == "affine":
         scales = module.scales.astype(mx.float32)  # Upcast first, to avoid rounding the weights to 16 bits.
         biases = module.biases.astype(mx.float32)
         weight = mx.dequantize(module.weight, scales, biases, module.group_size, module.bits)
-    dense_type = dense_types[type(module)]
+    else:  # The other modes have no biases.
+        weight = mx.dequantize(module.weight, module.scales, None, module.group_size, module.bits, module.mode)
     dense = dense_type.__new__(dense_type)  # Its constructor would create random weights.
     nn.Module.__init__(dense)
     dense.weight = _upcast(weight)
-    if hasattr(module, "group"):
+    if hasattr(module, "group"):  # the ranks of a tensor-parallel layer
         dense.group = module.group
     if "bias" in module:
         dense.bias = module.bias.astype(mx.float32)
@@ -227,25 +233,28 @@ def open_model_directory(
     Raises:
         EngineError: The model is missing, unreadable or needs untrusted remote code.
     """
+    directory = path
     gguf_sampling = gguf_weights = None
     gguf_headers = model_files.read_gguf_headers(path) if path.is_file() else None
     if gguf_headers:
         gguf_sampling = parse_gguf_sampling(gguf_headers[path].metadata)
-        path = convert_gguf_cached(cache_folder, path, on_conversion, layers, native=native_gguf)
-    config = load_model_config(path)
+        directory = convert_gguf_cached(cache_folder, path, on_conversion, layers, native=native_gguf)
+    config = load_model_config(directory)
     if gguf_headers and native_gguf:
         from exo_cli.engine.inference.mlx.gguf_import.native import NativeWeights
 
-        gguf_weights = NativeWeights(gguf_headers, range(config["num_hidden_layers"]) if layers is None else layers)
-    if "model_file" in config:
-        model_files.check_remote_code(path, config["model_file"], trusts_code=trusts_code)
-    generation_config = load_optional_model_json(path, "generation_config.json")
+        native_layers = range(config["num_hidden_layers"]) if layers is None else layers
+        gguf_weights = NativeWeights(gguf_headers, native_layers)
+    if "model_file" in config:  # The model has remote code.
+        model_files.check_remote_code(directory, config["model_file"], trusts_code=trusts_code)
+
+    generation_config = load_optional_model_json(directory, "generation_config.json")
     eos_token_ids = generation_config.get("eos_token_id")
     if eos_token_ids is not None:
         config = {**config, "eos_token_id": eos_token_ids}
     sampling = gguf_sampling or parse_generation_config(generation_config)
     suppressed_tokens = tuple(config.get("suppress_tokens", ())) if gguf_headers else ()
-    return ModelDirectory(path, config, sampling, gguf_weights, suppressed_tokens)
+    return ModelDirectory(directory, config, sampling, gguf_weights, suppressed_tokens)
 
 
 def load_model(
@@ -267,7 +276,7 @@ def load_model(
         install_chunked_gated_delta()
     shard_weights(model)
     total = len(stage_spec.layers)
-    for loaded, (index, layer) in enumerate(_local_layers(model).items(), 1):
+    for n_loaded, (index, layer) in enumerate(_local_layers(model).items(), start=1):
         if cancelled():
             raise OperationCancelledError("load")
         # Read before converting or sharding: Metal aborts a command buffer that waits for the disk for a few seconds.
@@ -275,10 +284,12 @@ def load_model(
         if folder.gguf_weights:
             folder.gguf_weights.read_into(layer)
         materialize(layer, precision)
-        on_progress(min(loaded, total), total)
+        on_progress(min(n_loaded, total), total)
+
+    # Load what lies outside the layers: the embedding, final norm and LM head.
     if folder.gguf_weights:
         folder.gguf_weights.read_into(model)
-    mx.eval(model.parameters())  # The embedding, final norm and LM head remain.
+    mx.eval(model.parameters())
     materialize(model, precision)
     on_progress(total, total)
     return model
@@ -290,9 +301,9 @@ def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict
         model, unread = _load_directly(folder, stage_spec)
     else:
         model, _ = load_with_mlx_lm(folder)
-        if not on_gpu():
+        if not on_gpu():  # The CPU kernels know only mlx-lm's expert classes.
             use_mlx_lm_experts(model)
-        if folder.is_native or stage_spec.is_split:
+        if folder.is_native or stage_spec.is_split:  # Any other model runs whole, as a black box.
             prune_to_stage(model, stage_spec)
         unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
     if "model_file" not in folder.config:  # The model has no remote code.
@@ -355,11 +366,13 @@ def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
         model = _build_model(folder)
         if foreign:
             prepare_foreign_weights(model, foreign)
-        # Make mlx-lm load the weights into this model instead of building its own.
-        options = {"get_model_classes": lambda config: (lambda _: model, SimpleNamespace(from_dict=dict))}
+        # mlx-lm builds a model as `model_class(args_class.from_dict(config))`. These stand-ins make it use ours.
+        model_class, args_class = (lambda _args: model), SimpleNamespace(from_dict=dict)
+        options = {"get_model_classes": lambda config: (model_class, args_class)}
     try:
         model, config = import_mlx_lm_full("utils").load_model(folder.path, lazy=True, **options)
     except (FileNotFoundError, ValueError, KeyError, TypeError, RuntimeError) as error:
+        # Mismatched weights mean that mlx-lm cannot read the quantization, unless that is FP8, which exo supports.
         if foreign and foreign.method != "fp8" and isinstance(error, ValueError | KeyError):
             raise explain_foreign_failure(foreign, folder.config.get("model_type"), error) from error
         # The message may list hundreds of weights; the log has the full text.
@@ -370,13 +383,14 @@ def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
 def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict[int, list[mx.array]]]:
     """Return the pruned model with lazy weights, and the stored tensors that each layer is computed from."""
     model = _build_model(folder)
-    checkpoint = open_checkpoint(folder.path, stage_spec.layers, len(get_model_parts(model).backbone.layers))
-    if folder.gguf_weights:
+    n_layers = len(get_model_parts(model).backbone.layers)
+    checkpoint = open_checkpoint(folder.path, stage_spec.layers, n_layers)
+    if folder.gguf_weights:  # These stay placeholders until `load_model` reads them from the GGUF file.
         checkpoint.tensors.update(folder.gguf_weights.placeholders)
     try:
         weights = checkpoint.sanitize(model)
         if folder.gguf_weights:
-            folder.gguf_weights.check_unchanged(weights)
+            folder.gguf_weights.check_unchanged(weights)  # `sanitize` must not compute anything from a placeholder.
         prune_to_stage(model, stage_spec)
         if quantization := folder.config.get("quantization"):
             quantize_modules(model, quantization, weights)
@@ -403,11 +417,13 @@ def quantize_modules(model: Any, quantization: dict[str, Any], weights: dict[str
             return False
         # Infer the parameters from the shapes, because the config's defaults may not apply to every tensor.
         columns = module.weight.shape[-1]
-        bits = weights[f"{path}.weight"].shape[-1] * 32 // columns
+        packed_columns = weights[f"{path}.weight"].shape[-1]  # The weights are packed into 32-bit words.
+        bits = packed_columns * 32 // columns
         scales = weights[f"{path}.scales"]
         group_size = columns // scales.shape[-1]
         mode = _FLOAT_QUANTIZATION_MODES[bits, group_size] if scales.dtype == mx.uint8 else "affine"
         options = {"group_size": group_size, "bits": bits, "mode": mode}
+        # Only some module classes support a scale for the whole tensor.
         if f"{path}.global_scale" in weights and "global_scale" in signature(module.to_quantized).parameters:
             options["global_scale"] = True
         return options

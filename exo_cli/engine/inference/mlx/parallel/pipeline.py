@@ -88,16 +88,18 @@ class Follower(FollowerRank):
             incoming = self._ring.receive_hidden(header, self._stage.hidden_size)
             try:
                 start_time = time.perf_counter()
-                hidden = None if self._failure else self._run_layers(incoming, header)
+                if not self._failure:  # After a failure, this rank only follows the protocol until CLEAR.
+                    hidden = self._run_layers(incoming, header)
                 outgoing = _record_slowest_stage(header, start_time)
             except Exception as error:  # Send FAILED instead, or the other ranks would block forever.
                 self._failure = error
             if self._failure is not None:
                 outgoing = FrameHeader(Op.FAILED, self._ring.rank, needs_logits=header.needs_logits)
+
         if not self._is_last_rank:
             self._ring.send(outgoing, hidden)
         elif header.needs_logits:
-            if hidden is not None:
+            if hidden is not None:  # Only the positions that need logits remain, as [N, 1, D].
                 outgoing = replace(outgoing, rows=len(hidden), positions=1)
             # Rank 0 may also be sending, so a blocking send could deadlock.
             self._ring.send(outgoing, hidden, blocking=False)

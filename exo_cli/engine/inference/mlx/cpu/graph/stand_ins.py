@@ -90,8 +90,9 @@ class TracedKVCache:
 
 def create_recurrent_stand_in(real: Any, states: list[mx.array | None], on_store: Callable[[Any], None]) -> Any:
     """Return a copy of an `ArraysCache` that holds `states`, and reports each array that the model stores in it."""
-    stand_in: Any = object.__new__(type(real))
-    vars(stand_in).update(vars(real), on_store=on_store)
+    stand_in: Any = object.__new__(type(real))  # Make a shallow copy without running a constructor.
+    vars(stand_in).update(vars(real))
+    stand_in.on_store = on_store  # `_report_and_store` calls it.
     patches.override_method(stand_in, "__setitem__", _report_and_store)
     set_states(stand_in, states)
     return stand_in
