@@ -90,8 +90,8 @@ def read_keys(path: Path) -> tuple[str, ...]:
         mode = path.stat().st_mode
         lines = decode_text_file(content, path).splitlines()
     except BadDataError as error:
-        is_too_large = len(content) > MAX_KEY_FILE_BYTES  # The decoder rejects that, as well as binary data.
-        if is_too_large:
+        # `decode_text_file` rejects oversized files and binary ones. Only the latter become usage errors.
+        if len(content) > MAX_KEY_FILE_BYTES:
             raise
         raise UsageError(f"cannot read API key file {error.message}", *error.hints) from None
     except OSError as error:

@@ -91,7 +91,7 @@ class AsyncClient:
         """Call a streaming method. Leaving the block cancels an unfinished call. Raises UnavailableError."""
         request = check_request(method, params)
         path = self.endpoint.socket_path
-        if path is None:
+        if path is None:  # The endpoint is HOST:PORT, which only the blocking client can reach.
             with self._stream_in_thread(request) as receive:
                 yield AsyncResponseStream(receive)
             return
@@ -101,15 +101,19 @@ class AsyncClient:
                 async with self._connect_limiter:
                     connection = await stack.enter_async_context(await self._connect(path))
                     reader = _FrameReader(self.endpoint, connection)
-                    with trio.fail_after(RESPONSE_TIMEOUT_SECONDS):  # the node may be busy with other clients
-                        parse_hello(self.endpoint, await reader.receive())
-                        frame = {"id": 1, "method": request.method.name, "params": request.params}
-                        await connection.send_all(encode_frame(frame))
+                    await self._handshake(connection, reader, request)
             except trio.TooSlowError:
                 raise unavailable_error(self.endpoint, "the node is not responding", "hung") from None
             except trio.BrokenResourceError:
                 raise unavailable_error(self.endpoint, "the node closed the connection", "lost") from None
             yield AsyncResponseStream(reader.receive)
+
+    async def _handshake(self, stream: trio.SocketStream, reader: "_FrameReader", request: Request[Any, Any]) -> None:
+        """Check the node's hello and send the request. Raises trio.TooSlowError."""
+        with trio.fail_after(RESPONSE_TIMEOUT_SECONDS):  # the node may be busy with other clients
+            parse_hello(self.endpoint, await reader.receive())
+            frame = {"id": 1, "method": request.method.name, "params": request.params}
+            await stream.send_all(encode_frame(frame))
 
     async def _connect(self, path: str) -> trio.SocketStream:
         try:

@@ -116,7 +116,8 @@ def _needs_checkpoints(card: ModelCard) -> bool:
     if card.gguf_layout is not None:
         return not card.gguf_layout.is_trimmable
     layers = card.layout.specs if card.layout else ()
-    return any(layer.state_size or layer.conv_size or (layer.attention and layer.attention.window) for layer in layers)
+    has_recurrent_layer = any(layer.state_size or layer.conv_size for layer in layers)
+    return has_recurrent_layer or any(layer.attention.window for layer in layers if layer.attention)
 
 
 class Turn(NamedTuple):
@@ -173,36 +174,24 @@ class ConversationHistory:
         """Digest a request and link it to its previous turn. A request without an assistant message has none."""
         conversation = digest_conversation(request)
         destination = _describe_destination(state, instance)
-        return Turn(conversation, destination, self._find_previous(conversation, destination))
+        best = self._find_best_match(conversation, destination.model_id)
+        previous = _describe_previous_turn(best, conversation, destination) if best else None
+        return Turn(conversation, destination, previous)
 
-    def _find_previous(self, conversation: Conversation, destination: Destination) -> PreviousTurn | None:
-        """Return the finished turn that best matches the conversation and what has changed since, or None."""
+    def _find_best_match(self, conversation: Conversation, model_id: str) -> _Candidate | None:
+        """Return the model's finished turn that best matches the conversation, or None if none does."""
         if not conversation.replies:
             return None
         digests = set(conversation.messages)
         reply_indexes = {digest: index for index, digest in conversation.replies}
         candidates = list[_Candidate]()
         for turn in reversed(self._turns.values()):  # The most recent one wins a tie.
-            if turn.destination.model_id != destination.model_id or not _has_overlap(turn, digests, reply_indexes):
-                continue
-            if match := _match_turn(turn, conversation, reply_indexes):
+            is_related = turn.destination.model_id == model_id and _has_overlap(turn, digests, reply_indexes)
+            if is_related and (match := _match_turn(turn, conversation, reply_indexes)):
                 candidates.append(_Candidate(match, turn))
         if not candidates:
             return None
-
-        match, turn = max(candidates, key=lambda candidate: candidate.match.rank)
-        is_edited = match.n_common < min(len(turn.conversation.messages), len(conversation.messages))
-        return PreviousTurn(
-            task_id=turn.task_id,
-            prompt_tokens=turn.prompt_tokens,
-            checksums=turn.checksums,
-            client_change=_find_client_change(turn.conversation, conversation, is_edited=is_edited),
-            runner_change=_find_runner_change(turn.destination, destination),
-            message=match.n_common + 1 if is_edited else 0,
-            new_chars=sum(conversation.sizes[match.first_new_index :]),
-            is_branch=match.is_branch,
-            needs_checkpoints=destination.needs_checkpoints,
-        )
+        return max(candidates, key=lambda candidate: candidate.match.rank)
 
     def record(self, turn: Turn, finish: Finish, reply: tuple[str, str]) -> None:
         """Store a successful turn as its conversation's latest. `reply` is the response's text and first call ID.
@@ -225,6 +214,24 @@ class ConversationHistory:
             self._turns.popitem(last=False)
 
 
+def _describe_previous_turn(best: _Candidate, conversation: Conversation, destination: Destination) -> PreviousTurn:
+    """Describe the finished turn that a request follows, and what has changed since."""
+    match, turn = best
+    # A message was edited if the common prefix ends before either conversation does.
+    is_edited = match.n_common < min(len(turn.conversation.messages), len(conversation.messages))
+    return PreviousTurn(
+        task_id=turn.task_id,
+        prompt_tokens=turn.prompt_tokens,
+        checksums=turn.checksums,
+        client_change=_find_client_change(turn.conversation, conversation, is_edited=is_edited),
+        runner_change=_find_runner_change(turn.destination, destination),
+        message=match.n_common + 1 if is_edited else 0,  # The first edited message, counted from 1.
+        new_chars=sum(conversation.sizes[match.first_new_index :]),
+        is_branch=match.is_branch,
+        needs_checkpoints=destination.needs_checkpoints,
+    )
+
+
 def _has_overlap(turn: _FinishedTurn, digests: set[bytes], reply_indexes: dict[bytes | None, int]) -> bool:
     """Return whether a request contains the turn's reply or any of its non-system messages. A cheap prefilter."""
     earlier = turn.conversation
@@ -238,16 +245,18 @@ def _match_turn(
     earlier = turn.conversation.messages
     n_common = _count_common_prefix(earlier, conversation.messages)
 
-    # After the common prefix, find the turn's remaining messages and its reply. An index of -1 means not found.
-    reply_index = reply_indexes.get(turn.reply, -1) if turn.reply else -1
-    recurring_indexes = _find_recurring(earlier[n_common:], conversation.messages, n_common)
-    last_recurring_index = max(recurring_indexes, default=-1)
-    first_new_index = max(n_common, reply_index, last_recurring_index + 1)
-    if reply_index >= n_common:
+    # Find the turn's remaining messages after the common prefix. What follows the last of them is new.
+    diverged = earlier[n_common:]
+    recurring_indexes = _find_recurring(diverged, conversation.messages, start=n_common)
+    first_new_index = max(recurring_indexes) + 1 if recurring_indexes else n_common
+    # The turn's reply can recur too. It was not in the turn's prompt, so it counts as new, but nothing before it does.
+    reply_index = reply_indexes.get(turn.reply) if turn.reply else None
+    if reply_index is not None and reply_index >= n_common:
         recurring_indexes.add(reply_index)
+        first_new_index = max(first_new_index, reply_index)
 
     diverges_at_reply = any(index == n_common for index, _ in conversation.replies)
-    is_branch = _is_branch(len(earlier) - n_common, len(recurring_indexes), diverges_at_reply=diverges_at_reply)
+    is_branch = _is_branch(len(diverged), len(recurring_indexes), diverges_at_reply=diverges_at_reply)
     if is_branch and n_common <= conversation.n_system:
         return None
     has_same_tools = turn.conversation.tools == conversation.tools

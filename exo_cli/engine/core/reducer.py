@@ -89,14 +89,17 @@ FAILURES_MAX = 5
 
 
 def clear_terminal_failure(state: State, runner_id: str) -> None:
-    """Clear an instance's failures if they block its restart and `runner_id`, which just shut down, caused them."""
+    """Let a blocked instance start again, if `runner_id`, which just shut down, is the runner whose failure blocks it.
+
+    Such a runner stays in the state until it is removed on purpose, for example by `exo runners restart`.
+    """
     instance = state.instance_of_runner(runner_id)
     if instance is None:
         return
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.blocks_restart and failures.runner_id == runner_id:
         del state.failures[instance.instance_id]
-        if failures.terminal:
+        if failures.terminal:  # The placement had been given up, so it starts over too.
             _forget_failed_plans(state, instance)
 
 
@@ -113,18 +116,16 @@ def record_runner_failure(
         _forget_failed_plans(state, instance)
 
     # One crash makes several ranks fail. Ignore the later reports, unless they tell more than the first.
-    siblings = [state.runners.get(sibling) for sibling in instance.runner_ids if sibling != runner_id]
-    sibling_failures = [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
     previous = state.failures.get(instance_id)
-    has_sibling_crashed = any(not failure.is_network_error for failure in sibling_failures)
-    is_same_incident = sibling_failures and (status.is_network_error or has_sibling_crashed)
+    sibling_failures = _list_sibling_failures(state, instance, runner_id)
+    is_same_incident = any(_explains_failure(sibling_failure, status) for sibling_failure in sibling_failures)
     if is_same_incident and not _supersedes_sibling_failure(status, previous):
         return
 
     # Count each incident once.
     count, network_count = _count_earlier_failures(previous, at)
     if is_same_incident:
-        count = max(count, 1)
+        count = max(count, 1)  # The sibling's report has counted it, unless that count was cleared since.
     elif sibling_failures and network_count:
         network_count -= 1  # A sibling's network error was counted first, but this crash caused it.
     else:
@@ -149,6 +150,16 @@ def record_runner_failure(
     )
 
 
+def _list_sibling_failures(state: State, instance: Instance, runner_id: str) -> list[RunnerFailed]:
+    siblings = [state.runners.get(sibling_id) for sibling_id in instance.runner_ids if sibling_id != runner_id]
+    return [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
+
+
+def _explains_failure(earlier: RunnerFailed, later: RunnerFailed) -> bool:
+    """Return whether one rank's failure accounts for another's. A network error does not account for a crash."""
+    return later.is_network_error or not earlier.is_network_error
+
+
 def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> tuple[int, int]:
     """Return how many failures a new one follows in a row, and how many of those were network errors."""
     if previous is None or _has_recovered(previous, at):
@@ -157,15 +168,11 @@ def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> t
 
 
 def _supersedes_sibling_failure(status: RunnerFailed, previous: Failures | None) -> bool:
-    """Return whether a failure should replace `previous`, which another rank reported for the same incident.
-
-    Only a permanent or out-of-memory failure does. It never replaces a terminal failure, and needs a cause to replace a
-    held one.
-    """
+    """Return whether a failure should replace `previous`, which another rank reported for the same incident."""
     if previous is not None and previous.terminal:
-        return False
+        return False  # The instance has already been given up.
     if previous is not None and previous.is_held and status.cause is None:
-        return False
+        return False  # The master needs the held failure's cause to decide on recovery.
     return bool(status.is_permanent) or status.cause in MEMORY_CAUSES
 
 
@@ -177,18 +184,17 @@ def _forget_failed_plans(state: State, instance: Instance) -> None:
 
 
 def _on_recovery_decided(state: State, event: RecoveryDecided, index: int, at: datetime | None) -> None:
-    """Store the learned memory limits, and make the held failure restartable or terminal, as the master decided.
-
-    The failure of an instance that is being replaced stays held, because the next records delete that instance.
-    """
+    """Store the learned memory limits, and make the held failure restartable or terminal, as the master decided."""
     if event.limits:
-        limits = {limit.key: limit for limit in state.memory_limits}
-        limits |= {limit.key: copy_with(limit, {"since": at}) for limit in event.limits}
-        state.memory_limits = tuple(limits.values())[-MAX_MEMORY_LIMITS:]
-    failures = state.failures.get(event.instance_id)
-    if failures is not None and event.action is not RecoveryAction.REPLACE:
-        updates = {"is_held": False, "terminal": event.action is RecoveryAction.STOP}
-        state.failures[event.instance_id] = copy_with(failures, updates)
+        limits_by_key = {limit.key: limit for limit in state.memory_limits}
+        for learned in event.limits:
+            limits_by_key[learned.key] = copy_with(learned, {"since": at})
+        state.memory_limits = tuple(limits_by_key.values())[-MAX_MEMORY_LIMITS:]
+    if event.action is RecoveryAction.REPLACE:
+        return  # The failure stays held, because the next records delete the instance.
+    if (failures := state.failures.get(event.instance_id)) is not None:
+        is_terminal = event.action is RecoveryAction.STOP
+        state.failures[event.instance_id] = copy_with(failures, {"is_held": False, "terminal": is_terminal})
 
 
 def _expire_memory_limits(state: State, at: datetime | None) -> None:
@@ -270,7 +276,7 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     """
     runner_id = event.runner_id
     status = event.runner_status
-    if not vars(status).get("fallbacks"):  # An interned status has no fallbacks, so it would lose them.
+    if not vars(status).get("fallbacks"):  # Intern the status to save memory, unless that would lose its fallbacks.
         status = _INTERNED_STATUSES.get(type(status), status)
     if type(status) is RunnerShutdown:
         # This is the only place that removes a runner from the state.
@@ -279,30 +285,28 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
             clear_terminal_failure(state, runner_id)
         return
 
-    previous = state.runners.get(runner_id)
     if type(status) is RunnerFailed:
         if (instance := state.instance_of_runner(runner_id)) is not None:
             record_runner_failure(state, instance, runner_id, status, index, at)
-    elif state.failures:
-        instance = state.instance_of_runner(runner_id)
-        if instance is not None:
-            track_recovery(state, instance, status, at)
+    elif state.failures and (instance := state.instance_of_runner(runner_id)) is not None:
+        track_recovery(state, instance, status, at)
 
     # Within one attempt (process), the endpoint and GPU sizes carry over, and a repeated status keeps its start time.
+    previous = state.runners.get(runner_id)
+    since_index, since = index, at
     endpoint = device_bytes = None
     if previous is not None and previous.attempt == event.attempt:
-        endpoint = previous.ring_endpoint
-        device_bytes = previous.device_bytes
+        endpoint, device_bytes = previous.ring_endpoint, previous.device_bytes
         if type(previous.status) is type(status):
-            index = previous.since_index
-            at = previous.since
+            since_index, since = previous.since_index, previous.since
+    # Only an idle runner reports its endpoint, and only a loaded one its GPU sizes.
     if type(status) is RunnerIdle:
         endpoint = status.ring_endpoint
     elif type(status) is RunnerLoaded:
         device_bytes = status.device_bytes or None
     elif type(status) is RunnerFailed:
-        device_bytes = None
-    state.runners[runner_id] = Runner(status, event.attempt, index, at, endpoint, device_bytes)
+        device_bytes = None  # Its process has exited.
+    state.runners[runner_id] = Runner(status, event.attempt, since_index, since, endpoint, device_bytes)
 
 
 def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
@@ -340,20 +344,25 @@ def _update_instance(state: State, instance_id: str, updates: Mapping[str, objec
 
 
 def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
-    """Remove an instance. If it was the last of its placement, that placement pauses, awaits rescheduling or ends."""
     if (instance := state.instances.pop(event.instance_id, None)) is not None:
         _record_tombstone(state, instance, event.reason)
-        if instance.placement is not None and not placement_instances(state, instance.placement_id):
-            if event.is_paused:
-                _mark_pending(state, instance, at, state.incarnations_of(instance))
-            elif event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
-                _mark_pending(state, instance, at)
-            else:
-                _end_placement(state, instance.placement_id, event.reason)
+        _update_placement_of_deleted(state, instance, event, at)
     state.failures.pop(event.instance_id, None)
     state.used_at.pop(event.instance_id, None)
     state.past_instances[event.instance_id] = index
     _evict_oldest(state.past_instances, MAX_OUTCOMES)
+
+
+def _update_placement_of_deleted(state: State, instance: Instance, event: InstanceDeleted, at: datetime | None) -> None:
+    """Pause, reschedule or end the placement of a deleted instance, unless that placement has another instance."""
+    if instance.placement is None or placement_instances(state, instance.placement_id):
+        return
+    if event.is_paused:  # Remember the nodes' incarnations, since only the same processes can resume.
+        _mark_pending(state, instance, at, incarnations=state.incarnations_of(instance))
+    elif event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
+        _mark_pending(state, instance, at)
+    else:
+        _end_placement(state, instance.placement_id, event.reason)
 
 
 def _evict_oldest(entries: dict[str, Any], max_entries: int) -> None:
@@ -441,21 +450,20 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
 
 
 def _clear_failures_after_request(state: State, instance: Instance, migration: Migration | None) -> None:
-    """Clear an instance's failed plans and failure count, because it has completed a request.
-
-    The count stays if the instance is not serving, since the report then arrived after a newer failure. It also stays
-    if it is terminal, or in a format 1 log, whose instances have no placement.
-    """
+    """Clear an instance's failed plans and failure count, because it has completed a request."""
     failures = state.failures.get(instance.instance_id)
-    was_resumed = migration is not None and migration.cause == "runner_failed"
     # A resumed request proves nothing: a runner that crashes in every answer would still finish them all.
-    # It clears only a failure without a cause, which is a network error or predates format 6.
-    if was_resumed and (failures is None or failures.cause):
+    # The exception is a failure without a cause, which is a network error or predates log format 6.
+    was_resumed = migration is not None and migration.cause == "runner_failed"
+    has_failure_without_cause = failures is not None and not failures.cause
+    if was_resumed and not has_failure_without_cause:
         return
     _forget_failed_plans(state, instance)
-    if failures is None or failures.terminal or instance.placement is None:
+    if failures is None or failures.terminal:
         return
-    if is_serving(state, instance):
+    if instance.placement is None:
+        return  # This is a format 1 log, in which requests clear no failures.
+    if is_serving(state, instance):  # Otherwise the instance has failed again since it completed the request.
         del state.failures[instance.instance_id]
 
 
@@ -583,21 +591,24 @@ _CHANGE_BY_EVENT: Final[Mapping[type, str]] = {
 def _record_outcome(state: State, command_id: str, record: Record) -> None:
     """Store a command's outcome, so that a retry gets the same answer.
 
-    The subject is the instance or placement that the command acted on. If a command produces several records, the first
-    one with a subject determines the outcome, and the last one its index.
+    If a command produces several records, the first one with a subject determines the outcome, and the last its index.
     """
-    event = record.event
-    subject = None
-    if isinstance(event, InstanceCreated):
-        subject = event.instance.instance_id
-    elif isinstance(event, InstanceDeleted | PlacementAdopted):
-        subject = event.instance_id
-    elif isinstance(event, PlacementDeleted):
-        subject = event.placement_id
-    changed = _CHANGE_BY_EVENT.get(type(event), "changed")
     previous = state.outcomes.pop(command_id, None)  # Reinserting makes it the newest entry.
+    subject: str | None
     if previous is not None and previous.subject is not None:
         subject = previous.subject
         changed = previous.changed
+    else:
+        subject = _find_subject(record.event)
+        changed = _CHANGE_BY_EVENT.get(type(record.event), "changed")
     state.outcomes[command_id] = Outcome(index=record.index, subject=subject, changed=changed)
     _evict_oldest(state.outcomes, MAX_OUTCOMES)
+
+
+def _find_subject(event: Event) -> str | None:
+    """Return the ID of the instance or placement that a command's event acted on, if any."""
+    if isinstance(event, InstanceCreated):
+        return event.instance.instance_id
+    if isinstance(event, InstanceDeleted | PlacementAdopted):
+        return event.instance_id
+    return event.placement_id if isinstance(event, PlacementDeleted) else None

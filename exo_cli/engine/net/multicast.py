@@ -189,9 +189,10 @@ async def check_multicast_echo(interfaces: list[Interface], beacon: Beacon) -> d
     errors = dict[str, str]()
     awaiting_echo = {interface.name for interface in interfaces}
 
-    def is_complete() -> bool:
-        """Return whether every interface has either echoed the datagram or failed to send it."""
-        return awaiting_echo.issubset(errors)
+    def stop_if_complete(scope: trio.CancelScope) -> None:
+        """Stop listening once every interface has either echoed the datagram or failed to send it."""
+        if all(name in errors for name in awaiting_echo):
+            scope.cancel()
 
     def on_datagram(scope: trio.CancelScope, datagram: bytes) -> None:
         try:
@@ -199,17 +200,16 @@ async def check_multicast_echo(interfaces: list[Interface], beacon: Beacon) -> d
         except ValueError:
             return  # another sender's datagram
         awaiting_echo.discard(interface_name)
-        if is_complete():
-            scope.cancel()
+        stop_if_complete(scope)
 
     with trio.move_on_after(ECHO_TIMEOUT_SECONDS):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(beacon.listen, partial(on_datagram, nursery.cancel_scope))
             for interface in interfaces:
-                await beacon.send(encode_beacon(probe_key, interface.name, time_ns() / 1e9), [interface])
+                probe = encode_beacon(probe_key, interface.name, time_ns() / 1e9)
+                await beacon.send(probe, [interface])
                 errors |= beacon.send_errors
-            if is_complete():
-                nursery.cancel_scope.cancel()
+            stop_if_complete(nursery.cancel_scope)  # If the last sends failed, no further echo will arrive.
     for name in awaiting_echo:
         errors.setdefault(name, "no echo")
     return {interface.name: errors.get(interface.name, "") for interface in interfaces}

@@ -187,7 +187,8 @@ class ActionExecutor:
         """Send each loaded LLM runner the unreserved memory that its prefix cache may use, if that has changed."""
         for process in self._processes.values():
             instance = process.local.instance
-            if process.memory is None or engine_name(instance.engine) not in ("mlx", "llamacpp"):
+            is_loaded = process.memory is not None  # A runner first reports its memory after loading.
+            if not is_loaded or engine_name(instance.engine) not in ("mlx", "llamacpp"):
                 continue
             if any(node_id not in self._state().nodes for node_id in instance.node_ids):
                 continue  # A lost node would seem to have no memory. Keep the cached prefixes while it may return.
@@ -210,6 +211,7 @@ class ActionExecutor:
         assert local is not None, f"the planner created {runner_id}"
         existing = self._processes.get(runner_id)
         if existing is not None and existing.is_spare and existing.local.instance.shards == local.instance.shards:
+            # The process is already running and will not report that it is idle, so do that for the new attempt.
             existing.local = local
             existing.is_spare = False
             self._nursery.start_soon(self._on_status, existing, RunnerIdle())
@@ -219,20 +221,8 @@ class ActionExecutor:
 
     async def _supervise(self, process: _RunnerProcess) -> None:
         """Spawn a runner's process, relay its commands and reports until it exits, and release its ID and port."""
-        local = process.local
-        process.threads = local.instance.threads or self._threads()
-        node = self._state().nodes.get(self._node_id)
-        # A shard placed at stored precision must not widen to float32, which would exceed its memory reservation.
-        precision: Literal["stored", "auto"] = "stored" if local.shard.precision == "stored" else "auto"
-        assign = Assign(
-            instance=local.instance,
-            runner_id=local.runner_id,
-            threads=process.threads,
-            precision=precision,
-            reports_prefill=True,
-            reports_fallbacks=True,
-            has_reserved_gpu=node is not None and not runs_on_cpu(local.instance.engine, node.facts),
-        )
+        process.threads = process.local.instance.threads or self._threads()
+        assign = self._build_assignment(process.local, process.threads)
 
         def on_start(handle: RunnerHandle) -> None:
             process.handle = handle
@@ -243,10 +233,24 @@ class ActionExecutor:
                 nursery.start_soon(process.send_commands)
                 with prevent_idle_sleep():  # this covers the download too, since the runner starts first
                     await self._host.run(assign, on_start, partial(self._on_report, process))
-                nursery.cancel_scope.cancel()
+                nursery.cancel_scope.cancel()  # The process has exited, so stop sending commands.
         finally:
-            process.started.set()
+            process.started.set()  # If the process never started, `shut_down` must not wait for it forever.
             self._release(process)
+
+    def _build_assignment(self, local: LocalRunner, threads: int) -> Assign:
+        node = self._state().nodes.get(self._node_id)
+        # A shard placed at stored precision must not widen to float32, which would exceed its memory reservation.
+        precision: Literal["stored", "auto"] = "stored" if local.shard.precision == "stored" else "auto"
+        return Assign(
+            instance=local.instance,
+            runner_id=local.runner_id,
+            threads=threads,
+            precision=precision,
+            reports_prefill=True,
+            reports_fallbacks=True,
+            has_reserved_gpu=node is not None and not runs_on_cpu(local.instance.engine, node.facts),
+        )
 
     def _release(self, process: _RunnerProcess) -> None:
         if self._processes.get(process.local.runner_id) is process:
@@ -283,33 +287,40 @@ class ActionExecutor:
                 process.enqueue(LimitThreads(threads=limit))
 
     async def _on_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
-        """Pass a runner's status to the replica.
-
-        An idle rank of a split model first gets a ring port, and a runner that has exited is first released. While a
-        process leaves its group, only its exit is passed on.
-        """
+        """Pass a runner's status to the replica. An idle rank of a split model first gets a ring port."""
         local = process.local
-        has_exited = isinstance(status, RunnerFailed | RunnerShutdown)
-        if process.disconnected is not None and not has_exited:
+        if isinstance(status, RunnerFailed | RunnerShutdown):
+            await self._on_exit(process, status)
+            return
+        if process.disconnected is not None:
+            # The process is leaving its group, which the replica sees as a shutdown. Idle means that it has left.
             if isinstance(status, RunnerIdle):
                 process.disconnected.set()
             return
+        if status.type == "RunnerRunning" and local.shard.rank != 0:
+            return  # Only rank 0 reports that it is generating.
         if isinstance(status, RunnerIdle) and local.shard.world_size > 1:
             endpoint = self._reserve_ring_endpoint(process)
             if endpoint is None:
-                process.error = f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}"
-                self._nursery.start_soon(self.shut_down, local.runner_id)
+                self._fail_runner(process, f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}")
                 return
             status = RunnerIdle(ring_endpoint=endpoint)
-        if isinstance(status, RunnerShutdown) and process.error is not None:
+        await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+
+    async def _on_exit(self, process: _RunnerProcess, status: RunnerFailed | RunnerShutdown) -> None:
+        local = process.local
+        if isinstance(status, RunnerShutdown) and process.error is not None:  # This node stopped it for that error.
             status = RunnerFailed(error_message=process.error, phase="RunnerIdle")
-        if has_exited:
-            # Release the runner ID and port before reporting the exit: the next action may reuse them.
-            self._release(process)
+        # Release the runner ID and port before reporting the exit: the next action may reuse them.
+        self._release(process)
         if isinstance(status, RunnerFailed) and status.cause in MEMORY_CAUSES:
             await self.report_facts()  # Refresh the memory facts, so that the next placement sees the shortage.
-        if status.type != "RunnerRunning" or local.shard.rank == 0:  # Only rank 0 reports that it is generating.
-            await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+        await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+
+    def _fail_runner(self, process: _RunnerProcess, error: str) -> None:
+        """Start to shut down a runner, whose exit is then reported as a failure with `error`."""
+        process.error = error
+        self._nursery.start_soon(self.shut_down, process.local.runner_id)
 
     def _reserve_ring_endpoint(self, process: _RunnerProcess) -> str | None:
         """Reserve a ring port for a rank. Return the `host:port` that its peers dial, or None if no port is free."""
@@ -358,6 +369,8 @@ class ActionExecutor:
         if process is None or process.handle is None or not process.can_rejoin:
             await self.shut_down(runner_id)
             return
+
+        # Ask the process to leave its ring. `_on_status` sets the event once it has.
         local = process.local
         process.disconnected = trio.Event()
         process.enqueue(Disconnect())
@@ -365,13 +378,15 @@ class ActionExecutor:
             await process.disconnected.wait()
         is_alive = self._processes.get(runner_id) is process
         if process.disconnected.is_set() and is_alive:
+            # Offer the process as a spare. The reported shutdown lets the planner create the runner again.
             process.disconnected = None
             process.is_spare = True
             if process.ring_socket is not None:
                 process.ring_socket.close()
             await self._enqueue(RunnerChanged(runner_id, local.attempt, RunnerShutdown()))
             await trio.sleep(SPARE_SECONDS)
-        was_reused = process.local is not local  # `_create_runner` replaces `local`
+
+        was_reused = process.local is not local  # `_create_runner` gives a spare process the next attempt's `local`.
         if not was_reused:
             process.is_spare = False
             await process.handle.stop()
@@ -383,17 +398,16 @@ class ActionExecutor:
         if instance is None or process is None:
             return
         runners = [self._state().runners.get(member_id) for member_id in instance.runner_ids]
-        ring = [runner.ring_endpoint or "" for runner in runners if runner is not None]
-        if len(ring) != len(runners) or not all(ring):
-            process.error = "some ranks have no ring endpoint"
-            self._nursery.start_soon(self.shut_down, runner_id)
+        ring = [runner.ring_endpoint for runner in runners if runner is not None and runner.ring_endpoint]
+        if len(ring) < len(runners):
+            self._fail_runner(process, "some ranks have no ring endpoint")
             return
         try:
             devices = device_matrix(self._state(), instance.node_ids) if instance.transport == "rdma" else None
         except ValueError as error:
-            process.error = f"cannot use RDMA: {error}"
-            self._nursery.start_soon(self.shut_down, runner_id)
+            self._fail_runner(process, f"cannot use RDMA: {error}")
             return
+
         # Peers dial the advertised host, but this rank must bind to a local one.
         rank = process.local.shard.rank
         own_port = ring[rank].rpartition(":")[2]
@@ -401,8 +415,9 @@ class ActionExecutor:
         uses_ring_key = instance.engine == "mlx" or instance.uses_rpc
         secret = self._secret() if uses_ring_key else None
         key = secret.derive_ring_key(instance_id).text if secret else None
-        # Only an MLX pipeline over TLS can join a new ring. `shares` means tensor parallelism.
-        process.can_rejoin = key is not None and instance.prefers_tls and not (instance.shares or instance.uses_rpc)
+        # Only an MLX pipeline over TLS can later join a new ring. `shares` means tensor parallelism.
+        is_mlx_pipeline = not instance.shares and not instance.uses_rpc
+        process.can_rejoin = key is not None and instance.prefers_tls and is_mlx_pipeline
         process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
@@ -415,14 +430,13 @@ class ActionExecutor:
         if instance.uses_rpc and process.local.shard.rank != 0:
             process.enqueue(Load(model_path=""))  # With llama.cpp's RPC, rank 0 sends the weights.
             return
-        paths = dict[str, str]()
-        draft = instance.draft_instance if process.local.shard.rank == 0 else None
-        components = {
+        components_by_load_field = {
             "model_path": instance.weights_instance,
-            "draft_path": draft,
+            "draft_path": instance.draft_instance if process.local.shard.rank == 0 else None,  # Only rank 0 drafts.
             "adapter_path": instance.adapter_instance,
         }
-        for load_field, component in components.items():
+        paths = dict[str, str]()
+        for load_field, component in components_by_load_field.items():
             if component is None:
                 continue
             path = await self._downloads.ensure_downloaded(component, self._nursery)
@@ -430,7 +444,7 @@ class ActionExecutor:
                 await self._fail_load(process, component)
                 return
             paths[load_field] = str(path)
-        if instance.engine == "llamacpp" and instance.model_card.projector_bytes:
+        if instance.engine == "llamacpp" and instance.model_card.projector_bytes:  # A vision model's separate file.
             projector = await trio.to_thread.run_sync(find_projector, Path(paths["model_path"]))
             if projector:
                 paths["projector_path"] = str(projector)

@@ -56,17 +56,18 @@ def explain_causes(
     for instance_id, instance in fold.state.instances.items():
         if instance_id not in matched_runners:
             continue
-        all_verdicts = explain_matching_runners(fold.state, instance_id, fold.last_at, upstream=not fold.timed)
-        instance_verdicts = [verdict for verdict in all_verdicts if verdict["runner_id"] in instance.runner_ids]
+        # The cause takes all of the instance's runners into account, but only the matched ones are listed.
+        instance_verdicts = _list_verdicts(fold, instance)
         verdicts += [verdict for verdict in instance_verdicts if verdict["runner_id"] in matched_runners[instance_id]]
         status, cause = _explain_placed(fold, instance, instance_verdicts)
         causes.append(_make_cause(instance_id, tracker.instances[instance_id], status, cause, names, incidents))
 
     deleted_ids = [instance_id for instance_id in tracker.deleted_instances if instance_id in matched_runners]
-    if causes:
+    has_placed_match = bool(causes)
+    if has_placed_match:
         unplaced_ids = _find_unplaced_instances(fold)
         deleted_ids = [instance_id for instance_id in deleted_ids if instance_id in unplaced_ids]
-    for instance_id in reversed(deleted_ids[-MAX_DELETED_LISTED:]):
+    for instance_id in reversed(deleted_ids[-MAX_DELETED_LISTED:]):  # The latest deletions, newest first.
         info = tracker.deleted_instances[instance_id]
         status, cause = _explain_deleted(fold, instance_id, info, incidents)
         causes.append(_make_cause(instance_id, info, status, cause, names, incidents))
@@ -77,10 +78,15 @@ def explain_causes(
     return causes, verdicts
 
 
+def _list_verdicts(fold: LogFold, instance: Instance) -> list[Reason]:
+    verdicts = explain_matching_runners(fold.state, instance.instance_id, fold.last_at, upstream=not fold.timed)
+    return [verdict for verdict in verdicts if verdict["runner_id"] in instance.runner_ids]
+
+
 def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[str, list[str]]:
     """Return the IDs of the runners on `node` whose own ID, instance, node or model matches `query`, by instance ID.
 
-    Prefix matches are returned only if nothing matches exactly and `query` is not a known host.
+    If nothing matches exactly, `query` is taken as a prefix.
     """
     exact: dict[str, list[str]] = {}
     by_prefix: dict[str, list[str]] = {}
@@ -90,20 +96,18 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
             is_on_node = node_id.startswith(node) or names.matches(node, ("node", node_id))
             if not is_on_node:
                 continue
-            entities = [
-                ("instance", instance_id),
-                ("runner", runner_id),
-                ("node", node_id),
-                ("model", info.model_id),
-            ]
+            entities = [("instance", instance_id), ("runner", runner_id), ("node", node_id), ("model", info.model_id)]
             ids_and_names = [entity_id for _, entity_id in entities]
             ids_and_names += [names.format_host(node_id), shorten_model_name(info.model_id)]
             if any(names.matches(query, entity) for entity in entities):
                 exact.setdefault(instance_id, []).append(runner_id)
             elif any(text.startswith(query) for text in ids_and_names):
                 by_prefix.setdefault(instance_id, []).append(runner_id)
+    if exact:
+        return exact
+    # A host's full name means that host, even if it has no runners. It is not a prefix of other names.
     is_host = any(names.matches(query, ("node", node_id)) for node_id in names.hosts)
-    return exact if exact or is_host else by_prefix
+    return {} if is_host else by_prefix
 
 
 def _find_unplaced_instances(fold: LogFold) -> set[str]:

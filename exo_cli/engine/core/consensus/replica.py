@@ -166,10 +166,8 @@ class Replica:
         if not self.merger.seeds and self.context.can_bootstrap:
             self.transitions.become_master(self.context.log.term + 1, now, effects, sole_voter=True)
         else:
-            effects.messages += [
-                Subscribe(address, "gossip")
-                for address in self.membership.peer_addresses(self.state, self.node_id).values()
-            ]
+            peer_addresses = self.membership.peer_addresses(self.state, self.node_id).values()
+            effects.messages += [Subscribe(address, "gossip") for address in peer_addresses]
         return effects
 
     def step(self, event: Input, now: Now) -> Effects:
@@ -240,18 +238,17 @@ class Replica:
         # The follower puts these two values into each `Hello` that it sends.
         self.follower.term = self.election.term
         self.follower.follower_count = self.progress.follower_count(now.seconds)
-        if self.context.protocol_version >= 5:
-            lagging = tuple(self.master_role.lag_monitor.check(self.state, now.seconds)) if self.is_master else None
-            self.context.conditions.tick(lagging, self.state, now)
+        self._tick_conditions(now)
         self.election.tick(now, slept_seconds, effects)
         self.merger.tick(now, effects)
         self.announcer.tick(now, effects)
 
         self._repair_logged_facts(now, effects)
-        self.master_role.submit_reports(self.reconciler.tick(now.seconds), now, effects)
+        due_reports = self.reconciler.tick(now.seconds)
+        self.master_role.submit_reports(due_reports, now, effects)
         if self.is_member:
-            reports = self.reconciler.report_missing_runners(self.state, self.context.protocol_version)
-            self.master_role.submit_reports(reports, now, effects)
+            missing_reports = self.reconciler.report_missing_runners(self.state, self.context.protocol_version)
+            self.master_role.submit_reports(missing_reports, now, effects)
 
         if self.is_master:
             self._retry_failed_appends(now, effects)
@@ -264,16 +261,26 @@ class Replica:
         if now.seconds >= self.progress.next_heartbeat_at:
             self.progress.publish_heartbeats(now, effects)
 
+    def _tick_conditions(self, now: Now) -> None:
+        """Update this node's health conditions. Only a master checks for lagging followers."""
+        if self.context.protocol_version >= 5:  # Recordings of older releases must rerun without this step.
+            lagging = tuple(self.master_role.lag_monitor.check(self.state, now.seconds)) if self.is_master else None
+            self.context.conditions.tick(lagging, self.state, now)
+
     def _repair_logged_facts(self, now: Now, effects: Effects) -> None:
         """Periodically report this node's facts again if the logged ones differ, as after a partition heals."""
         context = self.context
-        if now.seconds < self._next_facts_check_at or context.protocol_version < 2:
+        if now.seconds < self._next_facts_check_at or context.protocol_version < 2:  # Protocol 1 has no such repair.
             return
         self._next_facts_check_at = now.seconds + FACTS_CHECK_SECONDS
+        # The comparison needs an up-to-date log that lists this node.
         has_current_log = context.term_started if self.is_master else self.follower.link.phase == "following"
-        if not has_current_log or not self.is_member or context.has_queued_node_report:
+        if not (has_current_log and self.is_member):
             return
-        if is_significant_change(self.state.nodes[self.node_id].facts, self.facts):
+        if context.has_queued_node_report:
+            return  # That report will replace the logged facts.
+        logged_facts = self.state.nodes[self.node_id].facts
+        if is_significant_change(logged_facts, self.facts):
             self.master_role.report_node(now, effects)
 
     def _retry_failed_appends(self, now: Now, effects: Effects) -> None:
@@ -297,10 +304,11 @@ class Replica:
             return
         self.context.settle_reports()
         self.message_handler.continue_catch_up(now, effects)
-        # If the master is the only voter, any follower's copy counts.
+        # A client may be waiting for these records to be replicated, so announce the new log position at once.
+        # A voter's copy counts for that, and so does any follower's if the master is the only voter.
         counts_for_replication = len(self.state.voters) == 1 or self.node_id in self.state.voters
         if counts_for_replication:
-            self.progress.publish_heartbeats(now, effects)  # a client may be waiting for replication
+            self.progress.publish_heartbeats(now, effects)
 
     def _handle_append_failure(self, error: str, now: Now, effects: Effects) -> None:
         """Drop the records that could not be written. A master retries later, and a follower fetches them again."""
@@ -311,8 +319,9 @@ class Replica:
             self.master_role.handle_append_failure(dropped, error, effects)
         else:
             self.follower.reorder_buffer.reset(self.context.log.last_index + 1)
-            if self.follower.link.phase != "seeking":
-                self.follower.link.phase = "catching"
+            has_master = self.follower.link.phase != "seeking"
+            if has_master:
+                self.follower.link.phase = "catching"  # In this phase, it fetches the tail of the master's log.
         effects.journal.append(JournalEntry("append failed", {"error": error, "records": len(dropped)}))
 
     # Messages ----------------------------------------------------------------------------------------------------

@@ -91,13 +91,7 @@ def _parse_peft_config(config: Mapping[str, object]) -> AdapterConfig:
     alpha_pattern = config.get("alpha_pattern") or {}
     if not isinstance(rank_pattern, dict) or not isinstance(alpha_pattern, dict):
         raise ValueError(f"{ADAPTER_CONFIG}: rank_pattern and alpha_pattern must be objects")
-    try:
-        alpha_patterns = {
-            re.compile(rf"(.*\.)?({key})$"): _parse_number(alpha, "alpha_pattern")
-            for key, alpha in alpha_pattern.items()
-        }
-    except re.error as error:
-        raise ValueError(f"{ADAPTER_CONFIG}: alpha_pattern has an invalid regular expression: {error}") from None
+    alpha_patterns = _compile_alpha_patterns(alpha_pattern)
 
     base_model = config.get("base_model_name_or_path")
     revision = config.get("revision")
@@ -109,9 +103,17 @@ def _parse_peft_config(config: Mapping[str, object]) -> AdapterConfig:
         base_model=f"{base_model}{revision_suffix}" if base_model else None,
         ranks=(default_rank, *module_ranks),
         alpha=_parse_number(config.get("lora_alpha", 8), "lora_alpha"),
-        rank_exponent=0.5 if config.get("use_rslora") else 1.0,
+        rank_exponent=0.5 if config.get("use_rslora") else 1.0,  # rsLoRA divides alpha by the root of the rank.
         alpha_patterns=alpha_patterns,
     )
+
+
+def _compile_alpha_patterns(alphas: Mapping[str, object]) -> dict[re.Pattern[str], float]:
+    """Compile each key so that it matches a module's whole name, or its end after any dot."""
+    try:
+        return {re.compile(rf"(.*\.)?({key})$"): _parse_number(alpha, "alpha_pattern") for key, alpha in alphas.items()}
+    except re.error as error:
+        raise ValueError(f"{ADAPTER_CONFIG}: alpha_pattern has an invalid regular expression: {error}") from None
 
 
 def _require(config: Mapping[str, object], key: str, allowed: tuple[object, ...]) -> None:

@@ -13,19 +13,18 @@ from exo_cli.engine.core.state import State
 
 
 def filter_nodes(state: State, command: PlaceInstance) -> NodeSet | Rejection:
-    """Return the requested nodes (default: all) that can run the model, or why none can.
-
-    With `--layers`, every named node is needed, so one unsuitable node rejects the command.
-    """
+    """Return the requested nodes (default: all) that can run the model, or why none can."""
     if unknown := [name for name in command.nodes if name not in state.nodes]:
         return Rejection("not_found", f"node {unknown[0]!a} not found", "exo node list", ExitCode.NOT_FOUND)
     node_ids = tuple(dict.fromkeys(command.nodes)) or tuple(state.nodes)
     for find_unsuitable in (_find_clients, _find_cordoned, _find_untrusting, _find_without_engine):
-        if found := find_unsuitable(state, command, node_ids):
-            unsuitable, rejection = found
-            node_ids = tuple(node_id for node_id in node_ids if node_id not in unsuitable)
-            if command.layers or not node_ids:
-                return rejection
+        found = find_unsuitable(state, command, node_ids)
+        if found is None:
+            continue
+        unsuitable_ids, rejection = found
+        node_ids = tuple(node_id for node_id in node_ids if node_id not in unsuitable_ids)
+        if command.layers or not node_ids:  # `--layers` needs every named node, so it cannot do without one.
+            return rejection
     return node_ids or reject_infeasible("the cluster has no nodes", "exo node list")
 
 

@@ -33,7 +33,8 @@ def reservation_items(shard: Shard) -> list[rpc.Reservation]:
     gpu_bytes = sum(part.memory_bytes for part in shard.devices)
     ram_bytes = max(0, (shard.memory_bytes or 0) - gpu_bytes)
     cpu_expert_layers = shard.offload.cpu_expert_layers if shard.offload else ()
-    device_sizes = [("cpu", ram_bytes), *((part.device_id, part.memory_bytes) for part in shard.devices)]
+    device_ids = ["cpu", *(part.device_id for part in shard.devices)]
+    sizes = [ram_bytes, *(part.memory_bytes for part in shard.devices)]
     return [
         {
             "node_id": shard.node_id,
@@ -43,5 +44,5 @@ def reservation_items(shard: Shard) -> list[rpc.Reservation]:
             "cpu_expert_layers": [layer for layer in cpu_expert_layers if layer in layers],
             "mapped_bytes": shard.offload.mapped_bytes if shard.offload and device_id == "cpu" else 0,
         }
-        for (device_id, memory_bytes), layers in zip(device_sizes, shard.split_layers_by_device(), strict=True)
+        for device_id, memory_bytes, layers in zip(device_ids, sizes, shard.split_layers_by_device(), strict=True)
     ]

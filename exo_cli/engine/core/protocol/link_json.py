@@ -38,33 +38,36 @@ def link_items(state: State) -> list[rpc.Link]:
 
 
 def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
-    """Return the `state` of `rpc.Link` for a probed edge to the sink's `endpoint`.
+    """Return the `state` of `rpc.Link` for a probed edge to the sink's `endpoint`."""
+    if edge.is_broken:
+        return edge.impairment or _classify_failure(state, edge, endpoint)
+    if edge.blocked_port:
+        return "blocked"
+    return edge.impairment or "up"
 
-    A failed edge is `one-way` if only the reverse direction works on that interface, and `broken` if it once worked or
-    leads to the advertised address. Otherwise it is `unreachable`, which is normal: an extra address on a network that
-    the source is not attached to.
-    """
-    if not edge.is_broken:
-        if edge.blocked_port:
-            return "blocked"
-        return edge.impairment or "up"
-    if edge.impairment:
-        return edge.impairment
+
+def _classify_failure(state: State, edge: Edge, endpoint: Endpoint) -> str:
+    """Return `broken` or `one-way` for a fault, or `unreachable` for an address that the source need not reach."""
     source = state.nodes[edge.source].facts
     sink = state.nodes[edge.sink].facts
     is_advertised = edge.address in sink.addresses
-    has_lost_interface = edge.interface not in {None, *(own.interface for own in source.endpoints)}
+    source_interfaces = {own.interface for own in source.endpoints}
+    has_lost_interface = edge.interface is not None and edge.interface not in source_interfaces
     if has_lost_interface and not is_advertised:
         return "unreachable"  # the source was unplugged, and the sink kept its address
+    if _is_one_way(state, edge.source, edge.sink, endpoint.interface):
+        return "one-way"
+    has_ever_worked = bool(edge.rtt_seconds)
+    return "broken" if has_ever_worked or is_advertised else "unreachable"
 
-    same_interface = (other for other in sink.endpoints if other.interface == endpoint.interface)
-    is_interface_reachable = any(_working_edge(state, edge.source, edge.sink, other) for other in same_interface)
-    if not is_interface_reachable:
-        for source_endpoint in source.endpoints:
-            reverse_edge = _working_edge(state, edge.sink, edge.source, source_endpoint)
-            if reverse_edge and reverse_edge.interface == endpoint.interface:
-                return "one-way"
-    return "broken" if edge.rtt_seconds or is_advertised else "unreachable"  # a round-trip time means it once worked
+
+def _is_one_way(state: State, source: str, sink: str, sink_interface: str | None) -> bool:
+    """Return whether the sink reaches the source through an interface at which the source cannot reach the sink."""
+    on_interface = (endpoint for endpoint in state.nodes[sink].facts.endpoints if endpoint.interface == sink_interface)
+    if any(_working_edge(state, source, sink, endpoint) for endpoint in on_interface):
+        return False
+    reverse_edges = (_working_edge(state, sink, source, endpoint) for endpoint in state.nodes[source].facts.endpoints)
+    return any(edge.interface == sink_interface for edge in reverse_edges if edge)
 
 
 def _working_edge(state: State, source: str, sink: str, endpoint: Endpoint) -> Edge | None:
@@ -95,7 +98,8 @@ def _describe_problem(state: State, link: rpc.Link) -> str | None:
     has_client = any(state.nodes[end].facts.is_client for end in (link["source"], link["sink"]))
     # Only the ranks of a split model use the blocked ports, and a client node runs none.
     if link["state"] == "blocked" and not has_client:
-        return describe_blocked_port(state, state.edges[key]).replace(link["source_name"], source_label, 1)
+        sentence = describe_blocked_port(state, state.edges[key])  # It names the source without parentheses.
+        return sentence.replace(link["source_name"], source_label, 1)
     if link["state"] in get_args(Impairment):
         return f"{source_label} reports that {describe_impairment(state, state.edges[key])}"
     if link["state"] not in {"broken", "one-way"}:

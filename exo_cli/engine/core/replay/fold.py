@@ -179,7 +179,7 @@ class LogFold:
         return finding.to_dict()
 
     def _apply_record(self, record: Record) -> None:
-        """Apply a record, unless it is past the stop index or time. Signals and observers see the state before it."""
+        """Apply a record, unless it is past the stop index or time."""
         state = self.state
         index = record.index
         is_out_of_order = index != state.index + 1 or record.term < state.term
@@ -198,6 +198,7 @@ class LogFold:
             self.is_done = index == self._stop_index
             return
 
+        # Tell the incident tracker and the observers, while the state is still the one before the record.
         self.last_at = record.at
         extract = SIGNAL_EXTRACTORS.get(type(record.event))
         signal = extract(state, record.event) if extract else None
@@ -206,13 +207,14 @@ class LogFold:
         if self._observers:
             indexed_event = IndexedEvent(index, record.event, record.at, record.term, record.by, record.cause)
             self._notify_observers(indexed_event, self._line_bytes)
-        if not self._check:
-            apply(state, record)
-        else:
+
+        if self._check:
             checker = self._checker or self._start_checker()
             touched = checker.before_apply(state, record.event, index, record.at)
             apply(state, record)
             checker.after_apply(state, touched, record.event, index, record.at)
+        else:
+            apply(state, record)
         self.events += 1
         if index == self._stop_index:
             self.is_done = True
@@ -240,9 +242,10 @@ class LogFold:
         event = indexed_event.event
         if type(event) is RunnerStatusUpdated:
             if type(event.runner_status) is RunnerShutdown:
-                self._stopped_runners[event.runner_id] = None
+                self._stopped_runners[event.runner_id] = None  # The dict serves as an ordered set.
                 if len(self._stopped_runners) > MAX_STOPPED_RUNNERS:
-                    del self._stopped_runners[next(iter(self._stopped_runners))]
+                    oldest_id = next(iter(self._stopped_runners))
+                    del self._stopped_runners[oldest_id]
             elif event.runner_id not in self.state.runners and event.runner_id in self._stopped_runners:
                 indexed_event = replace(indexed_event, is_back=True)
         for observer in self._observers:
@@ -260,14 +263,13 @@ class LogFold:
     def _handle_header(self, header: SegmentHeader) -> None:
         """Adopt a header's state at the start of the log or after a gap. Otherwise, verify the state against it."""
         self.format = f"{header.kind}/{header.format}"
-        if not self._has_header and self.first_index is None:
-            self._restore_from_header(header)
-        elif header.base_index != self.state.index:
-            if header.adopted_from is None:  # A jump is expected only if the node installed another node's snapshot.
-                description = f"a segment starting at {header.base_index + 1} appears"
-                self.findings.add(make_gap_finding(header.base_index + 1, self.state.index, description))
-            self._restore_from_header(header)
-        elif not self._is_complete:
+        is_log_start = not self._has_header and self.first_index is None
+        is_jump = not is_log_start and header.base_index != self.state.index
+        if is_jump and header.adopted_from is None:  # Only installing another node's snapshot explains a jump.
+            description = f"a segment starting at {header.base_index + 1} appears"
+            self.findings.add(make_gap_finding(header.base_index + 1, self.state.index, description))
+        has_missed_records = is_jump or not self._is_complete
+        if is_log_start or has_missed_records:
             self._restore_from_header(header)
         else:
             self._verify_state_hash(header.state_hash, header.base_index, header.version)
@@ -317,17 +319,17 @@ class LogFold:
 
     def _build_notes(self) -> dict[str, object]:
         """Return informational counts that are not findings, such as skipped lines and leftover tasks."""
-        notes: dict[str, object] = dict(self._skipped)
-        generation_tasks = [task for task in self.state.tasks.values() if isinstance(task, GenerationTask)]
+        statuses = [task.task_status for task in self.state.tasks.values() if isinstance(task, GenerationTask)]
+        n_active = sum(status in ACTIVE_TASK_STATUSES for status in statuses)
+        n_cancelled = statuses.count(TaskStatus.CANCELLED)
         counts = {
-            "worker_tasks": len(self.state.tasks) - len(generation_tasks),
-            "cancelled_tasks": sum(task.task_status == TaskStatus.CANCELLED for task in generation_tasks),
-            "finished_tasks": sum(
-                task.task_status not in {*ACTIVE_TASK_STATUSES, TaskStatus.CANCELLED} for task in generation_tasks
-            ),
+            "worker_tasks": len(self.state.tasks) - len(statuses),  # All tasks other than generation tasks.
+            "cancelled_tasks": n_cancelled,
+            "finished_tasks": len(statuses) - n_active - n_cancelled,
             "findings_omitted": self.findings.n_omitted,
         }
-        return notes | {name: count for name, count in counts.items() if count} | self._dominant_entity_note()
+        nonzero_counts = {name: count for name, count in counts.items() if count}
+        return {**self._skipped, **nonzero_counts, **self._dominant_entity_note()}
 
     def _dominant_entity_note(self) -> dict[str, object]:
         """Return a note if one entity accounts for a large share of a long log, which may indicate an event flood."""

@@ -74,21 +74,27 @@ def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_
     """Return a variant's rows for every strategy, with its own plan and, if it is this variant's, `auto_plan`."""
     command = outcome.variant.command
     state = without_instances(state, outcome.evicted)
-    node_ids = filter_nodes(state, copy_with(command, {"layers": None}))
+    node_ids = filter_nodes(state, copy_with(command, {"layers": None}))  # The rows are not limited to `--layers`.
     if outcome.variant.error or isinstance(node_ids, Rejection):
         assert outcome.error is not None, "a variant that no node can run has no plan"
         return [_Row(command.strategy or "pipeline", None, outcome.error.message)]
+    # Cordoned nodes count too, so that the splits which would need them get a row that says why they have no plan.
     max_nodes = len(node_ids) + len(cordoned_nodes(state, command.nodes))
     rows = list[_Row]()
     for strategy in STRATEGIES:
-        rows += _merge_equal_reasons(list(_plan_strategy(state, outcome.variant, strategy, node_ids, max_nodes)))
+        strategy_rows = list(_plan_strategy(state, outcome.variant, strategy, node_ids, max_nodes))
+        rows += _merge_equal_reasons(strategy_rows)
     if outcome.candidate:
         rows = _insert_chosen(rows, outcome.candidate.plan)
-    if auto_plan and (auto_plan.problem.card, auto_plan.problem.command.engine) == (command.model_card, command.engine):
+    if auto_plan and _is_plan_of(auto_plan, outcome.variant):
         is_listed = any(_is_same_plan(row.result, auto_plan) for row in rows)
         if not is_listed:
             rows.append(_to_row(auto_plan))
     return rows
+
+
+def _is_plan_of(plan: Plan, variant: Variant) -> bool:
+    return plan.problem.card == variant.command.model_card and plan.problem.command.engine == variant.command.engine
 
 
 def _plan_strategy(
@@ -98,9 +104,9 @@ def _plan_strategy(
     command = copy_with(variant.command, {"layers": None, "min_nodes": 1})
     singles = [choose_plan(state, command, Scope(strategy=strategy, n_nodes=1, node_id=key)) for key in node_ids]
     remaining = [Candidate(default_context_plan(plan)) for plan in singles if isinstance(plan, Plan)]
-    if isinstance(singles[0], Rejection):
+    if isinstance(singles[0], Rejection):  # Of the single nodes' rejections, only the first node's is shown.
         yield _Row(strategy, 1, singles[0].reason)
-    while remaining:
+    while remaining:  # Candidates have no sort key, so pick the best of the rest each time.
         best = choose_best(remaining)
         remaining = [candidate for candidate in remaining if candidate is not best]
         yield _to_row(best.plan)
@@ -157,7 +163,7 @@ def _build_option(state: State, row: _Row, variant: Variant, winner: Outcome, au
         why_not = f"{format_bytes(plan.missing_bytes)} more than available"
     elif len(plan.shards) < command.min_nodes:
         why_not = f"--min-nodes is {command.min_nodes}"
-    is_chosen = row.result is winner.fitting_plan
+    is_chosen = plan is winner.fitting_plan
     fields = {
         **option.model_dump(),
         **describe_speed(plan.problem.speed, plan.shards),
@@ -168,11 +174,11 @@ def _build_option(state: State, row: _Row, variant: Variant, winner: Outcome, au
         "needed_bytes": sum(shard.memory_bytes for shard in plan.shards),
         "missing_bytes": plan.missing_bytes,
         "why_not": why_not,
-        "is_auto": _is_same_plan(row.result, auto_plan),
+        "is_auto": _is_same_plan(plan, auto_plan),
         "is_chosen": is_chosen,
-        "lost_because": None if why_not or is_chosen else _explain_not_chosen(state, row.result, variant, winner),
+        "lost_because": None if why_not or is_chosen else _explain_not_chosen(state, plan, variant, winner),
     }
-    if plan.missing_bytes:
+    if plan.missing_bytes:  # A plan that does not fit shows no speed.
         fields |= {"tokens_per_second": None, "speed_source": None}
     return PlanOption.model_validate(fields)
 
@@ -184,9 +190,11 @@ def _explain_not_chosen(state: State, plan: Plan, variant: Variant, winner: Outc
     if command.layers:
         return "is not the split of --layers"
     requested_strategy = command.strategy or "pipeline"
-    if requested_strategy not in (AUTO_STRATEGY, strategy) or winner.candidate is None:
+    is_strategy_allowed = requested_strategy in (AUTO_STRATEGY, strategy)
+    # If the request has no winning plan, there is no score to compare with, so name the strategy in that case too.
+    if not is_strategy_allowed or winner.candidate is None:
         return f"needs --strategy {strategy}"
-    if plan.problem.is_auto and command.strategy != AUTO_STRATEGY:
+    if plan.problem.is_auto and requested_strategy != AUTO_STRATEGY:  # Only the automatic search found this plan.
         return f"needs --strategy {AUTO_STRATEGY}"
     candidate = variant.to_candidate(state, plan)
     is_shorter = plan.context_tokens < winner.candidate.plan.context_tokens

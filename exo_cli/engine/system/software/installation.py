@@ -70,30 +70,32 @@ def resolve_install_hint(hint: str) -> str:
 
 
 def _build_install_command(extras: set[str], *, reinstall: bool = False) -> str:
-    """Return the command that installs exo-cli with `extras` from the path or URL that it originally came from.
-
-    For a uv tool, the command also repeats the installed extras and plugins, since `uv tool install` removes the rest.
-    If the source is unknown, the command has a placeholder for the path of a checkout.
-    """
+    """Return the command that installs exo-cli with `extras` from the path or URL that it originally came from."""
     options: list[str] = []
     if reinstall:
         options += ["--reinstall-package", PACKAGE] if _installed_by_uv() else ["--force-reinstall"]
 
+    # `uv tool install` removes whatever it is not given, so repeat the installed extras and plugins.
     tool_requirements = _uv_tool_requirements()  # Empty unless exo-cli is installed as a uv tool.
     for requirement in [*tool_requirements, *_list_added_plugins(tool_requirements)]:
         name = requirement["name"]
         installed_extras = set(requirement.get("extras", ()))
-        if name != PACKAGE:
+        if name == PACKAGE:
+            extras = _merge_extras(installed_extras, added=extras)
+        else:
             options += _plugin_options(name, installed_extras, requirement.get("specifier", ""))
-            continue
-        if extras & _BACKEND_EXTRAS:  # MLX's backends ship the same library file, so a new one replaces the old.
-            installed_extras -= _BACKEND_EXTRAS
-        extras = extras | installed_extras
 
+    # If the source is unknown, install from ".", in a checkout whose path the user fills in.
     source = _source_arguments(PACKAGE, extras)
     options += source or [f".{_format_extras(extras)}"]
     command = shlex.join(["uv", "tool", "install", *options]) if tool_requirements else pip_command("install", *options)
     return command if source else f"cd PATH/TO/{PACKAGE} && {command}"
+
+
+def _merge_extras(installed: set[str], added: set[str]) -> set[str]:
+    if added & _BACKEND_EXTRAS:  # MLX's backends ship the same library file, so a new one replaces the old.
+        return added | (installed - _BACKEND_EXTRAS)
+    return added | installed
 
 
 def _plugin_options(name: str, extras: Collection[str], specifier: str) -> list[str]:
@@ -119,11 +121,11 @@ def _source_arguments(package: str, extras: Collection[str]) -> list[str] | None
     except (ValueError, KeyError, TypeError):
         return None
     subdirectory = origin.get("subdirectory", "")
-    if vcs := origin.get("vcs_info"):
+    if vcs := origin.get("vcs_info"):  # A repository, which pip names like `git+URL@REVISION`.
         url = f"{vcs['vcs']}+{url}"
         if revision := vcs.get("requested_revision"):
             url += f"@{revision}"
-    elif url.startswith("file:"):
+    elif url.startswith("file:"):  # A local directory or archive, which pip names by its path.
         path = Path(unquote(urlsplit(url).path), subdirectory)
         editable = ["--editable"] if origin.get("dir_info", {}).get("editable") else []
         return [*editable, f"{path}{_format_extras(extras)}"] if path.exists() else None

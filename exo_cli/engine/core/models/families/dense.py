@@ -44,7 +44,7 @@ def _derive_minicpm3(fields: Config) -> None:
     if not fields.get("q_lora_rank"):
         raise ValueError("q_lora_rank must be set")
     add_default_rope_scaling(fields)
-    # mlx-lm scales the logits only if the head is untied, so the head gets the embedding.
+    # mlx-lm scales the logits only if the head is untied. So untie it; a tied model's head then loads the embedding.
     fields["tie_word_embeddings"] = False
 
 
@@ -55,7 +55,8 @@ def _read_phi3_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) -> N
     config["original_max_position_embeddings"] = metadata.get_original_context(config)
     has_factors = [name in shapes for name in tensors.LONGROPE_FACTORS.values()]
     has_partial_factors = any(has_factors) and not all(has_factors)
-    if "rope_scaling" in config or has_partial_factors:
+    has_other_scaling = "rope_scaling" in config  # The generic GGUF reader has found linear or YaRN scaling.
+    if has_other_scaling or has_partial_factors:
         raise UnsupportedGgufError("RoPE scaling other than LongRoPE")
     if all(has_factors):
         scale = metadata.get_number("rope.scaling.attn_factor", 1.0)

@@ -55,7 +55,8 @@ def align_shares(
         """Return the relative time of a layer, in which each block waits for its slowest rank, and the penalties."""
         time = 0.0
         total_penalty = 0.0
-        for width, size_bytes, *fractions in zip(widths, block_bytes, *units.split(candidate), strict=True):
+        fractions_by_block = zip(*units.split(candidate), strict=True)  # Each rank's fraction of each kind of block.
+        for width, size_bytes, fractions in zip(widths, block_bytes, fractions_by_block, strict=True):
             slowdowns = [
                 _sum_penalties(width * fraction, rank_penalties)
                 for fraction, rank_penalties in zip(fractions, penalties, strict=True)
@@ -70,10 +71,12 @@ def align_shares(
     alignments = {alignment for rank_penalties in penalties for alignment in rank_penalties}
     n_units = (units.attention, units.recurrent, units.mlp)
     for share_total in _list_share_totals(widths, n_units, alignments, len(shares)):
+        # Divide the total among the ranks in proportion to their speeds, within what each can hold.
         capacities = [int(share_total * limit) for limit in limits]
-        parts = apportion(share_total, water_fill(share_total, speeds, capacities), capacities)
+        ideal_shares = water_fill(share_total, speeds, capacities)
+        parts = apportion(share_total, ideal_shares, capacities)
         if not parts:
-            continue
+            continue  # The ranks cannot hold whole shares of this size.
         candidate = [len(part) for part in parts]
         time, penalty = estimate_time_and_penalty(candidate)
         if penalty < unaligned_penalty and time < best_time:
@@ -88,18 +91,15 @@ def _sum_penalties(width: Fraction | int, penalties: Penalties) -> float:
 
 
 def _list_share_totals(widths: Sequence[int], n_units: Sequence[int], alignments: set[int], n_ranks: int) -> list[int]:
-    """Return the sums of shares to try: numbers of equal parts into which a block divides with aligned widths.
-
-    There is a number for each alignment and each kind of block that has a part for every rank, and one (their GCD) that
-    suits all those kinds at once.
-    """
+    """Return the sums of shares to try: numbers of equal parts into which a block divides with aligned widths."""
     totals = set[int]()
     for alignment in alignments:
         part_counts = list[int]()
         for block_units, width in zip(n_units, widths, strict=True):
+            # A part must consist of whole units, and its width must be a multiple of the alignment.
             n_aligned_parts = math.gcd(block_units, width // alignment)
             if width % alignment == 0 and n_aligned_parts >= n_ranks:
                 part_counts.append(n_aligned_parts)
-        totals.update(part_counts)
-        totals.add(math.gcd(*part_counts))
+        totals.update(part_counts)  # Each of these suits one kind of block.
+        totals.add(math.gcd(*part_counts))  # This suits all of those kinds at once.
     return sorted(total for total in totals if n_ranks <= total <= MAX_SHARE)

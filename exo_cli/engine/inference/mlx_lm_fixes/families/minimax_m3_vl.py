@@ -23,6 +23,7 @@ def _restore_published_names(model: Any, _config: Config, weights: Weights) -> N
         if not separator:
             continue
         if f"{layer}.block_sparse_moe" in modules:
+            # mlx-lm keeps the router's bias on the MoE block itself, not on its gate.
             rest = rest.replace("gate.e_score_correction_bias", "e_score_correction_bias")
             weights[f"{layer}.block_sparse_moe.{rest}"] = weights.pop(name)
         elif rest == "gate_up_proj.weight" and f"{layer}.mlp" in modules:

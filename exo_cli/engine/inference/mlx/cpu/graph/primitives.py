@@ -95,7 +95,7 @@ def _softmax(schedule: Schedule, _node: Node, x: Value) -> Value:
         return schedule.broadcast(schedule.reduce(reduction, rows, len(x.shape) - 1), x.shape)
 
     shifted = schedule.apply("Subtract", mx.float32, x, reduce_rows("Maximum", x))
-    weights = schedule.evaluate(schedule.apply("Exp", mx.float32, shifted))
+    weights = schedule.evaluate(schedule.apply("Exp", mx.float32, shifted))  # Stored, because it is read twice.
     return schedule.apply("Divide", x.dtype, weights, reduce_rows("Add", weights))
 
 
@@ -108,6 +108,7 @@ def _sort(schedule: Schedule, node: Node, x: Value) -> Value:
 
 
 def _arg_reduce(schedule: Schedule, node: Node, x: Value) -> Value:
+    """Compute argmin as the first index in ascending order, and argmax as the argmin of -x."""
     kind, axis = node.arguments
     keys = schedule.apply("Negative", x.dtype, x) if kind == _ARGMAX else x
     return schedule.narrow(schedule.argsort(keys, axis), axis, 0, 1)
@@ -118,11 +119,13 @@ def _gather(schedule: Schedule, node: Node, x: Value, *indices: Value) -> Value:
     axes, slice_shape = node.arguments
     _, shape, _ = node.outputs[0]
     source = schedule.evaluate(x)
+    # A slice's offset in the source, in bytes, is the sum of its offsets along the indexed axes.
     offsets_by_axis = [schedule.displacement(source, axis, index) for axis, index in zip(axes, indices, strict=True)]
-    byte_offsets = schedule.evaluate(reduce(lambda a, b: schedule.apply("Add", mx.int64, a, b), offsets_by_axis))
-    displacements = byte_offsets.reshape(byte_offsets.shape + (1,) * len(slice_shape)).broadcast(shape)
+    slice_offsets = schedule.evaluate(reduce(lambda a, b: schedule.apply("Add", mx.int64, a, b), offsets_by_axis))
+    # Each element is read at its address in the source's first slice, plus the offset of its own slice.
+    element_offsets = slice_offsets.reshape(slice_offsets.shape + (1,) * len(slice_shape)).broadcast(shape)
     first_slice = source.slice([0] * len(slice_shape), tuple(slice_shape))
-    return schedule.take(first_slice.broadcast(shape), displacements)
+    return schedule.take(first_slice.broadcast(shape), element_offsets)
 
 
 def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, updates: Value) -> Value:
@@ -133,9 +136,11 @@ def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, upda
     if mode != _SCATTER_ASSIGN or count > _MAX_SCATTER_INDICES or indices.dtype != mx.uint32:
         raise CaptureError("only a few unsigned indices are scattered")
     trailing_axes = [1] * len(x.shape[axis + 1 :])
-    positions = View.of_constant(mx.array(np.arange(size, dtype=np.uint32).reshape(-1, *trailing_axes)))
+    along_axis = np.arange(size, dtype=np.uint32).reshape(-1, *trailing_axes)  # Shaped to broadcast against x.
+    positions = View.of_constant(mx.array(along_axis))
     for slot in range(count):
-        index, update = (schedule.broadcast(schedule.narrow(v, axis, slot, 1), x.shape) for v in (indices, updates))
+        index = schedule.broadcast(schedule.narrow(indices, axis, slot, 1), x.shape)
+        update = schedule.broadcast(schedule.narrow(updates, axis, slot, 1), x.shape)
         is_target = schedule.apply("Equal", mx.bool_, index, positions.broadcast(x.shape))
         x = schedule.apply("Select", x.dtype, is_target, update, x)
     return x
@@ -146,16 +151,18 @@ def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
     if (product := project_constant(schedule, a, b)) is not None:
         return product
     shape = (*a.shape, b.shape[-1])
-    a = schedule.broadcast(schedule.reshape(a, (*a.shape, 1)), shape)
-    b = schedule.broadcast(schedule.reshape(schedule.evaluate(b), (*b.shape[:-2], 1, *b.shape[-2:])), shape)
-    is_transposed = isinstance(b, View) and b.strides[-2] == 1
+    a = schedule.reshape(a, (*a.shape, 1))  # [..., M, K, 1]
+    a = schedule.broadcast(a, shape)
+    b = schedule.reshape(schedule.evaluate(b), (*b.shape[:-2], 1, *b.shape[-2:]))  # [..., 1, K, N]
+    b = schedule.broadcast(b, shape)
     products = schedule.apply("Multiply", mx.float32, a, b)
-    k_axis = len(shape) - 2
-    if is_transposed:  # b is contiguous along K, so make that the last axis.
-        total = schedule.reduce("Add", schedule.transpose(products, [*range(k_axis), k_axis + 1, k_axis]), k_axis + 1)
+    k_axis, n_axis = len(shape) - 2, len(shape) - 1
+    if isinstance(b, View) and b.strides[-2] == 1:  # b is contiguous along K, so swap K to the end and sum there.
+        swapped = schedule.transpose(products, [*range(k_axis), n_axis, k_axis])
+        total = schedule.reduce("Add", swapped, len(shape) - 1)
     else:
         total = schedule.reduce("Add", products, k_axis)
-    total = _reshape(schedule, node, total)
+    total = _reshape(schedule, node, total)  # To the node's output shape, without the summed axis.
     return total if a.dtype == mx.float32 else schedule.apply("AsType", a.dtype, total)
 
 

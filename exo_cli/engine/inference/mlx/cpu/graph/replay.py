@@ -83,9 +83,11 @@ class ModelReplayer:
         for name in ("forward_tokens", "forward_prompt", "forward_hidden"):
             if hasattr(self._adapter, name):
                 setattr(self._adapter, name, self._wrap_layers(name))
-        methods = {name: forward for forward, name in self._method_names.items()}
-        self._decode_methods[methods["forward_prompt"]] = methods["forward_tokens"]
-        if isinstance(self._adapter, Stage):
+        # `_wrap_layers` has registered each method. A prompt of one position can use the decode method's programs.
+        methods_by_name = {name: forward for forward, name in self._method_names.items()}
+        prefill, decode = methods_by_name["forward_prompt"], methods_by_name["forward_tokens"]
+        self._decode_methods[prefill] = decode
+        if isinstance(self._adapter, Stage):  # Override the method on this instance only.
             vars(self._adapter)["compute_logits"] = self._wrap_head(self._adapter.compute_logits)
 
     def _wrap_head(self, method: Callable[[mx.array], mx.array]) -> Callable[[mx.array], mx.array]:
@@ -124,16 +126,10 @@ class ModelReplayer:
 
         A method's first call compares both paths, and only a method that passes that check is ever replayed.
         """
-        decode = self._decode_methods.get(forward, forward)
-        if arrays[0].shape[1] == 1:
-            forward = decode
+        if arrays[0].shape[1] == 1:  # On one position, the prefill method equals the decode method.
+            forward = self._decode_methods.get(forward, forward)
         if self._options.captures and forward not in self._passed_check:
-            steps = forward, decode, decode
-            self._passed_check[forward] = self._check_against_model(steps, arrays[0], has_caches=bool(caches))
-            if self._passed_check[forward]:
-                self._passed_check.setdefault(decode, True)
-            if self._is_sharded:  # The check's programs skip all-reduces, so real calls must not use them.
-                self._programs.clear()
+            self._check_method(forward, example=arrays[0], has_caches=bool(caches))
         if self._passed_check.get(forward):
             out = self._replay(forward, arrays, caches, self._all_sum)
             if out is not None:
@@ -141,6 +137,16 @@ class ModelReplayer:
                 return out
         with self._running_model(self._all_sum):
             return forward(arrays, caches)
+
+    def _check_method(self, forward: Forward, example: mx.array, *, has_caches: bool) -> None:
+        """Record whether a method's programs match the ordinary path, over one call and two decode steps after it."""
+        decode = self._decode_methods.get(forward, forward)
+        steps = forward, decode, decode
+        self._passed_check[forward] = self._check_against_model(steps, example, has_caches=has_caches)
+        if self._passed_check[forward]:  # The decode method was part of the check, so it needs none of its own.
+            self._passed_check.setdefault(decode, True)
+        if self._is_sharded:  # The check's programs skip all-reduces, so real calls must not use them.
+            self._programs.clear()
 
     @contextmanager
     def _running_model(self, sum_ranks: Callable[..., mx.array]) -> Iterator[None]:
@@ -165,11 +171,15 @@ class ModelReplayer:
                 recurrent.append(leaf)
             else:
                 offsets.append(getattr(leaf, "offset", None))
-        # Only attention can ignore fillers, and images come with positions of their own.
-        can_pad = self._method_names[forward] == "forward_prompt" and not recurrent and len(arrays) == 1
+
+        # Pad a prompt with fillers. Only attention can ignore them, and images come with positions of their own.
+        has_images = len(arrays) > 1
+        can_pad = self._method_names[forward] == "forward_prompt" and not recurrent and not has_images
         n_fillers = self._count_fillers(arrays[0].shape, len(leaves)) if can_pad else 0
         if n_fillers:
             arrays = [mx.pad(arrays[0], [(0, 0), (n_fillers, 0)])]
+
+        # Find or capture the program for these shapes of inputs and recurrent states.
         states = StateBuffers.find(recurrent)
         state_specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
         key = forward, describe(arrays), tuple(map(type, leaves)), state_specs
@@ -178,8 +188,9 @@ class ModelReplayer:
         else:
             program = self._capture(forward, arrays, caches, sum_ranks)
         self._programs[key] = program  # The most recently used program comes last.
-        offset = offsets[0] if offsets else 0
+
         # A program takes one offset for all layers, and would give the others wrong RoPE positions.
+        offset = offsets[0] if offsets else 0
         has_unequal_offsets = isinstance(offset, int) and offsets.count(offset) != len(offsets)
         if program is None or has_unequal_offsets:
             if states is not None:
@@ -187,18 +198,20 @@ class ModelReplayer:
             return None
         mx.eval(arrays, offset)  # An error during NumPy's implicit evaluation would abort the process.
         inputs = [numpy_view(array) for array in arrays if array is not None]
-        return program.run([*inputs, np.asarray(offset) - n_fillers], leaves, recurrent, states, n_fillers)
+        padded_offset = np.asarray(offset) - n_fillers  # The fillers take the positions before the first real one.
+        return program.run([*inputs, padded_offset], leaves, recurrent, states, n_fillers)
 
     def _count_fillers(self, shape: Sequence[int], n_layers: int) -> int:
-        """Return how many fillers round the length of prompts [B, L] up to a multiple that similar lengths share.
-
-        Return 0 if computing the fillers could take longer than a capture, or if the prompts are short enough for the
-        decode kernels.
-        """
+        """Return how many fillers round the length of prompts [B, L] up to a multiple that similar lengths share."""
         batch_size, length = shape
-        length_step = max(_MIN_LENGTH_STEP, 2 ** (length.bit_length() - 1) // _STEPS_PER_DOUBLING)
-        is_cheaper_than_capture = batch_size * length_step * self._n_weights <= n_layers * _CAPTURE_MULTIPLIES
-        return -length % length_step if is_cheaper_than_capture and length > MAX_DECODE_POSITIONS else 0
+        if length <= MAX_DECODE_POSITIONS:
+            return 0  # The prompts are short enough for the decode kernels.
+        lower_power_of_two = 2 ** (length.bit_length() - 1)
+        length_step = max(_MIN_LENGTH_STEP, lower_power_of_two // _STEPS_PER_DOUBLING)
+        max_filler_multiplies = batch_size * length_step * self._n_weights
+        if max_filler_multiplies > n_layers * _CAPTURE_MULTIPLIES:
+            return 0  # Computing the fillers could take longer than capturing a program for this length.
+        return -length % length_step
 
     def _capture(
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any
@@ -230,7 +243,8 @@ class ModelReplayer:
                 if has_stale_arena and program.memory.size > _MAX_STALE_ARENA_BYTES:
                     continue
             kept.append((key, program))
-        self._programs = dict(kept[1 - _MAX_PROGRAMS :])
+        max_kept = _MAX_PROGRAMS - 1
+        self._programs = dict(kept[-max_kept:])  # The most recently used programs come last.
 
     def _check_against_model(
         self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool, attempt: int = 0
@@ -242,40 +256,46 @@ class ModelReplayer:
         """
 
         def skip_sum(x: mx.array, **_options: Any) -> mx.array:
-            self._is_sharded = True
+            self._is_sharded = True  # Only a sharded model calls the all-reduce.
             return x
 
-        # Without quantization, because one value that rounds to another level could exceed the tolerance.
-        caches = list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else []
-        ordinary_caches = list(map(get_plain_cache, self._adapter.new_cache())) if has_caches else []
+        program_caches = self._create_plain_caches() if has_caches else []
+        ordinary_caches = self._create_plain_caches() if has_caches else []
         output_pairs = []
         attributes_by_step = []
         for forward, x in zip(steps, _create_inputs(example, attempt), strict=True):
             with self._running_model(skip_sum):
                 expected = forward([x], ordinary_caches).astype(mx.float32)
                 mx.eval(expected)  # This also evaluates constants that the model built lazily.
-            actual = self._replay(forward, [x], caches, skip_sum)
+            actual = self._replay(forward, [x], program_caches, skip_sum)
             if actual is None:
-                if not self.failures:
+                if not self.failures:  # A failed capture has already reported its own reason.
                     self._report(CaptureError("the caches of its layers have different lengths"))
                 return False
             output_pairs.append((actual, expected))
             attributes_by_step.append(_list_attributes(self._model))
+
+        # A near tie in an MoE router can spoil any one step, but state that a program misses spoils all later ones.
         comparisons = [compare_arrays(actual, expected, _CHECK_TOLERANCE) for actual, expected in output_pairs[-2:]]
         best, worst = sorted(comparisons, key=lambda comparison: comparison.error)
-        # A near tie in an MoE router can spoil any one step, but state that a program misses spoils all later ones.
-        both_differ = bool(best.reason)
+        both_differ = bool(best.reason)  # Only a failed comparison has a reason.
         is_finite = not math.isinf(worst.error)
         if both_differ and is_finite and attempt + 1 < _CHECK_ATTEMPTS:
             return self._check_against_model(steps, example, has_caches=has_caches, attempt=attempt + 1)
         if both_differ or not is_finite:
             self._report(CaptureError(f"a program differs from the model: {worst.reason}"))
             return False
-        has_replaced_attribute = list(map(id, attributes_by_step[-1])) != list(map(id, attributes_by_step[-2]))
-        if has_replaced_attribute:
+
+        # If the last step replaced an attribute of the model, that is state which a program would not update.
+        before_last_step, after_last_step = attributes_by_step[-2:]
+        if list(map(id, after_last_step)) != list(map(id, before_last_step)):
             self._report(CaptureError("the model keeps state outside its caches"))
             return False
         return True
+
+    def _create_plain_caches(self) -> PromptCache:
+        """Return unquantized caches, because one value that rounds to another level could exceed the tolerance."""
+        return list(map(get_plain_cache, self._adapter.new_cache()))
 
     def _report(self, error: Exception, *, is_fallback: bool = True) -> None:
         """Log why a call is not captured, once per reason. With `is_fallback`, also put it in the runner's status."""

@@ -5,6 +5,7 @@ The selected latents are copied together, in order, and each query then attends 
 Shapes: B = batch size, L = new positions, H = heads, D = features.
 """
 
+import math
 import operator
 from collections.abc import Sequence
 from functools import cache
@@ -14,7 +15,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
     INT,
     LONG,
@@ -38,6 +39,7 @@ _QUERIES, _HEAD_WEIGHTS, _SELECTED_OUT, _BOUNDS, _SCORES, _INDEXER_KEYS = 0, 1, 
 """Rows of `_Selection.table`, through which its kernels find their arrays. Bounds are each query's range of keys."""
 _SELECTED_IN, _COPIES, _COPY_BOUNDS, _LATENTS, _ROPE_KEYS = 1, 5, 6, 8, 11
 """Rows of `_SparseAttention.table`, which has its `_BOUNDS` in the same row."""
+_UNUSED_OUTPUT: ArraySpec = ((1,), mx.int32)
 
 
 def has_sparse_kernels(leaf: Any) -> bool:
@@ -65,10 +67,13 @@ def _select_keys(self: Any, inner: patches.Method, x: mx.array, latents: mx.arra
     keys = self.rope(keys, offset=cache.offset)
     # The keys also stand in for the values that mlx-lm's cache needs. The head weights are left unscaled, because a
     # positive factor does not change which keys score highest.
-    inputs = [queries.transpose(0, 2, 3, 1), keys, keys, self.weights_proj(x)]
-    outputs = [((batch_size, length, self.index_topk), mx.int32), ((1,), mx.int32)]
-    selection = _Selection(AttentionKind(1, self.head_dim, 0, self.head_dim, "float16", 1.0))
-    return selection.run(inputs, outputs, cache)
+    inputs = [queries.transpose(0, 2, 3, 1), keys, keys, self.weights_proj(x)]  # The queries become [B, L, D, H].
+    selected_spec = (batch_size, length, self.index_topk), mx.int32
+    return _Selection(_describe_indexer_cache(self.head_dim)).run(inputs, [selected_spec, _UNUSED_OUTPUT], cache)
+
+
+def _describe_indexer_cache(width: int) -> AttentionKind:
+    return AttentionKind(group_size=1, key_width=width, rope_width=0, value_width=width, kv_dtype="float16", scale=1.0)
 
 
 def attend_to_selected(
@@ -78,22 +83,32 @@ def attend_to_selected(
 
     `caches` holds the latent cache, then the indexer's. The queries are [B, H, L, D].
     """
-    # A layer that reuses another's selection stores only dummy keys in its indexer's cache. No operation of a captured
-    # program has appended those yet.
-    if capture.record is not None and not caches[1].is_bound:
-        keys, values = (array.new for array in caches[1].fetched)
-        append = _CacheReader(AttentionKind(1, 1, 0, 1, "float16", 1.0))
-        append.run([keys, keys, values], [((1,), mx.int32)] * 2, caches[1])
+    if capture.record is not None:
+        _capture_dummy_keys(indexer_cache=caches[1])
     batch_size, n_heads, length, _ = queries.shape
-    width = latents.shape[3]
+    width = latents.shape[3]  # The latents serve as both keys and values.
     top_k = selected.shape[2]
-    kind = AttentionKind(n_heads, width, rope_keys.shape[3], width, "float16", scale)
+    kind = AttentionKind(
+        n_heads, key_width=width, rope_width=rope_keys.shape[3], value_width=width, kv_dtype="float16", scale=scale
+    )
+    # The buffers other than the output hold only the few queries of one round.
     queries_per_round = min(_ATTENDING_QUERIES, batch_size * length)
-    _, partials_spec = _CopyAttention(kind, top_k).output_specs(mx.zeros((queries_per_round, n_heads, 1, 1)))
-    outputs = [((batch_size, length, n_heads, width), mx.float32), partials_spec]
-    scratch = [((queries_per_round, 1, top_k, kind.query_width), mx.float16), ((queries_per_round, 1, 4), mx.int32)]
+    _, partials_spec = _CopyAttention(kind, top_k).output_specs(queries=mx.zeros((queries_per_round, n_heads, 1, 1)))
+    copies_spec = (queries_per_round, 1, top_k, kind.query_width), mx.float16
+    copy_bounds_spec = (queries_per_round, 1, 4), mx.int32
+    out_spec = (batch_size, length, n_heads, width), mx.float32
     inputs = [queries.swapaxes(1, 2), latents, rope_keys, selected]
-    return _SparseAttention(kind).run(inputs, outputs, caches[0], scratch).swapaxes(1, 2)
+    out = _SparseAttention(kind).run(inputs, [out_spec, partials_spec], caches[0], [copies_spec, copy_bounds_spec])
+    return out.swapaxes(1, 2)
+
+
+def _capture_dummy_keys(indexer_cache: Any) -> None:
+    """Make a captured program append the dummy keys that a layer stores if it reuses another layer's selection."""
+    if indexer_cache.is_bound:
+        return  # The layer has run an indexer of its own, which appends real keys.
+    keys, values = (array.new for array in indexer_cache.fetched)
+    append = _CacheReader(_describe_indexer_cache(width=1))
+    append.run([keys, keys, values], [_UNUSED_OUTPUT] * 2, indexer_cache)  # The keys also stand in for the queries.
 
 
 class _CacheReader(CachedAttention):
@@ -144,14 +159,17 @@ class _Selection(_CacheReader):
         table = buffer_address(self.table)
         n_queries = batch_size * length
         for first in range(0, n_queries, _SELECTING_QUERIES):
-            score_rows = np.arange(min(_SELECTING_QUERIES, n_queries - first))
-            n_splits = -(-_TASKS_PER_THREAD * pool.thread_count // len(score_rows))
-            score_row, split = index_grid(range(len(score_rows)), range(n_splits))
-            positions = divmod(first + score_row, length)  # The batch row and position of each query.
-            rounds += [
-                build_tasks(_compile_scores(width, n_heads), table, *positions, score_row, top_k, split, n_splits),
-                build_tasks(_compile_top_k(), table, *divmod(first + score_rows, length), score_rows, top_k),
-            ]
+            group_size = min(_SELECTING_QUERIES, n_queries - first)
+            n_splits = math.ceil(_TASKS_PER_THREAD * pool.thread_count / group_size)
+            # Scoring has a task for each query and split. A query's index in its group is its row of scores.
+            score_rows, splits = index_grid(range(group_size), range(n_splits))
+            rows, positions = divmod(first + score_rows, length)
+            kernel = _compile_scores(width, n_heads)
+            rounds.append(build_tasks(kernel, table, rows, positions, score_rows, top_k, splits, n_splits))
+            # Picking has a task for each query.
+            score_rows = np.arange(group_size)
+            rows, positions = divmod(first + score_rows, length)
+            rounds.append(build_tasks(_compile_top_k(), table, rows, positions, score_rows, top_k))
         return rounds
 
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
@@ -179,11 +197,8 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
     """Compile a kernel that scores one split of a query's keys, unless the query has at most K.
 
     It takes the table, a batch row, a position, its row of scores, K, a split and the number of splits.
-    It stores each score as an int32 that sorts like the float, by flipping the magnitude bits of negative ones.
     """
-    lanes = vector_lanes(n_heads)
     key_lanes = vector_lanes(width)
-    n_vectors = 2 if (n_heads // lanes) % 2 == 0 else 1
 
     @jit(1, 6)
     def kernel(emitter: Emitter) -> None:
@@ -195,28 +210,44 @@ def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
         start = n_keys * split // n_splits
         end = n_keys * (split + 1) // n_splits
         with emitter.when(top_k.less_than(n_keys)), emitter.loop_between(start, end, _TILE_KEYS) as tile:
+            # Convert a tile of keys to float32 in scratch memory. A partial tile repeats the split's last key.
             indices = [(tile + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
-            tile_keys = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]  # As float32.
+            tile_keys = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]
             with emitter.loop(width, key_lanes) as column:
                 for index, key in zip(indices, tile_keys, strict=True):
                     (key + column).store((keys.at(row, 0, first + index) + column).load(key_lanes))
-            totals = [emitter.accumulator(lanes) for _ in tile_keys]
-            with emitter.loop(n_heads, n_vectors * lanes) as first_head:
-                heads = [first_head + vector * lanes for vector in range(n_vectors)]
-                products = [[emitter.accumulator(lanes) for _ in heads] for _ in tile_keys]
-                with emitter.loop(width) as column:
-                    features = [(query + column * n_heads + head).load(lanes) for head in heads]
-                    for key, sums in zip(tile_keys, products, strict=True):
-                        for feature, dot in zip(features, sums, strict=True):
-                            dot.value = feature.multiply_add((key + column).load(), dot.value)
-                for total, sums in zip(totals, products, strict=True):
-                    for head, dot in zip(heads, sums, strict=True):
-                        total.value = dot.value.at_least(0.0).multiply_add((weights + head).load(lanes), total.value)
+            totals = _emit_head_sums(emitter, query, weights, tile_keys, width, n_heads)
+            # Store each score as an int32 that sorts like the float, by flipping the magnitude bits of negative ones.
             for index, total in zip(indices, totals, strict=True):
                 bits = total.value.reduce(operator.add).view(INT, 0)
                 (scores + index).store(bits.replace(bits.less_than(0), bits ^ 0x7FFFFFFF))
 
     return kernel
+
+
+def _emit_head_sums(
+    emitter: Emitter, query: Pointer, weights: Pointer, keys: Sequence[Pointer], width: int, n_heads: int
+) -> list[Variable]:
+    """Emit the sum over heads of `weight * relu(query . key)` for each key, as a vector whose lanes add up to it.
+
+    The query is [D, H], so a vector holds one feature of several heads.
+    """
+    lanes = vector_lanes(n_heads)
+    vectors_per_step = 2 if (n_heads // lanes) % 2 == 0 else 1
+    totals = [emitter.accumulator(lanes) for _ in keys]
+    with emitter.loop(n_heads, vectors_per_step * lanes) as first_head:
+        heads = [first_head + vector * lanes for vector in range(vectors_per_step)]  # The first head of each vector.
+        dots_by_key = [[emitter.accumulator(lanes) for _ in heads] for _ in keys]
+        with emitter.loop(width) as column:  # dot += query[column, head] * key[column]
+            features = [(query + column * n_heads + head).load(lanes) for head in heads]
+            for key, dots in zip(keys, dots_by_key, strict=True):
+                for feature, dot in zip(features, dots, strict=True):
+                    dot.value = feature.multiply_add((key + column).load(), dot.value)
+        for total, dots in zip(totals, dots_by_key, strict=True):
+            for head, dot in zip(heads, dots, strict=True):
+                relu = dot.value.at_least(0.0)
+                total.value = relu.multiply_add((weights + head).load(lanes), total.value)
+    return totals
 
 
 @cache
@@ -240,6 +271,7 @@ def _compile_top_k() -> CompiledKernel:
                 total.value += zeros.like(threshold).less_than((scores + index).load(_MAX_LANES)).convert("zext", INT)
             return total.value.reduce(operator.add).convert("zext", LONG)
 
+        # With at most K keys, select them all.
         with emitter.when(n_keys.less_than(top_k + 1)), emitter.loop_between(0, n_keys) as index:
             (selected + index).store(index.convert("trunc", INT))
         with emitter.when(top_k.less_than(n_keys)):
@@ -250,7 +282,8 @@ def _compile_top_k() -> CompiledKernel:
             threshold, step = Variable(lowest), Variable(lowest)
             with emitter.loop(32):
                 candidate = threshold.value + step.value
-                threshold.value = candidate.replace(count_above(candidate - 1).less_than(top_k), threshold.value)
+                is_too_high = count_above(candidate - 1).less_than(top_k)
+                threshold.value = candidate.replace(is_too_high, threshold.value)
                 step.value >>= 1
             # Select the scores above the threshold, and as many of the earliest ties as K still allows.
             n_ties_left = Variable(top_k - count_above(threshold.value))
@@ -258,8 +291,10 @@ def _compile_top_k() -> CompiledKernel:
             with emitter.loop(n_keys) as index:
                 score = (scores + index).load()
                 is_above = threshold.value.less_than(score)
-                is_tie = (score.less_than(threshold.value) | is_above) ^ 1
-                with emitter.when(is_above | (is_tie & emitter.integer(0).less_than(n_ties_left.value))):
+                is_below = score.less_than(threshold.value)
+                is_tie = (is_below | is_above) ^ 1  # `^ 1` is a logical not.
+                has_room_for_tie = emitter.integer(0).less_than(n_ties_left.value)
+                with emitter.when(is_above | (is_tie & has_room_for_tie)):
                     (selected + n_selected.value).store(index.convert("trunc", INT))
                     n_selected.value += 1
                     n_ties_left.value -= is_tie.convert("zext", LONG)
@@ -286,24 +321,26 @@ class _SparseAttention(_CacheReader):
         out, partials, _, copies, copy_bounds = outputs
         kind = self.kind
         length = queries.shape[1]
+        # Each query becomes a batch row of one position, as if it decoded alone.
         queries = queries.reshape(-1, kind.group_size, 1, kind.query_width)
         out = out.reshape(-1, 1, *out.shape[2:])
-        top_k = copies.shape[2]
+        queries_per_round, _, top_k, _ = copies.shape
         latents = copies[..., : kind.key_width]
         rope_keys = copies[..., kind.key_width :]
+        copied_kv = latents, latents, rope_keys  # The latents are both keys and values.
         kernel = _compile_copy(kind.key_width, kind.rope_width)
         table = buffer_address(self.table)
         self._attentions: list[AttentionOperation] = []  # Kept alive, because tasks point to their tables.
-        for first in range(0, len(queries), len(copies)):
-            chunk = slice(first, first + len(copies))
-            copy_row, first_copy = index_grid(range(len(queries[chunk])), range(0, top_k, _TASK_COPIES))
-            rounds.append(build_tasks(kernel, table, *divmod(first + copy_row, length), copy_row, top_k, first_copy))
+        for first in range(0, len(queries), queries_per_round):
+            chunk = slice(first, first + queries_per_round)
+            # A task copies up to `_TASK_COPIES` positions for one query.
+            copy_rows, first_copies = index_grid(range(len(queries[chunk])), range(0, top_k, _TASK_COPIES))
+            rows, positions = divmod(first + copy_rows, length)
+            rounds.append(build_tasks(kernel, table, rows, positions, copy_rows, top_k, first_copies))
             attention = _CopyAttention(kind, top_k)
             self._attentions.append(attention)
-            results = out[chunk], partials
-            rounds += attention.plan_attention(
-                queries[chunk], None, results, (copy_bounds, None), latents, latents, rope_keys
-            )
+            chunk_outputs = out[chunk], partials
+            rounds += attention.plan_attention(queries[chunk], None, chunk_outputs, (copy_bounds, None), *copied_kv)
         return rounds
 
 
@@ -321,15 +358,17 @@ def _compile_copy(latent_width: int, rope_width: int) -> CompiledKernel:
             StridedArray(emitter, i, "int32") for i in (_SELECTED_IN, _BOUNDS, _COPY_BOUNDS)
         )
         copies, latents, rope_keys = (StridedArray(emitter, i, "int16") for i in (_COPIES, _LATENTS, _ROPE_KEYS))
-        first, count = _load_key_range(bounds, row, position)
-        count = count.at_most(top_k)
+        first_key, n_keys = _load_key_range(bounds, row, position)
+        n_selected = n_keys.at_most(top_k)
         with emitter.when(first_copy.less_than(1)):
-            for field, value in enumerate((emitter.integer(0), count, top_k, emitter.integer(0))):
+            # The four bounds are the first key, the end, the index that wraps to 0, and the sequence's first position.
+            for field, value in enumerate((emitter.integer(0), n_selected, top_k, emitter.integer(0))):
                 (copy_bounds.at(copy_row) + field).store(value.convert("trunc", INT))
-        with emitter.loop_between(first_copy, count.at_most(first_copy + _TASK_COPIES)) as index:
-            cache_index = first + (selected.at(row, position) + index).load().convert("zext", LONG)
+        with emitter.loop_between(first_copy, n_selected.at_most(first_copy + _TASK_COPIES)) as index:
+            cache_index = first_key + (selected.at(row, position) + index).load().convert("zext", LONG)
+            # A copy is the latent followed by the RoPE key, at two bytes per feature.
             for array, offset, width in ((latents, 0, latent_width), (rope_keys, latent_width, rope_width)):
                 target = copies.at(copy_row, 0, index) + offset
-                target.copy_from(array.at(row, 0, cache_index), emitter.integer(2 * width))
+                target.copy_from(array.at(row, 0, cache_index), size_bytes=emitter.integer(2 * width))
 
     return kernel

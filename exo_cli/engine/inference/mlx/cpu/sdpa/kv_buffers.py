@@ -101,23 +101,24 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
     buffers = getattr(layer_cache, "buffers", None)
     capacity = buffers.capacity if buffers and buffers.are_owned_by(layer_cache) else 0
     length = key_shape[2]
-    window = getattr(layer_cache, "max_size", None)
-    has_index = hasattr(layer_cache, "_idx")
+    window = getattr(layer_cache, "max_size", None)  # Only a rotating cache, which is a ring buffer, has one.
+    has_index = hasattr(layer_cache, "_idx")  # Batch and rotating caches write at an index other than their offset.
     is_batch = hasattr(layer_cache, "left_padding")
     write_index = layer_cache._idx if has_index else layer_cache.offset
     n_cached = layer_cache.size()
-    oldest = 0
+
+    # Make room. By default, the new positions follow the cached ones, and none is dropped.
     start = write_index
-    n_dropped = 0
-    if hasattr(layer_cache, "chunk_size"):
+    oldest = n_dropped = 0
+    if hasattr(layer_cache, "chunk_size"):  # A chunked cache's buffers begin at its `start_position`.
         start = write_index - layer_cache.start_position
-        if start + length > capacity:  # mlx-lm drops old positions in every step, which would copy the rest.
+        if start + length > capacity:  # Keep only the last chunk. Doing so in every step, like mlx-lm, would copy it.
             n_dropped = max(0, start - layer_cache.chunk_size)
-            spans = [(n_dropped, start)]
+            last_chunk = n_dropped, start
             start = start - n_dropped
-            _reallocate(layer_cache, key_shape, value_width, dtype, spans, _round_up_capacity(start + length))
+            _reallocate(layer_cache, key_shape, value_width, dtype, [last_chunk], _round_up_capacity(start + length))
             layer_cache.start_position += n_dropped
-    elif window is None or n_cached + length <= window:  # Nothing is dropped.
+    elif window is None or n_cached + length <= window:  # Nothing is dropped, but the buffers may have to grow.
         if write_index + length > capacity:
             capacity = _round_up_capacity(write_index + length)
             if window:
@@ -127,15 +128,14 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
         write_index = write_index % window
         n_dropped = 1
         oldest = write_index + 1
-        start = write_index + window
+        start = write_index + window  # This is after `oldest`, and kernels wrap it around to `write_index`.
     else:  # Like mlx-lm, unroll the ring: keep the last `window - 1` positions in order, followed by the new ones.
         n_stored = max(write_index, n_cached)
         n_dropped = max(0, n_stored - (window - 1))
-        older_span = write_index + n_dropped, n_stored
-        newer_span = max(0, n_dropped - (n_stored - write_index)), write_index
-        spans = [older_span, newer_span]
+        spans = _list_ring_spans(write_index, n_stored, n_dropped)
         write_index = start = n_stored - n_dropped
         _reallocate(layer_cache, key_shape, value_width, dtype, spans, write_index + length)
+
     # Update the counters that mlx-lm's own `update_and_fetch` would.
     if has_index:
         layer_cache._idx = write_index + length
@@ -149,6 +149,13 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
         layer_cache.rotated = oldest > 0
     layer_cache.buffers.oldest = oldest
     layer_cache.buffers.start = start
+
+
+def _list_ring_spans(write_index: int, n_stored: int, n_dropped: int) -> list[tuple[int, int]]:
+    """Return the (start, end) spans of a ring buffer's positions, oldest first, without the `n_dropped` oldest."""
+    n_older = n_stored - write_index  # The oldest positions lie from `write_index` on, and the newer ones before it.
+    n_newer_dropped = max(0, n_dropped - n_older)
+    return [(write_index + n_dropped, n_stored), (n_newer_dropped, write_index)]
 
 
 def _round_up_capacity(n_positions: int) -> int:
@@ -169,11 +176,12 @@ def _reallocate(
     capacity: int,
 ) -> None:
     """Give the cache new buffers of `capacity` positions, which start with its old (start, end) index `spans`."""
-    _wrap_updates()
-    for name, width in (("keys", key_shape[3]), ("values", value_width)):
+    _wrap_updates()  # From now on, mlx-lm's own updates must invalidate `buffers`.
+    batch_size, n_heads, _, key_width = key_shape
+    for name, width in (("keys", key_width), ("values", value_width)):
         old = getattr(layer_cache, name)
-        new = mx.empty((*key_shape[:2], capacity, width), dtype)
-        target = _view_as_uint16(new)
+        new = mx.empty((batch_size, n_heads, capacity, width), dtype)
+        target = _view_as_uint16(new)  # Writing to this NumPy view fills the MLX array in place.
         n_copied = 0
         for first, end in spans:
             if first < end:
