@@ -55,11 +55,7 @@ def events(
     hook_argv = None if command is None else _parse_exec_command(command)
 
     # --after is a log index, which the node applies, or a time, which the loop below filters by.
-    start = None if after is None else parse_position(after, "--after")
-    if isinstance(start, int) and start < -1:
-        raise UsageError(f"--after: {start} is not a log index or -1", "exo events --after 10m")
-    after_time = start if isinstance(start, datetime) else None
-    after_index = None if isinstance(start, datetime) else start
+    after_index, after_time = _parse_after(after)
     # Read from the oldest record, unless an index is given or only new events are wanted.
     reads_whole_log = after_index is None and (after_time is not None or not follow)
     request = rpc.events(follow=follow, after=after_index, whole=reads_whole_log)
@@ -69,19 +65,28 @@ def events(
         for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream(request):
             if message.get("type") != "record":
                 continue
-            if after_time is not None and datetime.fromisoformat(message["record"]["at"]) <= after_time:
+            record = message["record"]
+            if after_time is not None and datetime.fromisoformat(record["at"]) <= after_time:
                 continue
             after_time = None  # Stop filtering: later records may have earlier times if the clock was set back.
-            if types and message["record"]["event"]["type"] not in types:
+            if types and record["event"]["type"] not in types:
                 continue
             if hook_argv is None:
-                host.console.json_line(message["record"])
-            elif not _run_event_hook(host, hook_argv, message["record"]):
+                host.console.json_line(record)
+            elif not _run_event_hook(host, hook_argv, record):
                 n_failed += 1
-    if n_failed:
-        raise FailedError(
-            f"{hook_argv[0] if hook_argv else ''} failed for {format_count(n_failed, 'event')}", "exo events --help"
-        )
+    if hook_argv and n_failed:
+        raise FailedError(f"{hook_argv[0]} failed for {format_count(n_failed, 'event')}", "exo events --help")
+
+
+def _parse_after(after: str | None) -> tuple[int | None, datetime | None]:
+    """Parse --after into (log index, time), of which at most one is set. Raises UsageError."""
+    start = None if after is None else parse_position(after, "--after")
+    if isinstance(start, datetime):
+        return None, start
+    if start is not None and start < -1:
+        raise UsageError(f"--after: {start} is not a log index or -1", "exo events --after 10m")
+    return start, None
 
 
 def event_types() -> list[str]:

@@ -113,12 +113,12 @@ def _parse_option(key: str, text: str) -> object:
         if not is_valid:
             raise ValueError(f"expected TOKEN=B with B from -100 to 100, got {text!a:.30}")
         return _parse_number(token), _parse_number(bias)
-    if key == "context_tokens" and re.fullmatch(r"[0-9]{1,9}[kK]", text):
-        return 1024 * int(text[:-1])
-    number = _parse_number(text)
-    if key == "context_tokens" and number in {0, -1}:  # Use the default context length.
-        return None
-    return number
+    if key == "context_tokens":
+        if re.fullmatch(r"[0-9]{1,9}[kK]", text):
+            return 1024 * int(text[:-1])
+        n_tokens = _parse_number(text)
+        return None if n_tokens in {0, -1} else n_tokens  # Both mean the default context length.
+    return _parse_number(text)
 
 
 def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[str]]:
@@ -223,6 +223,7 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
                 parsed_value = _resolve_model(value, file, normalize)
         except ValueError as error:
             raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
+        # One parameter may set another: `top_p 0` sets the temperature.
         modelfile.set(target_key, parsed_value, line, is_implied=target_key != key)
     if "from" not in modelfile.params:
         raise modelfile.build_error(1, "expected a FROM instruction, which names the model")
@@ -268,7 +269,7 @@ def _scan_instructions(text: str, modelfile: Modelfile) -> Iterator[tuple[int, s
         head = _HEAD.match(text, start)
         if head is None:
             return
-        line += text.count("\n", position, start)
+        line += text.count("\n", position, start)  # the blank lines and comments before the instruction
         keyword_before_name, name, plain_keyword = head.groups()
         instruction = (keyword_before_name or plain_keyword).upper()
         if instruction not in _INSTRUCTIONS:
@@ -282,7 +283,7 @@ def _scan_instructions(text: str, modelfile: Modelfile) -> Iterator[tuple[int, s
         except ValueError as error:
             raise modelfile.build_error(line, str(error)) from None
         yield line, instruction, name or "", value
-        line += text.count("\n", start, position)
+        line += text.count("\n", start, position)  # the further lines of its value
 
 
 def _match_end(pattern: re.Pattern[str], text: str, position: int) -> int:
@@ -309,8 +310,10 @@ def _scan_value(text: str, start: int) -> tuple[str, int]:
         return match[1], match.end()
     if quoted_with_comment := re.fullmatch(r'"([^"]*)"\s+#.*', rest_of_line):
         return quoted_with_comment[1], line_end
-    has_text_after_quotes = rest_of_line.count('"') % 2 == 0 and not rest_of_line.endswith('"')
-    if not rest_of_line.startswith('"') or has_text_after_quotes:
+    if not rest_of_line.startswith('"'):
+        return rest_of_line, line_end
+    are_quotes_paired = rest_of_line.count('"') % 2 == 0
+    if are_quotes_paired and not rest_of_line.endswith('"'):  # A bare value with a quotation, as in `"Hi" he said`.
         return rest_of_line, line_end
     if not (match := _QUOTED.match(text, start)):
         raise ValueError('unterminated "')
@@ -361,15 +364,17 @@ def _format_number(value: float) -> str:
 
 def _quote(text: str, *, prefers_bare: bool = True) -> str:
     """Return `text` in the plainest form that `_scan_value` reads back: bare, quoted, triple-quoted or `json:`."""
-    if not _CONTROL_CHARACTER.search(text):
-        is_one_line = "\n" not in text
-        is_trimmed = text != "" and text == text.strip()
-        looks_quoted = text.startswith(('"', _JSON_PREFIX))
-        if prefers_bare and is_one_line and is_trimmed and not looks_quoted:
-            return text
-        if is_one_line and '"' not in text:
-            return f'"{text}"'
-        triple_quoted = f'"""{text}"""'
-        if _scan_value(triple_quoted, 0) == (text, len(triple_quoted)):
-            return triple_quoted
+    if _CONTROL_CHARACTER.search(text):
+        return f"json:{json.dumps(text)}"
+    is_one_line = "\n" not in text
+    is_trimmed = text != "" and text == text.strip()
+    looks_quoted = text.startswith(('"', _JSON_PREFIX))
+    if prefers_bare and is_one_line and is_trimmed and not looks_quoted:
+        return text
+    if is_one_line and '"' not in text:
+        return f'"{text}"'
+    triple_quoted = f'"""{text}"""'
+    scanned_text, end = _scan_value(triple_quoted, start=0)  # Triple quotes within the text may end the string early.
+    if scanned_text == text and end == len(triple_quoted):
+        return triple_quoted
     return f"json:{json.dumps(text)}"

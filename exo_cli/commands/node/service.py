@@ -8,11 +8,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import (
-    ConflictError,
-    Host,
-    UsageError,
-)
+from exo_cli.api import ConflictError, Host, UsageError
 from exo_cli.commands.node.options import (
     check_devices,
     collect_typed_options,
@@ -21,9 +17,7 @@ from exo_cli.commands.node.options import (
     with_node_options,
 )
 from exo_cli.commands.node.server import check_typed_server
-from exo_cli.engine.client.daemon import (
-    check_no_node_running,
-)
+from exo_cli.engine.client.daemon import check_no_node_running
 from exo_cli.engine.client.service import (
     Service,
     build_service_spec,
@@ -73,15 +67,14 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     check_devices(options)
 
     reset_flag = ["--reset"] if reset else []
-    spec = build_service_spec(host.paths, [*reset_flag, *_pin_llama_server(options).argv], os.environ)
+    node_argv = [*reset_flag, *_pin_llama_server(options).argv]
+    spec = build_service_spec(host.paths, node_argv, os.environ)
     service = create_service(sys.platform, spec, os.environ, system=system)
     if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
         raise UsageError(
             "--system: run this without sudo, or the node would run as root", "exo node service install --system"
         )
-    for variable in withheld_variables(os.environ):
-        remedy = "; store the token with: hf auth login" if variable == "HF_TOKEN" else ""
-        host.console.info(f"warning: the service does not inherit {variable}, which contains a secret{remedy}")
+    _warn_of_withheld_variables(host)
     if show:
         host.console.text(service.content.decode())
         return
@@ -92,6 +85,16 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
         check_no_node_running()  # a manually started node would hold the lock
     check_typed_server(host, options, cli_options, "exo node service install")
     is_new = install_service(service)
+    _report_installation(host, service, options, is_new=is_new)
+
+
+def _warn_of_withheld_variables(host: Host) -> None:
+    for variable in withheld_variables(os.environ):
+        remedy = "; store the token with: hf auth login" if variable == "HF_TOKEN" else ""
+        host.console.info(f"warning: the service does not inherit {variable}, which contains a secret{remedy}")
+
+
+def _report_installation(host: Host, service: Service, options: NodeOptions, *, is_new: bool) -> None:
     host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
     if options.serves_http:
         host.console.hint(Hint("exo status --wait 1m", "shows the address of the HTTP server"))

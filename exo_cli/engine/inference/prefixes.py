@@ -37,16 +37,15 @@ class PrefixEntry:
         return max((position for position in self.checkpoints if position <= limit), default=0)
 
     def supersedes(self, old: "PrefixEntry") -> bool:
-        """Return whether this entry makes `old` redundant, as a later turn or another response to the same prompt.
-
-        It must be rewindable, be at least as long, and share `old`'s prompt, checkpoints and most of its tokens.
-        """
-        min_shared = max(old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS, SUPERSEDED_FRACTION * len(old.tokens))
-        min_shared = max((min_shared, *old.checkpoints))  # Another conversation may differ only in its last words.
+        """Return whether this entry makes `old` redundant, as a later turn or another response to the same prompt."""
         can_rewind = self.is_trimmable or bool(self.checkpoints)
         if not can_rewind or len(self.tokens) < len(old.tokens):
             return False
-        return shares_prefix(self.tokens, old.tokens, math.ceil(min_shared))
+        # It must share the old entry's prompt, most of its tokens, and all of its checkpoints.
+        stable_prompt_length = old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS
+        most_tokens = math.ceil(SUPERSEDED_FRACTION * len(old.tokens))
+        last_checkpoint = max(old.checkpoints, default=0)  # Another conversation may differ only in its last words.
+        return shares_prefix(self.tokens, old.tokens, max(stable_prompt_length, most_tokens, last_checkpoint))
 
 
 def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:
@@ -58,7 +57,8 @@ def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Call
     system_end = boundaries[0] if len(boundaries) > 1 else 0
     interval = _MIN_INTERVAL_TOKENS
     while True:
-        positions = range(start + interval, system_end - interval // 2, interval)
+        end = system_end - interval // 2  # Keep half an interval away from the end of the system prompt.
+        positions = range(start + interval, end, interval)
         if not positions or is_affordable(positions):
             return positions
         interval *= 2

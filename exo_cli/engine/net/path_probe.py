@@ -14,6 +14,7 @@ import struct
 import sys
 import termios
 import time
+from collections.abc import Container
 from contextlib import ExitStack
 from math import inf
 from statistics import median_low
@@ -54,21 +55,18 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
     is_thorough = handshakes > 1
     started_at = time.monotonic()
     counters_before = _read_interface_counters() if is_thorough else {}
-    connection, handshake_times, error = _connect(stack, host, port, handshakes)
+    connector = _Connector(stack, host, port)
+    connector.run_handshakes(handshakes)
+    connection = connector.connection
     if connection is None:
-        return PathSample(handshakes, lost=handshakes, error=f"{error} ({join_address(host, port)})")
-
-    # Count handshakes with a retransmitted SYN as lost. They take a second longer than the fast ones, but the measured
-    # time is only a lower bound, so the cutoff is at half of that delay.
-    lower_quartile_seconds = sorted(handshake_times)[len(handshake_times) // 4] if is_thorough else 0.0
-    cutoff_seconds = lower_quartile_seconds + _SYN_RETRANSMIT_SECONDS / 2
-    rtts = [seconds for seconds in handshake_times if seconds < cutoff_seconds]
-    lost = handshakes - len(rtts)
+        return PathSample(handshakes, lost=handshakes, error=f"{connector.error} ({join_address(host, port)})")
+    rtts = _drop_retransmitted(connector.handshake_times, is_thorough=is_thorough)
     rtt_seconds = median_low(rtts) if rtts else 0.0
     timeout_seconds = _ACK_SECONDS + 4 * rtt_seconds
 
     small_seconds, _ = _send(connection, _RECORD_HEADER + bytes(_SMALL_BYTES), timeout_seconds)
-    segment_bytes = min(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG), _RECORD_BYTES * 2 // 3)
+    max_segment_bytes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+    segment_bytes = min(max_segment_bytes, _RECORD_BYTES * 2 // 3)  # Leave part of the record for the train.
     segment_seconds = inf
     if small_seconds < inf:
         segment_seconds, _ = _send(connection, bytes(segment_bytes), timeout_seconds)
@@ -81,63 +79,80 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
         train_rate = round(acked_bytes / max(_MIN_POLL_SECONDS, transfer_seconds))
     traffic_rate = 0
     if counters_before:
-        traffic_rate = round(_count_traffic_bytes(connection, counters_before) / (time.monotonic() - started_at))
+        traffic_bytes = _count_traffic_bytes(connection, counters_before)
+        traffic_rate = round(traffic_bytes / (time.monotonic() - started_at))
+    lost = handshakes - len(rtts)
     return PathSample(
         handshakes, lost, "", rtt_seconds, small_seconds, segment_seconds, segment_bytes, train_rate, traffic_rate
     )
 
 
-def _connect(stack: ExitStack, host: str, port: int, count: int) -> tuple[socket.socket | None, list[float], str]:
-    """Start `count` TCP handshakes at fixed intervals, and poll until each has completed, failed or timed out.
+def _drop_retransmitted(handshake_times: list[float], *, is_thorough: bool) -> list[float]:
+    """Drop the handshakes whose SYN was retransmitted, which take a second longer than the fast ones."""
+    lower_quartile_seconds = sorted(handshake_times)[len(handshake_times) // 4] if is_thorough else 0.0
+    cutoff_seconds = lower_quartile_seconds + _SYN_RETRANSMIT_SECONDS / 2  # Half, since the times are lower bounds.
+    return [seconds for seconds in handshake_times if seconds < cutoff_seconds]
 
-    Return the last connection that was made (None if all failed), the duration of each completed handshake, and the
-    description of the last error.
-    """
-    family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    selector = stack.enter_context(selectors.DefaultSelector())
-    pending: dict[socket.socket, tuple[float, float]] = {}  # the time of the SYN, and of the last poll without a reply
-    connection = None
-    handshake_times = list[float]()
-    error = "connection timed out"
-    next_syn_at = 0.0
-    n_unsent = count
-    while n_unsent or pending:
-        if n_unsent and time.monotonic() >= next_syn_at:
-            sock = _open_socket(stack, family)
-            error_code = sock.connect_ex(target)
-            now = time.monotonic()
-            n_unsent -= 1
-            next_syn_at = now + _HANDSHAKE_SPACING_SECONDS
-            if error_code in {0, errno.EINPROGRESS}:
-                selector.register(sock, selectors.EVENT_WRITE)
-                pending[sock] = now, now
-            else:
-                error = _describe_error(error_code)
 
-        polled_at = time.monotonic()
-        next_syn_seconds = next_syn_at - polled_at if n_unsent else _LAST_POLL_SECONDS
-        poll_seconds = _choose_poll_seconds([polled_at - sent_at for sent_at, _ in pending.values()], next_syn_seconds)
-        events = selector.select(poll_seconds) if n_unsent or pending else []
-        ready = {key.fileobj for key, _ in events}
+class _Connector:
+    """Times TCP handshakes. It keeps the last `connection` that was made, and describes the last `error`."""
 
-        for sock, (sent_at, unanswered_at) in list(pending.items()):
+    def __init__(self, stack: ExitStack, host: str, port: int) -> None:
+        self._stack = stack
+        self._family, _, _, _, self._target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        self._selector = stack.enter_context(selectors.DefaultSelector())
+        # For each socket, the time of its SYN and of the last poll that found no reply.
+        self._pending: dict[socket.socket, tuple[float, float]] = {}
+        self.connection: socket.socket | None = None
+        self.handshake_times = list[float]()
+        self.error = "connection timed out"
+
+    def run_handshakes(self, count: int) -> None:
+        """Start `count` handshakes at fixed intervals, and poll until each has completed, failed or timed out."""
+        next_syn_at = 0.0
+        n_unsent = count
+        while n_unsent or self._pending:
+            if n_unsent and time.monotonic() >= next_syn_at:
+                next_syn_at = self._send_syn() + _HANDSHAKE_SPACING_SECONDS
+                n_unsent -= 1
+            polled_at = time.monotonic()
+            ages = [polled_at - sent_at for sent_at, _ in self._pending.values()]
+            limit_seconds = next_syn_at - polled_at if n_unsent else _LAST_POLL_SECONDS
+            poll_seconds = _choose_poll_seconds(ages, limit_seconds)
+            events = self._selector.select(poll_seconds) if n_unsent or self._pending else []
+            self._update_pending(answered={key.fileobj for key, _ in events}, polled_at=polled_at)
+
+    def _send_syn(self) -> float:
+        """Start a handshake, and return the time of its SYN."""
+        sock = _open_socket(self._stack, self._family)
+        error_code = sock.connect_ex(self._target)
+        now = time.monotonic()
+        if error_code in {0, errno.EINPROGRESS}:
+            self._selector.register(sock, selectors.EVENT_WRITE)
+            self._pending[sock] = now, now
+        else:
+            self.error = _describe_error(error_code)
+        return now
+
+    def _update_pending(self, answered: Container[object], polled_at: float) -> None:
+        """After a poll, end the handshakes that were answered or have timed out."""
+        for sock, (sent_at, unanswered_at) in list(self._pending.items()):
             # Wait for a retransmitted SYN only while there is no connection yet.
-            timeout_seconds = _SYN_RETRANSMIT_SECONDS if connection else _CONNECT_SECONDS
-            if sock not in ready and polled_at - sent_at < timeout_seconds:
-                pending[sock] = sent_at, polled_at
+            timeout_seconds = _SYN_RETRANSMIT_SECONDS if self.connection else _CONNECT_SECONDS
+            if sock not in answered and polled_at - sent_at < timeout_seconds:
+                self._pending[sock] = sent_at, polled_at
                 continue
-            selector.unregister(sock)
-            del pending[sock]
-            if sock not in ready:
+            self._selector.unregister(sock)
+            del self._pending[sock]
+            if sock not in answered:
                 sock.close()  # timed out
             elif error_code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                error = _describe_error(error_code)
+                self.error = _describe_error(error_code)
             else:
-                if connection:
-                    connection.close()
-                connection = sock
-                handshake_times.append(unanswered_at - sent_at)
-    return connection, handshake_times, error
+                if self.connection:
+                    self.connection.close()
+                self.connection = sock
+                self.handshake_times.append(unanswered_at - sent_at)
 
 
 def _open_socket(stack: ExitStack, family: socket.AddressFamily) -> socket.socket:
@@ -167,7 +182,7 @@ def _describe_error(code: int) -> str:
 
 def _send(connection: socket.socket, data: bytes, timeout_seconds: float) -> tuple[float, int]:
     """Send data. Return the time until all is acknowledged (infinite after a timeout), and the acknowledged bytes."""
-    unsent = data[connection.send(data) :]
+    n_sent = connection.send(data)
     started_at = time.monotonic()
     last_unacked_seconds = 0.0
     while True:
@@ -176,12 +191,12 @@ def _send(connection: socket.socket, data: bytes, timeout_seconds: float) -> tup
             raise OSError(code, os.strerror(code))
         unacked_bytes = _count_unacked_bytes(connection)
         if not unacked_bytes:
-            if not unsent:
-                return last_unacked_seconds, len(data)
-            unsent = unsent[connection.send(unsent) :]
+            if n_sent == len(data):
+                return last_unacked_seconds, n_sent  # The previous poll gives a lower bound for the time.
+            n_sent += connection.send(data[n_sent:])  # The send buffer took only part of the data.
             continue
         if elapsed_seconds >= timeout_seconds:
-            return inf, len(data) - len(unsent) - unacked_bytes
+            return inf, n_sent - unacked_bytes
         last_unacked_seconds = elapsed_seconds
         time.sleep(min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, elapsed_seconds / 4)))
 

@@ -71,8 +71,11 @@ class FactsProbe:
         with suppress(OSError):
             locations = model_locations(self._paths.models, os.environ)
             updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_download_bytes, locations)
-        trust = {"has_secret": self._secret() is not None, "trusts_local_users": self._options.trust_local_users}
-        updates["llama_rpc"] = await trio.to_thread.run_sync(partial(probe_rpc, self._llama_server, **trust))
+        has_secret = self._secret() is not None
+        probe_llama_rpc = partial(
+            probe_rpc, self._llama_server, has_secret=has_secret, trusts_local_users=self._options.trust_local_users
+        )
+        updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return facts.model_copy(update=updates)
 
@@ -94,13 +97,16 @@ def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerPr
         return
     shards = (shard for instance in state.instances.values() for shard in instance.shards)
     for shard in shards:
-        if not shard.devices or shard.node_id == node_id or shard.node_id not in state.nodes:
+        is_on_other_node = shard.node_id != node_id and shard.node_id in state.nodes
+        if not (shard.devices and is_on_other_node):
             continue
         facts = state.nodes[shard.node_id].facts
         if facts.host is None or facts.host.host_id != host.host_id:
             continue
+        # A discrete GPU on which that node reports no runner memory, despite the shard, is one that it cannot measure.
         unmeasured = {device.device_id for device in facts.devices if not device.runner_bytes and not device.shares_ram}
-        yield RunnerProcess(None, {part.device_id: 0 for part in shard.devices if part.device_id in unmeasured})
+        device_ids = [part.device_id for part in shard.devices if part.device_id in unmeasured]
+        yield RunnerProcess(pid=None, device_bytes=dict.fromkeys(device_ids, 0))
 
 
 class FactsReporter:
@@ -124,23 +130,21 @@ class FactsReporter:
             await self._event_loop.enqueue(FactsChanged(facts))
 
     def _list_runners(self) -> list[RunnerProcess]:
-        """List the runner processes on this host, with the memory that is reserved for each.
-
-        A local runner that has left the state, such as one that waits for a lost node, keeps its last reservations.
-        """
+        """List the runner processes on this host, with the memory that is reserved for each."""
+        replica = self._event_loop.replica
         previous = self._runners
         self._runners = {}
-        has_mlx_gpu = any(device.runs_mlx for device in self._event_loop.replica.facts.devices)
+        has_mlx_gpu = any(device.runs_mlx for device in replica.facts.devices)
         for runner_id, pid in self._runner_pids().items():
-            shard = self._event_loop.replica.state.shard_of_runner(runner_id)
-            # On a node with an MLX GPU, a shard that names no devices and no offload may use any device.
-            if shard is not None and (shard.devices or shard.offload or not has_mlx_gpu):
-                device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
-                host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
-                self._runners[pid] = RunnerProcess(pid, device_bytes, host_bytes)
-            else:
+            shard = replica.state.shard_of_runner(runner_id)
+            may_use_any_device = shard is not None and has_mlx_gpu and not shard.devices and not shard.offload
+            # A runner has no shard while it waits for a lost node, for example.
+            if shard is None or may_use_any_device:  # Its reservations are unknown, so keep the last ones, if any.
                 self._runners[pid] = previous.get(pid) or RunnerProcess(pid)
-        replica = self._event_loop.replica
+                continue
+            device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
+            host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
+            self._runners[pid] = RunnerProcess(pid, device_bytes, host_bytes)
         return [*self._runners.values(), *list_unattributed_neighbors(replica.state, replica.node_id)]
 
     async def _wait_for_endpoint_change(self) -> None:

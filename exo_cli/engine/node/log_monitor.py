@@ -53,7 +53,7 @@ class LogMonitor:
                 probe_error = await trio.to_thread.run_sync(
                     probe_directory, self._directory, size_bytes, abandon_on_cancel=True
                 )
-                nursery.cancel_scope.cancel()
+                nursery.cancel_scope.cancel()  # The probe has returned, so stop `_report_hang`.
             is_recent = trio.current_time() - self._event_loop.write_failed_at <= WRITE_ERROR_SECONDS
             append_error = self._event_loop.write_error if is_recent else ""
             self._report(probe_error or append_error)

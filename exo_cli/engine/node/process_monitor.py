@@ -38,11 +38,13 @@ def find_mismatches(state: State, node_id: str, pids: Mapping[str, int]) -> Iter
         if placement.is_paused:
             paused.update(placement.instance.runner_ids)
     for runner_id, pid in pids.items():
-        if runner_id not in state.runners and runner_id not in paused and state.node_of_runner(runner_id) != node_id:
+        is_tracked = runner_id in state.runners or runner_id in paused or state.node_of_runner(runner_id) == node_id
+        if not is_tracked:
             yield ConditionKind.RUNNER_UNTRACKED, runner_id, f"pid {pid}"
     for runner_id, runner in state.runners.items():
-        has_exited = isinstance(runner.status, RunnerFailed)
-        if runner_id not in pids and not has_exited and state.node_of_runner(runner_id) == node_id:
+        if runner_id in pids or isinstance(runner.status, RunnerFailed):  # A failed runner needs no process.
+            continue
+        if state.node_of_runner(runner_id) == node_id:
             yield ConditionKind.RUNNER_MISSING, runner_id, f"its logged status is {runner.status.type}"
 
 
@@ -76,19 +78,17 @@ class ProcessMonitor:
         self._board.report("processes", *(found[key] for key in found if self._counts[key] >= CHECKS_TO_REPORT))
 
     async def _kill_strays(self) -> None:
-        """Kill the strays (processes of no supervised runner) that two scans in a row have found.
-
-        A single scan may see a runner that is starting. A scan runs only if the runners changed or a stray remains.
-        """
+        """Scan for strays (processes of no supervised runner), and kill those that the previous scan also found."""
         pids = dict(self._runner_pids())
-        if pids == self._scanned_pids and not self._strays:
+        if pids == self._scanned_pids and not self._strays:  # A new stray can only appear when the runners change.
             return
         marked = await trio.to_thread.run_sync(list_marked_processes, self._home_id, abandon_on_cancel=True)
-        previous = {stray.process for stray in self._strays}
+        previous_strays = {stray.process for stray in self._strays}
         supervised = {**pids, **self._runner_pids()}  # A runner may have started during the scan.
         self._strays = find_strays(marked, supervised)
         self._scanned_pids = pids
-        kill_processes(stray for stray in self._strays if stray.process in previous)
+        # A single scan may mistake a starting runner for a stray.
+        kill_processes(stray for stray in self._strays if stray.process in previous_strays)
 
     def _list_conditions(self) -> Iterator[Condition]:
         """Yield a condition for each stray and, if the state is current, for each runner that disagrees with it."""

@@ -44,7 +44,7 @@ class StallDetector:
         self._outage_seconds = 0.0
         self._inactive_seconds = 0.0
         self._inactive_cpu_seconds = 0.0
-        self._spinning_seconds = 0.0
+        self._current_step_seconds = 0.0
         self._longest_step_seconds = 0.0
         self._n_reports = 0
         self._was_decoding = False
@@ -73,18 +73,8 @@ class StallDetector:
         return Stall(activity.suspension, seconds, should_kill=seconds >= SUSPENDED_KILL_SECONDS)
 
     def _check_unresponsive(self, liveness: Liveness, activity: Activity) -> Stall | None:
-        """Detect a runner, or its engine's server, that neither answers pings nor works.
-
-        Native code can keep a healthy runner from answering, but only while it uses a CPU, disk or GPU.
-        """
-        if liveness.pong is None:
-            is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
-            is_unresponsive = not is_active and not self._may_await_device(liveness)
-        elif liveness.pong.is_server_silent:  # The runner itself uses some CPU, so busy means a quarter of a core.
-            is_busy = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
-            is_unresponsive = not is_busy and liveness.n_reports == self._n_reports
-        else:
-            is_unresponsive = False
+        """Detect a runner, or its engine's server, that neither answers pings nor works."""
+        is_unresponsive = self._is_unresponsive(liveness, activity)
         seconds = self._unresponsive_seconds + SAMPLE_SECONDS if is_unresponsive else 0.0
         self._unresponsive_seconds = seconds
         if seconds < UNRESPONSIVE_SECONDS:
@@ -93,6 +83,16 @@ class StallDetector:
         should_kill = seconds >= UNRESPONSIVE_KILL_SECONDS and not liveness.is_setting_up
         subject = "process" if liveness.pong is None else "engine's server"
         return Stall(f"its {subject} neither runs nor responds", seconds, should_kill)
+
+    def _is_unresponsive(self, liveness: Liveness, activity: Activity) -> bool:
+        if liveness.pong is None:  # Native code can keep a healthy runner silent, but only while it works.
+            is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
+            return not (is_active or self._may_await_device(liveness))
+        if liveness.pong.is_server_silent:  # The runner itself uses some CPU, so busy means a quarter of a core.
+            is_busy = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
+            has_reported = liveness.n_reports != self._n_reports
+            return not (is_busy or has_reported)
+        return False
 
     def _check_ring(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
         """Detect a neighboring rank that has not acknowledged the runner's data for too long.
@@ -123,38 +123,41 @@ class StallDetector:
 
         An engine may have reasons to wait, so this stall is only reported. Killing is left to the watchdog's timeouts.
         """
-        is_excused = liveness.phase is None or self._may_await_rank(liveness) or self._may_await_device(liveness)
+        # Extend the inactive period by this sample, then end the period if there is any sign of life.
         self._inactive_seconds += SAMPLE_SECONDS
         self._inactive_cpu_seconds += activity.cpu_seconds
-        # Average the CPU time over the whole inactive period, and over at least `INACTIVE_SECONDS`.
-        is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * max(self._inactive_seconds, INACTIVE_SECONDS)
+        averaging_seconds = max(self._inactive_seconds, INACTIVE_SECONDS)
+        is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * averaging_seconds
         has_reported = liveness.n_reports != self._n_reports
         is_active = is_computing or activity.is_runnable or activity.has_disk_io or has_reported
-        if is_excused or is_active:
+        has_no_work = liveness.phase is None
+        if is_active or has_no_work or self._may_await_rank(liveness) or self._may_await_device(liveness):
             self._inactive_seconds = self._inactive_cpu_seconds = 0.0
         if self._inactive_seconds < INACTIVE_SECONDS:
             return None
         return Stall(f"it uses no CPU or disk while {liveness.phase}", self._inactive_seconds)
 
     def _check_spinning(self, liveness: Liveness, activity: Activity) -> Stall | None:
-        """Detect a decode step that computes far longer than any before it: an endless loop, or polling of a hung GPU.
+        """Detect a decode step that computes far longer than any before it: an endless loop, or polling a hung GPU."""
+        self._time_decode_step(liveness, activity)
+        if not self._longest_step_seconds:  # There is no finished step to compare with.
+            return None
+        limit_seconds = max(SPINNING_SECONDS, SPINNING_STEPS * self._longest_step_seconds)
+        if self._current_step_seconds < limit_seconds:
+            return None
+        return Stall("it computes, but decodes no token", self._current_step_seconds)
 
-        Only samples with half a core's work and no disk I/O count. There is no verdict until one step has been timed.
-        """
+    def _time_decode_step(self, liveness: Liveness, activity: Activity) -> None:
+        """Update the compute time of the current decode step and of the longest one. A report ends a step."""
         is_decoding = liveness.phase == "decoding"
         has_reported = liveness.n_reports != self._n_reports
-        has_finished_step = has_reported and is_decoding and self._was_decoding
-        if has_finished_step:
-            step_seconds = self._spinning_seconds + SAMPLE_SECONDS
-            self._longest_step_seconds = max(self._longest_step_seconds, step_seconds)
+        if has_reported and is_decoding and self._was_decoding:
+            finished_step_seconds = self._current_step_seconds + SAMPLE_SECONDS
+            self._longest_step_seconds = max(self._longest_step_seconds, finished_step_seconds)
         if has_reported or not is_decoding or self._may_await_rank(liveness):
-            self._spinning_seconds = 0.0
-        elif activity.cpu_seconds >= SAMPLE_SECONDS / 2 and not activity.has_disk_io:
-            self._spinning_seconds += SAMPLE_SECONDS
-        limit_seconds = max(SPINNING_SECONDS, SPINNING_STEPS * self._longest_step_seconds)
-        if not self._longest_step_seconds or self._spinning_seconds < limit_seconds:
-            return None
-        return Stall("it computes, but decodes no token", self._spinning_seconds)
+            self._current_step_seconds = 0.0
+        elif activity.cpu_seconds >= SAMPLE_SECONDS / 2 and not activity.has_disk_io:  # at least half a core's work
+            self._current_step_seconds += SAMPLE_SECONDS
 
     def _may_await_rank(self, liveness: Liveness) -> bool:
         """Return whether the runner may be waiting for another rank. In a split, assume so unless it denies that."""

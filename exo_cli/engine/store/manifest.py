@@ -112,7 +112,8 @@ def parse_manifest(document: Mapping[str, object]) -> Manifest | None:
     match document:
         case {"repository": str(repository), "commit": str(commit), "files": dict(files), "hashes": dict(hashes)}:
             sizes = {name: size for name, size in files.items() if is_safe_path(name) and isinstance(size, int)}
-            if not files or len(sizes) != len(files) or min(sizes.values()) < 0:  # One bad entry invalidates it all.
+            has_bad_entry = len(sizes) < len(files) or any(size < 0 for size in sizes.values())
+            if not files or has_bad_entry:
                 return None
             checksums = {str(name): str(value) for name, value in hashes.items()}
             return Manifest(repository, commit, sizes, checksums, _parse_layers(document.get("layers"), sizes))
@@ -169,11 +170,13 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
         if is_model_subfolder(path.name) and path.is_symlink():
             path.unlink()  # Never delete or write files outside the store.
 
-    # Check the manifest's own files, and also any weights that an earlier download has left.
     names = list_file_names(folder)
-    weights = (name for name in names if name.endswith((".safetensors", INDEX)))
-    previous_gguf_files = previous.files if previous and previous.gguf_file else {}
-    for file in dict.fromkeys([*weights, *previous_gguf_files, *manifest.files]):
+    # Check any weights that an earlier download has left, and the manifest's own files.
+    candidates = [name for name in names if name.endswith((".safetensors", INDEX))]
+    if previous and previous.gguf_file:
+        candidates.extend(previous.files)
+    candidates.extend(manifest.files)
+    for file in dict.fromkeys(candidates):  # each file once
         if os.path.lexists(folder / file) and not matches_manifest(file):
             (folder / file).unlink()
     _delete_stale_partials(folder, names, previous, manifest)
@@ -316,7 +319,7 @@ class PartialFile:
             while chunk := self._stream.read(_CHUNK_BYTES):
                 self._count_and_hash(chunk)
                 on_read(len(chunk))
-            cleanup.pop_all()
+            cleanup.pop_all()  # Nothing has failed, so keep the file open.
 
     def close(self) -> None:
         """Close the file, keeping its data for resuming."""

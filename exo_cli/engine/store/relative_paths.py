@@ -10,22 +10,26 @@ from exo_cli.engine.system.home.paths import find_paths
 
 
 def is_model_path(argument: str) -> bool:
-    """Return whether an argument refers to a path under the current directory. Known model names take precedence.
-
-    A single word may also be a host name or an ID, so it counts only if that file or directory is a model.
-    `DIR/FILE.gguf` counts if the directory exists, so that a misspelled file name is not sent to the hub.
-    """
-    path = Path(argument)
+    """Return whether an argument refers to a path under the current directory. Known model names take precedence."""
     is_path = False
-    with suppress(OSError, ValueError):
-        if argument.endswith(".gguf"):
-            is_path = path.parent.is_dir()
-        elif "/" in argument:
-            is_path = path.exists() or path.is_symlink()
-        elif path.is_dir():
-            has_config = CONFIG not in missing_files(path)
-            is_path = has_config or any(path.glob("*.gguf")) or bool(find_snapshot(path))
-        else:
-            is_path = is_gguf_file(path)
-        return is_path and argument.removeprefix("model/") not in ModelStore(find_paths().models).names()
-    return is_path  # A check failed, so ignore the known names.
+    with suppress(OSError, ValueError):  # What cannot be examined is not a path.
+        is_path = _looks_like_model_path(argument)
+    if not is_path:
+        return False
+    try:
+        return argument.removeprefix("model/") not in ModelStore(find_paths().models).names()
+    except (OSError, ValueError):  # The known names cannot be listed, so the path counts.
+        return True
+
+
+def _looks_like_model_path(argument: str) -> bool:
+    path = Path(argument)
+    if argument.endswith(".gguf"):  # The directory is enough, so that a misspelled file name is not sent to the hub.
+        return path.parent.is_dir()
+    if "/" in argument:
+        return path.exists() or path.is_symlink()
+    # A single word may also be a host name or an ID, so it counts only if that directory or file is a model.
+    if path.is_dir():
+        has_config = CONFIG not in missing_files(path)
+        return has_config or any(path.glob("*.gguf")) or bool(find_snapshot(path))
+    return is_gguf_file(path)

@@ -103,21 +103,23 @@ class PeerMessageHandler:
         context.record_master_contact(now.seconds)
         if isinstance(body, Heartbeat):
             follower.handle_heartbeat(body, context.state.term, now, effects)
-            if follower.link.log_matches:
+            if follower.link.log_matches:  # Otherwise the master's indexes may denote other records than ours.
                 context.set_fully_replicated_index(body.held)
             self._verify_state_hash(body, effects)
             self._join_if_caught_up(now, effects)
         else:
             follower.link.master_seen_at = now.seconds
             if follower.check_log_match(body.term, context.state.term, effects):
-                self._append_records(follower.receive_records(body, effects), effects)
+                records = follower.receive_records(body, effects)
+                self._append_records(records, effects)
 
     def _verify_state_hash(self, heartbeat: Heartbeat, effects: Effects) -> None:
         """Request a snapshot if the local state hash differs from the master's at the same index."""
         state = self._context.state
-        if self._context.follower.link.phase != "following" or heartbeat.hash_index != state.index:
+        is_comparable = self._context.follower.link.phase == "following" and heartbeat.hash_index == state.index
+        if not is_comparable or self._verified_index == state.index:  # Hash each state only once.
             return
-        if self._verified_index != heartbeat.hash_index and state.hash() != heartbeat.state_hash:
+        if state.hash() != heartbeat.state_hash:
             effects.journal.append(JournalEntry("diverged", {"index": state.index, "why": "state hash mismatch"}))
             self._context.follower.request_snapshot(effects)
         self._verified_index = state.index
@@ -128,6 +130,7 @@ class PeerMessageHandler:
             effects.records += records
 
     def handle_response(self, response: ResponseReceived, now: Now, effects: Effects) -> None:
+        """Let the follower settle the request that a response answers, then dispatch the body that it hands back."""
         follower = self._context.follower
         address = follower.request_address(response.request_id)
         body = follower.handle_response(response.request_id, response.envelope, response.error, now, effects)
@@ -144,7 +147,8 @@ class PeerMessageHandler:
                 self._install_snapshot(body, now, effects)
             case LogTail() if not self._election.is_stale(follower.link.term):
                 self._resubmit_if_new_term(self._context.state.index, now, effects)
-                self._append_records(follower.receive_records(body, effects), effects)
+                records = follower.receive_records(body, effects)
+                self._append_records(records, effects)
                 self._join_if_caught_up(now, effects)
             case VoteResponse() if response.envelope is not None:
                 self._election.handle_vote_response(response.envelope.source, body, now, effects)
@@ -174,11 +178,7 @@ class PeerMessageHandler:
     def _handle_no_master(
         self, response: ResponseReceived, rejection: ErrorResponse, now: Now, effects: Effects
     ) -> None:
-        """Handle a peer's answer that it has no master either: allow a campaign, or bootstrap the cluster.
-
-        If the peer is in this node's cluster, this node may campaign even though it was started with seed peers: at
-        once if the peer expects it to be master, otherwise after a timeout.
-        """
+        """Handle a peer's answer that it has no master either: allow a campaign, or bootstrap the cluster."""
         self._identity.clear_rejection()
         context = self._context
         envelope = response.envelope
@@ -186,17 +186,20 @@ class PeerMessageHandler:
         if envelope is None:
             return
         if envelope.cluster == context.state.cluster_id:
+            # Even a node with seed peers may now campaign: at once if the peer expects it to be master, and otherwise
+            # (from protocol 2 on) after a timeout.
             self._election.is_expected_master |= details.get("expects") == context.node_id
             self._election.has_masterless_peer = context.protocol_version >= 2
 
-        # Of two nodes that could both bootstrap, the one with a log does. On a tie, the lower node ID does.
         can_peer_bootstrap = details.get("seeks") is True
-        if context.is_master or not context.can_bootstrap or not can_peer_bootstrap:
+        can_both_bootstrap = not context.is_master and context.can_bootstrap and can_peer_bootstrap
+        if not can_both_bootstrap:
             return
-        is_own_log_empty = context.state.index < 0
-        is_peer_log_empty = details.get("fresh") is True
-        is_tie = is_own_log_empty == is_peer_log_empty
-        should_bootstrap = context.node_id < envelope.source if is_tie else is_peer_log_empty
+        # The node with a log bootstraps. If both or neither have one, the lower node ID does.
+        has_log = context.state.index >= 0
+        peer_has_log = details.get("fresh") is not True
+        has_lower_id = context.node_id < envelope.source
+        should_bootstrap = has_lower_id if has_log == peer_has_log else has_log
         if should_bootstrap:
             self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
 
@@ -227,37 +230,40 @@ class PeerMessageHandler:
             self._context.follower.request_snapshot(effects)
 
     def _install_snapshot(self, snapshot: Snapshot, now: Now, effects: Effects) -> None:
-        """Replace the local state with the master's snapshot, journal what that loses, and resubmit reports.
-
-        The node seeks a master again if the snapshot is invalid, has a stale term or lacks local placement changes.
-        """
+        """Adopt the master's snapshot, or seek a master again if it is invalid, stale or lacks placement changes."""
         if self._context.follower.link.phase != "joining":
             return  # stale response; the log has advanced since the request
         try:
-            state = load(snapshot.state)
-            problem = "" if state.hash() == snapshot.state_hash else "state hash mismatch"
+            new_state = load(snapshot.state)
+            problem = "" if new_state.hash() == snapshot.state_hash else "state hash mismatch"
         except ValueError as error:
             problem = f"invalid state: {str(error).splitlines()[0]}"
         if problem:
             effects.journal.append(JournalEntry("snapshot refused", {"why": problem}))
             self._context.follower.link.phase = "seeking"
             return
-        local = self._context.state
-        if local.cluster_id == state.cluster_id and self._election.is_stale(snapshot.term):
+        if self._context.state.cluster_id == new_state.cluster_id and self._election.is_stale(snapshot.term):
             self._context.follower.link.phase = "seeking"  # that master will raise its term or step down
             return
-        if self._submit_placement_changes(state, effects):
+        if self._submit_placement_changes(new_state, effects):
             self._context.follower.link.phase = "seeking"  # wait for a snapshot that includes those changes
             return
+        self._adopt_snapshot(snapshot, new_state, now, effects)
 
-        _journal_discarded_state(local, state, effects)
-        self._restore_state(state, snapshot.term, effects)
-        effects.log_repair = snapshot.repair if local.cluster_id == state.cluster_id else None
-        self._context.follower.link.log_matches = True
-        self._resubmit_if_new_term(self._context.fully_replicated_index, now, effects)
-        if self._context.protocol_version >= 5:
-            self._master_role.submit_reports(self._context.reconciler.report_rolled_back_runners(state), now, effects)
-        self._context.follower.request_tail(snapshot.term, effects)
+    def _adopt_snapshot(self, snapshot: Snapshot, new_state: State, now: Now, effects: Effects) -> None:
+        """Replace the local state, repeat the reports that this rolls back, and request the records that follow."""
+        context = self._context
+        old_state = context.state
+        _journal_discarded_state(old_state, new_state, effects)
+        self._restore_state(new_state, snapshot.term, effects)
+        # A repair keeps the prefix that both logs share. The log of another cluster has none.
+        effects.log_repair = snapshot.repair if old_state.cluster_id == new_state.cluster_id else None
+        context.follower.link.log_matches = True
+        self._resubmit_if_new_term(context.fully_replicated_index, now, effects)
+        if context.protocol_version >= 5:  # A former master without followers has kept no reports to resubmit.
+            reports = context.reconciler.report_rolled_back_runners(new_state)
+            self._master_role.submit_reports(reports, now, effects)
+        context.follower.request_tail(snapshot.term, effects)
 
     def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:
         """Send the master the placement changes that its snapshot would roll back. Return whether there are any."""
@@ -305,16 +311,18 @@ class PeerMessageHandler:
         self._join_if_caught_up(now, effects)
 
     def _join_if_caught_up(self, now: Now, effects: Effects) -> None:
-        """Ask to join the cluster once this node follows the master, unless it is a member or has already asked."""
+        """Ask to join the cluster once this node follows the master. Stop the node if a newer one has taken its ID."""
         self._identity.stop_if_superseded(effects)
-        join_pending = any(isinstance(submission.command, ReportNode) for submission in self._context.follower.outbox)
         context = self._context
-        if context.follower.link.phase != "following" or context.is_member or join_pending:
+        if context.follower.link.phase != "following":
             return
-        # Do not join in vain: the master removes a disabled node at once, and a firewalled one after a timeout.
+        has_asked = any(isinstance(submission.command, ReportNode) for submission in context.follower.outbox)
+        if context.is_member or has_asked:
+            return
         is_firewalled = context.conditions.is_firewalled(context.state, now.seconds)
-        if not (context.is_disabled(context.node_id, now.seconds) or is_firewalled):
-            self._master_role.report_node(now, effects)
+        if context.is_disabled(context.node_id, now.seconds) or is_firewalled:
+            return  # the master would remove a disabled node at once, and a firewalled one after a timeout
+        self._master_role.report_node(now, effects)
 
 
 def _journal_discarded_state(local: State, snapshot: State, effects: Effects) -> None:
@@ -330,11 +338,19 @@ def _journal_discarded_state(local: State, snapshot: State, effects: Effects) ->
 
 
 def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
-    """Describe each local change that the master's snapshot lacks, as in `created INSTANCE_ID`.
+    """Describe each local change that the master's snapshot lacks, as in `created INSTANCE_ID`."""
+    # A change is not lost if the snapshot has its placement, or a user deleted that placement.
+    known_placements = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
+    known_placements |= {key for key, reason in snapshot.ended_placements.items() if reason is DeleteReason.REQUESTED}
+    return [
+        f"{change} {subject}"
+        for change, subject in _list_missing_changes(local, snapshot)
+        if placement_id_of(local, subject) not in known_placements
+    ]
 
-    These are the outcomes of client commands, and also instances that no client command created, since clients may
-    already know a migrated instance.
-    """
+
+def _list_missing_changes(local: State, snapshot: State) -> list[tuple[str, str]]:
+    """Return the distinct (change, subject) pairs of the command outcomes and instances that the snapshot lacks."""
     oldest_index = -1
     if len(snapshot.outcomes) >= MAX_OUTCOMES:  # Earlier outcomes may have been evicted rather than lost.
         oldest_index = next(iter(snapshot.outcomes.values())).index
@@ -343,17 +359,11 @@ def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
         for command_id, outcome in local.outcomes.items()
         if command_id not in snapshot.outcomes and outcome.index > oldest_index
     )
-    lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
     changes = [(outcome.changed, outcome.subject) for outcome in lost_outcomes if outcome.subject is not None]
+    # No client command creates a migrated instance, but clients may already know it.
+    lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
     changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
-    # A change is not lost if the snapshot has its placement, or a user deleted that placement.
-    known_placements = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
-    known_placements |= {key for key, reason in snapshot.ended_placements.items() if reason is DeleteReason.REQUESTED}
-    return [
-        f"{change} {subject}"
-        for change, subject in dict.fromkeys(changes)
-        if placement_id_of(local, subject) not in known_placements
-    ]
+    return list(dict.fromkeys(changes))
 
 
 @dataclass(eq=False)
@@ -434,10 +444,13 @@ class PeerRequestHandler:
                 effects.messages.append(Subscribe(hello.address, "gossip"))
             return self._build_no_master_error()
 
-        is_other_cluster_master = envelope.cluster != context.cluster_id and hello.leads > 0  # its follower count
-        if is_other_cluster_master:
+        is_sender_master = hello.leads > 0  # `leads` counts the nodes that follow it, including itself
+        if is_sender_master and envelope.cluster != context.cluster_id:  # The two clusters may merge.
             self._merger.probe_other_master(hello.address)
-            return self._build_welcome(link, envelope.source, stays=not self._merger.can_merge_with(hello.address))
+            may_merge = self._merger.can_merge_with(hello.address)
+            return self._build_welcome(link, envelope.source, stays=not may_merge)
+
+        # The sender is a member or may become one, so listen for its heartbeats.
         effects.messages.append(Subscribe(hello.address, "gossip"))
         if context.is_master:
             peer = context.membership.record_contact(envelope.source, envelope.incarnation, hello.address, now.seconds)

@@ -21,13 +21,14 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
     n_layers = metadata.get_number("block_count") - metadata.get_number("nextn_predict_layers", 0)
     if not 0 < n_layers <= _MAX_LAYERS:
         raise metadata.refuse("block_count")
-    # A default of None makes a key required, so one of the two epsilons must be set.
+    # A default of None makes a key required: the RMS epsilon if the other is unset, and the size of a dense MLP.
     fallback_epsilon = metadata.get_number("attention.layer_norm_epsilon", 0.0) or None
+    default_mlp_size = None if architecture.has_dense_mlp else 0
     config: Config = {
         "model_type": architecture.model_type,
         "hidden_size": hidden,
         "num_hidden_layers": n_layers,
-        "intermediate_size": metadata.get_number("feed_forward_length", None if architecture.has_dense_mlp else 0),
+        "intermediate_size": metadata.get_number("feed_forward_length", default_mlp_size),
         "num_attention_heads": heads,
         "num_key_value_heads": metadata.get_number("attention.head_count_kv", heads),
         "head_dim": metadata.get_number("attention.key_length", max(1, hidden // heads)),
@@ -94,7 +95,8 @@ def _read_latent_attention(metadata: GgufMetadata, config: Config) -> None:
 
     Files with a split `attn_kv_b` describe one latent KV head, and have the real head sizes under `*_mla` keys.
     """
-    key_dim = metadata.get_number("attention.key_length_mla", config.pop("head_dim"))
+    head_dim = config.pop("head_dim")  # Separate sizes for keys and values replace it.
+    key_dim = metadata.get_number("attention.key_length_mla", default=head_dim)
     config.update(
         num_key_value_heads=config["num_attention_heads"],
         q_lora_rank=metadata.get_number("attention.q_lora_rank", 0) or None,

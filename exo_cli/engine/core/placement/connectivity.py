@@ -37,7 +37,7 @@ def format_broken_link_suffix(state: State, node_ids: Collection[str]) -> str:
         return ""
     source, sink = broken[0]
     edge = best_link(state, source, sink)
-    if edge and not edge.is_broken:
+    if edge and not edge.is_broken:  # The node is reachable, so it is a ring port that is blocked.
         return f"; {describe_blocked_port(state, edge)}"
     if edge and edge.impairment:
         return f"; {describe_impairment(state, edge)}"
@@ -50,6 +50,7 @@ def find_groups(node_ids: NodeSet, excluded_links: Iterable[tuple[str, str]]) ->
     The sets are cliques. A ring of working links is not enough, because rank 0 also dials every other rank.
     """
     excluded_pairs = [pair for pair in excluded_links if set(pair) <= set(node_ids)]
+    # Search only among the nodes that have an excluded link. All the others belong to every set.
     affected = sorted({node_id for pair in excluded_pairs for node_id in pair})
     neighbors = {node_id: set(affected) - {node_id} for node_id in affected}
     for source, sink in excluded_pairs:
@@ -73,22 +74,20 @@ def find_meshes(group: NodeSet, links: Mapping[str, Collection[str]]) -> Iterato
 def _find_cliques(neighbors: Mapping[str, set[str]]) -> Iterator[set[str]]:
     """Yield up to `_MAX_CLIQUES` maximal cliques (Bron-Kerbosch), which are all of them for up to 14 nodes."""
     count = 0
+    # Each entry has a clique, the nodes that can extend it, and those that could but belong to another branch.
     stack: list[tuple[set[str], list[str], set[str]]] = [(set(), list(neighbors), set())]
     while stack and count < _MAX_CLIQUES:
         clique, candidates, excluded = stack.pop()
         if not candidates:
-            if not excluded:
+            if not excluded:  # No node can extend the clique, so it is maximal.
                 count += 1
                 yield clique
             continue
         # Each maximal clique has the pivot or one of its non-neighbors, so only those start a branch.
         pivot = max(candidates, key=lambda node_id: len(neighbors[node_id].intersection(candidates)))
-        remaining = list(candidates)
-        excluded = set(excluded)
-        for node_id in candidates:
-            if node_id in neighbors[pivot]:
-                continue
-            adjacent = [other for other in remaining if other in neighbors[node_id]]
+        branch_nodes = [node_id for node_id in candidates if node_id not in neighbors[pivot]]
+        for node_id in branch_nodes:
+            adjacent = [other for other in candidates if other in neighbors[node_id]]
             stack.append(({*clique, node_id}, adjacent, excluded & neighbors[node_id]))
-            remaining.remove(node_id)
+            candidates.remove(node_id)  # That branch covers all cliques with this node.
             excluded.add(node_id)

@@ -53,10 +53,12 @@ class MemoryCost:
         def worst_range_bytes(n_layers: int) -> int:
             if is_first:
                 return prefix_sums[n_layers]
-            range_bytes: Iterator[int] = map(sub, prefix_sums[n_layers:], prefix_sums)  # Each range of this length.
+            # The range from layer i costs `prefix_sums[i + n_layers] - prefix_sums[i]`.
+            range_bytes: Iterator[int] = map(sub, prefix_sums[n_layers:], prefix_sums)
             return max(range_bytes)
 
-        return bisect_right(range(1, len(prefix_sums)), spare_bytes, key=worst_range_bytes)
+        layer_counts = range(1, len(prefix_sums))  # They start at 1, so the number that fit is also the largest one.
+        return bisect_right(layer_counts, spare_bytes, key=worst_range_bytes)
 
 
 def estimate_memory(
@@ -104,9 +106,10 @@ def _estimate_uniform(
     embedding_bytes = card.embedding_bytes
     all_layers_bytes = card.storage_bytes - card.embedding_bytes
     dequantize_bytes = 0
-    if precision == "float32":
+    if precision == "float32":  # Every weight is expanded to 4 bytes. Dequantizing needs a buffer of one layer.
         embedding_bytes = 4 * _embedding_elements(card)
-        all_layers_bytes = 4 * int(all_layers_bytes * 8 / bits_per_weight(card))
+        n_layer_weights = int(all_layers_bytes * 8 / bits_per_weight(card))
+        all_layers_bytes = 4 * n_layer_weights
         dequantize_bytes = all_layers_bytes // card.n_layers if _is_quantized(card) else 0
     is_tied = _embedding_elements(card) == card.vocab_size * card.hidden_size
     if engine == "llamacpp" and is_tied:
@@ -130,7 +133,7 @@ def _estimate_uniform(
     # One layer's weights and KV cache.
     element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
     cache_bytes = card.kv_bytes(cache_tokens, 1, element_bytes)
-    weight_bytes = -(-all_layers_bytes // card.n_layers)
+    weight_bytes = -(-all_layers_bytes // card.n_layers)  # Rounded up.
     layer_bytes = math.ceil(weight_bytes * tensor_slice.mlp + cache_bytes * tensor_slice.attention)
     return MemoryCost(runner_bytes, embedding_bytes, layer_bytes)
 
@@ -180,27 +183,31 @@ def _estimate_from_layout(
     With `is_native`, a GGUF file's quantized blocks are used without conversion, and have the card's `native_bytes`.
     """
     profile = engine_profile("mlx")
-    specs = runtime.layout.specs
-    pattern = runtime.layout.pattern
-    embedding_bytes = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
-    weight_bytes = [spec.sliced_bytes(runtime.tensor_slice) for spec in specs]
-    if is_native and card.native_bytes:
-        *weight_bytes, embedding_bytes = card.native_bytes
+    # `weight_bytes` has a size for each layer type, and `outer_bytes` covers all weights outside the layers.
+    if is_native and card.native_bytes:  # These sizes are per layer, so each layer becomes a type of its own.
         specs = tuple(runtime.layout.layers)
         pattern = tuple(range(card.n_layers))
+        *weight_bytes, outer_bytes = card.native_bytes
+    else:
+        specs = runtime.layout.specs
+        pattern = runtime.layout.pattern
+        weight_bytes = [spec.sliced_bytes(runtime.tensor_slice) for spec in specs]
+        outer_bytes = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
 
     # Slicing and converting each hold a copy of one whole layer while loading. It is freed before the first step.
     is_sliced = runtime.tensor_slice != WHOLE
     is_converted = bool(card.loaded_bytes)
-    load_peak_bytes = max(spec.weight_bytes for spec in specs) * (int(is_sliced) + int(is_converted))
+    n_layer_copies = int(is_sliced) + int(is_converted)
+    load_peak_bytes = n_layer_copies * max(spec.weight_bytes for spec in specs)
+
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
-    if precision == "float32":
-        encoder_bytes = max(0, embedding_bytes - card.embedding_bytes) if vision else 0
-        embedding_bytes = 4 * _embedding_elements(card) + encoder_bytes
+    if precision == "float32":  # Expand all weights but a vision encoder's. That adds another layer to the peak.
+        encoder_bytes = max(0, outer_bytes - card.embedding_bytes) if vision else 0
+        outer_bytes = 4 * _embedding_elements(card) + encoder_bytes
         weight_bytes = [int(size * 32 / bits_per_weight(card)) for size in weight_bytes]
         load_peak_bytes += max(weight_bytes)
     if vision:  # Images are encoded between forward passes, so they can use the same workspace.
-        embedding_bytes += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
+        outer_bytes += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
 
     process_bytes = _process_bytes(profile, on_cpu=on_cpu) + RUNNER_MARGIN_BYTES
     spec_costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weight_bytes, specs, strict=True)]
@@ -209,7 +216,7 @@ def _estimate_from_layout(
         cumulative_bytes = tuple(accumulate((spec_costs[index] for index in pattern), initial=0))
     return MemoryCost(
         runner_bytes=process_bytes + max(runtime.workspace_bytes, load_peak_bytes),
-        embedding_bytes=embedding_bytes + profile.vocab_token_bytes * card.vocab_size,
+        embedding_bytes=outer_bytes + profile.vocab_token_bytes * card.vocab_size,
         layer_bytes=max(spec_costs),
         cumulative_bytes=cumulative_bytes,
     )
@@ -230,14 +237,15 @@ def bits_per_weight(card: ModelCard) -> float:
 
 
 def _embedding_elements(card: ModelCard) -> int:
-    """Return the element count of the embedding and output head: one matrix if tied, else two.
-
-    GGUF quantizes embeddings less than layers: in a 4-bit model, one matrix takes up to 8.5 bits per element and two
-    take 9 or more.
-    """
+    """Return the element count of the embedding and output head. Their size shows if they are tied (one matrix)."""
     matrix_elements = card.vocab_size * card.hidden_size
-    embedding_bits = 16 if card.loaded_bytes else card.bits or 16
-    min_untied_bits = 9 if card.source == "gguf" and _is_quantized(card) else 2 * embedding_bits
+    if card.source == "gguf" and _is_quantized(card):
+        # GGUF quantizes embeddings less than layers: in a 4-bit model, one matrix takes up to 8.5 bits per element.
+        min_untied_bits = 9
+    elif card.loaded_bytes:  # A model that is converted from another library's quantization has 16-bit embeddings.
+        min_untied_bits = 2 * 16
+    else:
+        min_untied_bits = 2 * (card.bits or 16)
     is_untied = card.embedding_bytes * 8 >= min_untied_bits * matrix_elements
     return 2 * matrix_elements if is_untied else matrix_elements
 

@@ -59,7 +59,9 @@ class RuntimeMemory:
         needs_snapshot = speculates and any(spec.state_size for spec in self.layout.specs)
         self._n_checkpoints = MAX_CHECKPOINTS + int(needs_snapshot)
 
-        computes_in_float32 = on_cpu or card.bits == 32 or (card.source == "gguf" and tensor_slice != WHOLE)
+        # Tensor-parallel ranks must sum arrays of one type, and a CPU rank computes a GGUF model in float32.
+        is_sliced_gguf = card.source == "gguf" and tensor_slice != WHOLE
+        computes_in_float32 = on_cpu or card.bits == 32 or is_sliced_gguf
         self._element_bytes = 4 if computes_in_float32 else 2
         uses_fast_kernels = on_cpu and fast_kernels and card.layout is not None
         self._kv_bytes = 2 if uses_fast_kernels else self._element_bytes
@@ -88,10 +90,11 @@ class RuntimeMemory:
         if self._on_cpu:
             kv_len = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
             return self.prefill_bytes(self.chunk_tokens, kv_len)
-        cap = min(max(card.storage_bytes // _WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
+        weight_share_bytes = card.storage_bytes // _WORKSPACE_DIVISOR
+        max_extra_bytes = min(max(weight_share_bytes, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
         largest_chunk_bytes = self.prefill_bytes(min(MAX_CHUNK_TOKENS, context_tokens), context_tokens)
         smallest_chunk_bytes = self.prefill_bytes(MIN_CHUNK_TOKENS, context_tokens)
-        return min(largest_chunk_bytes, smallest_chunk_bytes + cap)
+        return min(largest_chunk_bytes, smallest_chunk_bytes + max_extra_bytes)
 
     def cache_bytes(self, spec: LayerSpec, positions: int) -> int:
         """Return the size of a layer's cache for one sequence, with room for `positions`."""
@@ -111,7 +114,7 @@ class RuntimeMemory:
 
     def prefill_bytes(self, chunk_tokens: int, kv_len: int) -> int:
         """Return the temporary memory to prefill one chunk that ends at position `kv_len`."""
-        # A layer's buffers may be allocated before those of the previous layer are freed.
+        # The costliest layer sets the peak. Activations count twice, as the previous layer's may not be freed yet.
         layer_bytes = max(
             2 * self._element_bytes * spec.activation_size * chunk_tokens
             + self._attention_bytes(spec, chunk_tokens, kv_len)
@@ -162,15 +165,19 @@ class RuntimeMemory:
         n_heads = math.ceil(attention.n_heads * self.tensor_slice.attention)
         is_latent = bool(attention.expanded_size)
         if self._has_fused_cpu_attention:
-            # Latent attention widens each query and result to the size of the cache. A mask takes three steps to build.
-            widened_bytes = 16 * n_heads * attention.kv_size if is_latent else 0
-            return chunk_tokens * (widened_bytes + 3 * kv_len)
+            # No scores are stored, but latent attention widens each query and result to the size of the cache.
+            widened_bytes_per_token = 16 * n_heads * attention.kv_size if is_latent else 0
+            mask_bytes_per_token = 3 * kv_len  # A mask takes three steps to build.
+            return chunk_tokens * (widened_bytes_per_token + mask_bytes_per_token)
+
         gpu_score_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
         score_copies = _CPU_SCORE_COPIES if self._on_cpu else gpu_score_copies
-        # Latent attention computes the scores of the rotary dimensions separately.
-        values_per_head_and_key = (score_copies + int(is_latent)) * chunk_tokens + attention.expanded_size
+        if is_latent:  # The scores of the rotary dimensions are computed separately.
+            score_copies += 1
+        n_scores = score_copies * n_heads * chunk_tokens * kv_len
+        n_expanded = n_heads * kv_len * attention.expanded_size  # the keys and values rebuilt from a latent cache
         mask_bytes = chunk_tokens * kv_len
-        return self._element_bytes * n_heads * values_per_head_and_key * kv_len + mask_bytes
+        return self._element_bytes * (n_scores + n_expanded) + mask_bytes
 
     def _quantization_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
         """Return what MLX's operations need to quantize a chunk, and to dequantize the layer's cache for attention."""
@@ -217,11 +224,11 @@ class CacheBudget:
         Each rank has its reservation and, if given, its `spare_bytes`.
         """
         sequence_sizes = [self._cached_sequence_bytes(length + CACHE_GROWTH_TOKENS) for length in lengths]
-        rank_limits = map(sum, zip_longest(self.reserved_bytes, spare_bytes, fillvalue=0))
         excess = 0
-        for rank, limit_bytes in enumerate(rank_limits):
-            used_bytes = sum(by_rank[rank] for by_rank in sequence_sizes) + n_checkpoints * self._checkpoint_bytes[rank]
-            excess = max(excess, used_bytes - limit_bytes)
+        for rank, (reserved, spare) in enumerate(zip_longest(self.reserved_bytes, spare_bytes, fillvalue=0)):
+            cache_bytes = sum(bytes_by_rank[rank] for bytes_by_rank in sequence_sizes)
+            used_bytes = cache_bytes + n_checkpoints * self._checkpoint_bytes[rank]
+            excess = max(excess, used_bytes - (reserved + spare))
         return excess
 
 

@@ -118,11 +118,11 @@ def _sum_rank_times(run: Run, n_ranks: int) -> list[RankTime | None]:
     periods = [request.usage.ranks for request in run if len(request.usage.ranks) == n_ranks]
     totals: list[RankTime | None] = []
     for rank in range(n_ranks):
-        times = [time for period in periods if (time := period[rank]) is not None]
-        total = RankTime(
-            compute_seconds=sum(time.compute_seconds for time in times),
-            wait_seconds=sum(time.wait_seconds for time in times),
-        )
-        is_fully_timed = bool(times) and len(times) == len(periods)
+        reported = [period[rank] for period in periods]
+        times = [time for time in reported if time is not None]
+        compute_seconds = sum(time.compute_seconds for time in times)
+        wait_seconds = sum(time.wait_seconds for time in times)
+        total = RankTime(compute_seconds=compute_seconds, wait_seconds=wait_seconds)
+        is_fully_timed = bool(periods) and len(times) == len(periods)
         totals.append(total if is_fully_timed else None)
     return totals

@@ -103,7 +103,6 @@ class Redactor:
         self._alias_counts: Counter[str] = Counter()
 
     def redact_record(self, record: Record) -> Record:
-        """Return a redacted copy of a record."""
         fields = self._redact_fields(record.model_dump(mode="json", exclude_none=True))
         return Record.model_validate(fields)
 
@@ -118,14 +117,13 @@ class Redactor:
         return header.model_copy(update=ids | state_fields)
 
     def redact_state(self, state: State) -> State:
-        """Return a redacted copy of a state."""
         dumped = cast("dict[str, dict[str, Any]]", state.dump())
         redacted: dict[str, Any] = {}
         for section, entries in dumped.items():
-            if section in _MAP_KEY_FIELDS:
+            if id_field := _MAP_KEY_FIELDS.get(section):  # A map whose keys are IDs, which need aliases too.
                 redacted[section] = {
-                    self._redact_string(_MAP_KEY_FIELDS[section], key): self._redact_map_entry(section, item)
-                    for key, item in entries.items()
+                    self._redact_string(id_field, entry_id): self._redact_map_entry(section, entry)
+                    for entry_id, entry in entries.items()
                 }
             elif section == "edges":  # An edge's key is made of its fields, so rebuild it from the redacted ones.
                 edges = map(self._redact_fields, entries.values())
@@ -183,11 +181,11 @@ class Redactor:
         """Alias a runner ID, preserving its `INSTANCE-RANK` form if it has one."""
         instance_id = instance_id_from_runner_id(runner_id)
         rank = runner_id[len(instance_id) + 1 :]
-        is_derived_id = instance_id in self.aliases and rank.isdecimal() and len(rank) <= _MAX_RANK_DIGITS
-        if runner_id in self.aliases or not is_derived_id:
-            return self._get_alias("r", runner_id)
-        self.aliases[runner_id] = f"{self._get_alias('i', instance_id)}-{rank}"
-        return self.aliases[runner_id]
+        has_known_form = instance_id in self.aliases and rank.isdecimal() and len(rank) <= _MAX_RANK_DIGITS
+        if has_known_form and runner_id not in self.aliases:  # An alias never changes once it has been used.
+            self.aliases[runner_id] = f"{self._get_alias('i', instance_id)}-{rank}"
+            return self.aliases[runner_id]
+        return self._get_alias("r", runner_id)
 
     def _get_alias(self, prefix: str, text: str) -> str:
         if not text:

@@ -116,12 +116,9 @@ class TimelineBuilder:
         """Update the spans for an event within the range. `state` is the state before the event."""
         if self.from_index is not None and entry.index < self.from_index:
             if type(entry.event) is NodeTimedOut:
-                # The state does not list lost nodes, so they are remembered for the first spans.
-                self._absences.pop(entry.event.node_id, None)
-                if status := _STATUS_BY_LOSS_REASON.get(entry.event.reason, LOST):
-                    self._absences[entry.event.node_id] = Span(status, entry.index, entry.at)
+                self._remember_absence(entry, entry.event)
             return
-        if self.first_index is None:
+        if self.first_index is None:  # The range starts with this event.
             self._open_initial_spans(state, entry.index)
             self.first_at = entry.at
             self._last_state = state
@@ -133,6 +130,12 @@ class TimelineBuilder:
         self.last_at = entry.at
         if type(entry.event) in _TIMELINE_EVENTS:  # fast path: `match` tests its cases one by one
             self._update_lanes(state, entry)
+
+    def _remember_absence(self, entry: IndexedEvent, event: NodeTimedOut) -> None:
+        """Keep a first span for a node that was lost before the range, because the state does not list lost nodes."""
+        self._absences.pop(event.node_id, None)
+        if status := _STATUS_BY_LOSS_REASON.get(event.reason, LOST):
+            self._absences[event.node_id] = Span(status, entry.index, entry.at)
 
     def _update_lanes(self, state: State, entry: IndexedEvent) -> None:
         """Start or close a span in the lane of the node, instance or runner that an event changes."""
@@ -165,13 +168,14 @@ class TimelineBuilder:
         last_index = state.index if self.to_index is None else min(self.to_index, state.index)
         is_truncated = last_index < state.index
         first_index = min(self.first_index or 0, last_index)
-        # Rejections are journal entries. Most have no index, and so cannot be positioned on a truncated timeline.
-        rejections_in_range = list[Mapping[str, Any]]()
-        for rejection in rejections:
+
+        def is_in_range(rejection: Mapping[str, Any]) -> bool:
             index = rejection.get("index")
-            is_in_range = first_index <= index <= last_index if isinstance(index, int) else not is_truncated
-            if is_in_range:
-                rejections_in_range.append(rejection)
+            if isinstance(index, int):
+                return first_index <= index <= last_index
+            return not is_truncated  # Most rejections have no index, and so no position on a truncated timeline.
+
+        rejections_in_range = [rejection for rejection in rejections if is_in_range(rejection)]
         all_findings = list(findings)
         rejections_by_runner = self._group_rejections_by_runner(rejections_in_range, last_index)
         return {
@@ -194,19 +198,15 @@ class TimelineBuilder:
 
     def _install_snapshot(self, state: State, entry: IndexedEvent) -> None:
         """Reconcile the lanes with a snapshot after a log gap, keeping only unchanged spans open."""
-        snapshot_spans = dict(self._iter_state_spans(state))
+        spans_to_open = dict(self._iter_state_spans(state))
         for key in list(self._lanes):
-            current_span = self._get_open_span(key)
-            new_span = snapshot_spans.get(key)
-            if (
-                current_span is not None
-                and new_span is not None
-                and (current_span.status, current_span.attempt) == (new_span.status, new_span.attempt)
-            ):
-                del snapshot_spans[key]
+            old = self._get_open_span(key)
+            new = spans_to_open.get(key)
+            if old and new and (old.status, old.attempt) == (new.status, new.attempt):
+                del spans_to_open[key]  # The old span goes on.
             else:
                 self._close_span(key, entry)
-        for key, span in snapshot_spans.items():
+        for key, span in spans_to_open.items():
             self._lanes.setdefault(key, []).append(span)
 
     def _iter_state_spans(self, state: State) -> Iterator[tuple[Key, Span]]:
@@ -287,12 +287,14 @@ class TimelineBuilder:
             spans[:] = [span for span in spans if id(span) not in evicted_ids]
             if not spans:
                 del self._lanes[key]
+        # Forget the instances whose lanes are gone, and their runners.
+        kept_ids = set(self._list_lane_ids("instance"))
         self._instance_by_runner = {
-            name: instance_id
-            for name, instance_id in self._instance_by_runner.items()
-            if ("instance", instance_id) in self._lanes
+            runner_id: instance_id
+            for runner_id, instance_id in self._instance_by_runner.items()
+            if instance_id in kept_ids
         }
-        self._instances = {name: item for name, item in self._instances.items() if ("instance", name) in self._lanes}
+        self._instances = {name: instance for name, instance in self._instances.items() if name in kept_ids}
         self._n_closed -= len(evicted_ids)
         self.n_omitted += len(evicted_ids)
 
@@ -301,13 +303,7 @@ class TimelineBuilder:
 
         An instance's span counts as starting with its runners' newest span, so that it is evicted after all of theirs.
         """
-        latest_runner_start: dict[str, float] = {}
-        for (entity_type, name), spans in self._lanes.items():
-            instance_id = self._instance_by_runner.get(name)
-            if entity_type == "runner" and instance_id is not None:
-                is_open = spans[-1].to_index is None
-                start = math.inf if is_open else spans[-1].from_index
-                latest_runner_start[instance_id] = max(latest_runner_start.get(instance_id, start), start)
+        latest_runner_start = self._find_latest_runner_starts()
         sort_keys = list[tuple[float, bool, int]]()
         for (entity_type, name), spans in self._lanes.items():
             is_instance = entity_type == "instance"
@@ -317,6 +313,16 @@ class TimelineBuilder:
                     effective_start = max(span.from_index, min_start)
                     sort_keys.append((effective_start, is_instance, id(span)))  # On a tie, runners come first.
         return [span_id for _, _, span_id in sorted(sort_keys)]
+
+    def _find_latest_runner_starts(self) -> dict[str, float]:
+        """Map each instance to the start index of its runners' newest span, or to infinity while one is open."""
+        starts: dict[str, float] = {}
+        for runner_id in self._list_lane_ids("runner"):
+            if (instance_id := self._instance_by_runner.get(runner_id)) is not None:
+                newest = self._lanes["runner", runner_id][-1]
+                start = math.inf if newest.to_index is None else newest.from_index
+                starts[instance_id] = max(start, starts.get(instance_id, -math.inf))
+        return starts
 
     def _list_lane_ids(self, entity_type: str) -> list[str]:
         return [entity_id for lane_type, entity_id in self._lanes if lane_type == entity_type]
@@ -361,8 +367,8 @@ class TimelineBuilder:
         entity_type, entity_id = key
         lane_findings = [finding for finding in findings if finding["id"] == entity_id]
         is_runner = entity_type == "runner"
-        # A runner's lane maps to its instance, an instance's lane to itself, and a node's lane to none.
-        instance = self._instances.get(self._instance_by_runner.get(entity_id, entity_id))
+        instance_id = self._instance_by_runner.get(entity_id, entity_id)  # An instance's lane has the ID itself.
+        instance = self._instances.get(instance_id)  # None for a node's lane
         shard = instance.shard_for_runner(entity_id) if instance else None
         runner_node_id = shard.node_id if shard else None
         return {

@@ -39,6 +39,7 @@ MAX_PREFIXES = 4096
 MAX_SPEED_AGE = timedelta(days=1)
 """A replica that was found slow gets no request that could show otherwise, so it is tried again after this time."""
 _CHARS_PER_TOKEN = 4
+_DIGEST_BYTES = 6
 _DEFAULT_OUTPUT_TOKENS, _RECENT_OUTPUTS = 256, 32
 _UNKNOWN_RATES = InstanceRates(100.0, 10.0, "estimated", "estimated")
 
@@ -139,7 +140,7 @@ class RoutingTable:
 
         def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
             capacity = _count_seats(by_id[prediction.instance_id]) + MAX_WAITING_TASKS
-            is_full = prediction.n_requests >= capacity - 1
+            is_full = prediction.n_requests + 1 >= capacity  # counting this request
             return is_full, prediction.seconds, prediction.n_requests
 
         predictions.sort(key=rank)
@@ -161,6 +162,9 @@ class RoutingTable:
             return _Demand(prompt_tokens=1 + sum(map(len, request.inputs)) // _CHARS_PER_TOKEN)
         if not isinstance(request, ChatParams):
             return _Demand(prompt_tokens=1, output_tokens=_DEFAULT_OUTPUT_TOKENS)
+        return self._estimate_chat_demand(request, key)
+
+    def _estimate_chat_demand(self, request: ChatParams, key: bytes) -> _Demand:
         conversation = digest_conversation(request)
         prefixes = list[tuple[str, int]]()
         reply_sizes = {index: conversation.sizes[index] for index, _ in conversation.replies}
@@ -168,11 +172,12 @@ class RoutingTable:
         for index, digest in enumerate(conversation.digest_prefixes()):
             n_chars += conversation.sizes[index]
             # The replica that answered a prefix has also cached its answer.
-            n_tokens = (n_chars + reply_sizes.get(index + 1, 0)) // _CHARS_PER_TOKEN
-            keyed_digest = hmac.digest(key, digest, "sha256")[:6].hex()
-            prefixes.append((keyed_digest, n_tokens))
-        last_system_prefix = prefixes[: conversation.n_system][-1:]  # empty without a system prompt
-        new_prefixes = [*last_system_prefix, prefixes[-1]]
+            reply_chars = reply_sizes.get(index + 1, 0)
+            keyed_digest = hmac.digest(key, digest, "sha256")[:_DIGEST_BYTES].hex()
+            prefixes.append((keyed_digest, (n_chars + reply_chars) // _CHARS_PER_TOKEN))
+        # The chosen replica will hold the whole system prompt, if there is one, and the whole conversation.
+        system_prefixes = prefixes[: conversation.n_system]
+        new_prefixes = [system_prefixes[-1], prefixes[-1]] if system_prefixes else [prefixes[-1]]
 
         prompt_tokens = len(request.prompt_token_ids or ()) or n_chars // _CHARS_PER_TOKEN
         mean_output_tokens = fmean(self._output_tokens or [_DEFAULT_OUTPUT_TOKENS])
@@ -192,12 +197,15 @@ class RoutingTable:
         hits = (n_tokens for digest, n_tokens in demand.prefixes if (instance_id, digest) in self._prefixes)
         cached_tokens = min(max(hits, default=0), demand.prompt_tokens)
         prefill_seconds = (demand.prompt_tokens - cached_tokens) / rates.prefill_tokens_per_second
-        batch_slowdown = 1 + DENSE_POSITION_COST * min(n_ahead, n_seats - 1)
+
+        n_others_in_batch = min(n_ahead, n_seats - 1)
+        batch_slowdown = 1 + DENSE_POSITION_COST * n_others_in_batch
         decode_seconds = demand.output_tokens * batch_slowdown / rates.decode_tokens_per_second
-        # A seat frees up `n_seats` times per response, if the requests ahead are like this one.
+
+        # Wait for a seat. If the requests ahead are like this one, `n_seats` of them end in the time that it takes.
         queue_position = max(0, n_ahead + 1 - n_seats)
         queue_seconds = queue_position * (prefill_seconds + decode_seconds) / n_seats
-        for prefill in self._prefills.values():
+        for prefill in self._prefills.values():  # Also wait for the rest of the replica's current prefills.
             if prefill.instance_id == instance_id:
                 queue_seconds += max(0, (prefill.ends_at - now).total_seconds())
         return ReplicaPrediction(
@@ -236,8 +244,9 @@ def _is_tolerable(state: State, condition: Condition, request: GenerationParams)
         return False
     if is_background(request.client_id):
         return True
-    speeds_since = (speed for speed in state.speeds if condition.since and speed.last_at > condition.since)
-    return any(processor.node_id == condition.node_id for speed in speeds_since for processor in speed.basis.processors)
+    new_speeds = (speed for speed in state.speeds if condition.since and speed.last_at > condition.since)
+    remeasured_node_ids = (processor.node_id for speed in new_speeds for processor in speed.basis.processors)
+    return condition.node_id in remeasured_node_ids
 
 
 def _round_seconds(seconds: float) -> float:
@@ -251,15 +260,14 @@ def _count_seats(instance: Instance) -> int:
 
 
 def _count_requests_ahead(load: Counter[_LoadKey], replica: Instance, routing: Routing) -> int:
-    """Count the requests that a new one competes with on a replica.
-
-    A foreground request overtakes waiting background requests, and running ones always leave it a seat.
-    """
+    """Count the requests that a new one competes with on a replica."""
     n_foreground = load[_LoadKey(replica.instance_id, is_background=False)]
     n_background = load[_LoadKey(replica.instance_id, is_background=True)]
-    if not routing.is_background:
-        n_background = min(n_background, max(0, _count_seats(replica) - 1 - n_foreground))
-    return n_foreground + n_background
+    if routing.is_background:
+        return n_foreground + n_background
+    # A foreground request overtakes waiting background requests, and running ones always leave it one seat.
+    n_background_seats = max(0, _count_seats(replica) - 1 - n_foreground)
+    return n_foreground + min(n_background, n_background_seats)
 
 
 def _predict_replica_rates(state: State, replicas: Sequence[Instance], now: datetime) -> list[InstanceRates]:

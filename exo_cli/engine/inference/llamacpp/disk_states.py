@@ -63,10 +63,12 @@ class DiskStates:
         }
         next_prompt = [*tokens, 0]  # `match_prompt` never counts the last token.
         covered_tokens = max((match_prompt(entry, next_prompt) for entry in self._entries.values()), default=0)
-        # If a template rewrites a turn, a cache that cannot be trimmed falls back to the last anchor, so each counts.
-        is_essential = kind is StateKind.ANCHOR and not self._is_trimmable
-        min_new_tokens = 0 if is_essential else len(tokens) // _GROWTH_DIVISOR
-        return len(tokens) - covered_tokens >= max(MIN_PREFIX_TOKENS, min_new_tokens)
+        new_tokens = len(tokens) - covered_tokens
+        if new_tokens < MIN_PREFIX_TOKENS:
+            return False
+        if kind is StateKind.ANCHOR and not self._is_trimmable:
+            return True  # If a template rewrites a turn, such a cache can only fall back to the last anchor.
+        return new_tokens >= len(tokens) // _GROWTH_DIVISOR  # Each file holds the whole conversation again.
 
     def store(self, state: SavedState) -> None:
         """Write a state in the background if it `is_due`. Of its conversation's earlier steps, keep only the last."""
@@ -76,27 +78,18 @@ class DiskStates:
         if not self._files.wait_for_room(time.monotonic() + _MAX_WAIT_SECONDS):
             return
 
-        prefix_names = [
-            name
-            for name, entry in self._entries.items()
-            if common_prefix_length(entry.tokens, tokens) == len(entry.tokens)
-        ]
-        prefix_names.sort(key=lambda name: len(self._entries[name].tokens))
+        prefix_names = self._list_prefixes(tokens)
         earlier_steps = [name for name in prefix_names if name.startswith(_STEP)]
+        earlier_anchors = [name for name in prefix_names if name.startswith(_ANCHOR)]
         for name in earlier_steps[:-1]:
             self._delete(name)
-            prefix_names.remove(name)
 
         packed_tokens = array("q", tokens).tobytes()
         label = _ANCHOR if state.kind is StateKind.ANCHOR else _STEP
         name = f"{label}-{len(tokens)}-{hashlib.sha256(packed_tokens).hexdigest()[:32]}"
         # Mark the anchors and the new files as recently used. Earlier steps keep their age, so they are evicted first.
-        anchors = [prefix for prefix in prefix_names if prefix.startswith(_ANCHOR)]
-        used_files = list[str]()
-        for used in (*anchors, name):
-            used_files += [used, _state_file_name(used)]
-        times = self._files.touch(used_files)
-        tokens_used_at_ns, state_used_at_ns = times[-2:]
+        anchor_files = [file for anchor in earlier_anchors for file in (anchor, _state_file_name(anchor))]
+        *_, tokens_used_at_ns, state_used_at_ns = self._files.touch([*anchor_files, name, _state_file_name(name)])
         self._files.write(name, [memoryview(packed_tokens)], tokens_used_at_ns)
         self._files.write(_state_file_name(name), [memoryview(state.data)], state_used_at_ns)
         self._entries[name] = state.entry
@@ -109,6 +102,15 @@ class DiskStates:
 
     def close(self) -> None:
         self._files.flush(_MAX_WAIT_SECONDS)
+
+    def _list_prefixes(self, tokens: list[int]) -> list[str]:
+        """Return the names of the entries that `tokens` begins with, shortest first."""
+        names = [
+            name
+            for name, entry in self._entries.items()
+            if common_prefix_length(entry.tokens, tokens) == len(entry.tokens)
+        ]
+        return sorted(names, key=lambda name: len(self._entries[name].tokens))
 
     def _delete(self, name: str) -> None:
         del self._entries[name]

@@ -17,23 +17,25 @@ _SOCKET_NAME = "s.sock"
 
 
 def _choose_folder() -> Path:
-    """Return an unused folder path under the node's socket folder, which no cleaner empties, or else under /tmp.
-
-    A trial bind shows whether the node's folder is usable: its path may be too long for a socket, and its disk may be
-    full or support no sockets. A path with a comma is unusable too, because llama.cpp splits it there.
-    """
+    """Return an unused folder path under the node's socket folder, which no cleaner empties, or else under /tmp."""
     name = secrets.token_hex(8)
     parent = os.environ.get(SOCKETS_VARIABLE)
-    if parent and "," not in parent:
+    if parent and "," not in parent:  # llama.cpp splits a path at a comma.
         folder = Path(parent, name)
-        with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
-            try:
-                folder.mkdir(mode=0o700, parents=True)
-                probe.bind(str(folder / _SOCKET_NAME))
-            finally:
-                shutil.rmtree(folder, ignore_errors=True)
+        with suppress(OSError):  # The path may be too long for a socket, or the disk full or without sockets.
+            _try_bind(folder)
             return folder
     return Path(f"/tmp/exo-llama-{name}")
+
+
+def _try_bind(folder: Path) -> None:
+    """Create `folder`, bind a socket in it and delete both again. Raises OSError."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        try:
+            folder.mkdir(mode=0o700, parents=True)
+            probe.bind(str(folder / _SOCKET_NAME))
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 class SocketFolder:
@@ -44,7 +46,7 @@ class SocketFolder:
     """
 
     def __init__(self) -> None:
-        self.path = _choose_folder()  # mkdir fails if it exists
+        self.path = _choose_folder()
         self.socket_path = self.path / _SOCKET_NAME
         self.shared_memory_path = Path("/dev/shm") / f"exo-llama-{secrets.token_hex(8)}"  # A slot file in transit.
         self._reaper = subprocess.Popen(
@@ -56,7 +58,7 @@ class SocketFolder:
             process_group=0,
         )
         self.process_group = self._reaper.pid
-        self.path.mkdir(mode=0o700)
+        self.path.mkdir(mode=0o700)  # Only now that the reaper will delete it. This fails if the folder exists.
 
     def close(self) -> None:
         """Delete the folder and kill the process group. Idempotent."""

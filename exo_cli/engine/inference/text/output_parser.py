@@ -237,16 +237,11 @@ class OutputParser:
         self._content_constraint: Constraint | None = json_schema
         if tool_parser and json_schema is not None:  # The response may be a tool call instead of the JSON value.
             self._content_constraint = Choice(tool_parser.start_markers, json_schema)
-        call_starts = tool_parser.start_markers if tool_parser else ()
-        closers = reasoning_markers.closers if reasoning_markers else ()
-        self._finders = {
-            "text": MarkerFinder([*call_starts, *closers]),
-            "reasoning": MarkerFinder([*call_starts, reasoning_markers.end if reasoning_markers else ""]),
-            "call": MarkerFinder([*call_starts, tool_parser.end if tool_parser else ""]),
-        }
+        self._finders = _create_marker_finders(reasoning_markers, tool_parser)
         self._guide: GuidedCalls | None = None  # Follows the open call if a grammar constrains it.
 
         self._enter_section(initial_state)
+        # Unlike later sections, the first one may have begun in the prompt, and need not follow a marker.
         self._quotes.feed(prefill)
         self._is_at_section_start = not prefill and bool(reasoning_markers or tool_parser)
         self._is_after_marker = initial_state == "reasoning"
@@ -381,9 +376,11 @@ class OutputParser:
             return False
 
         consumed = yield from self._on_marker(marker)
-        if consumed is False:
+        if consumed is Partial.MATCH:
+            return False
+        if not consumed:  # Here the marker is ordinary text.
             yield from self._emit(self._take(len(marker)))
-        return consumed is not Partial.MATCH
+        return True
 
     def _on_marker(self, marker: str) -> _MarkerStep:
         """Handle the marker that starts the pending text, by ending the current section or opening a call.
@@ -393,12 +390,12 @@ class OutputParser:
         if self._state == "call":
             if self._calls.ends_in_value(self._call_text):  # The marker is inside an argument's value.
                 return False
-            if marker == self._calls.end:
+            if marker == self._calls.end:  # A start marker also ends the call, but stays pending to open the next.
                 self._call_text += self._take(len(marker))
             yield from self._finish_call(is_complete=True)
             return True
         if self._tool_parser and marker in self._tool_parser.start_markers:
-            return (yield from self._on_call_marker(0, marker))
+            return (yield from self._on_call_marker(index=0, marker=marker))
         if self._state == "text":
             return (yield from self._on_closer())
         # The marker ends the reasoning, unless the model is only quoting it.
@@ -422,11 +419,14 @@ class OutputParser:
         quote_character = quote.delimiter[0]
         rest = self._pending[len(marker) :]
         gap = rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
-        # A quote character before a letter does not close the quotation, as in "I'll".
+        # A quote character before a letter does not close the quotation, as in "I'll". So the next character must be
+        # known, unless the stream has ended.
         no_letter = r"(?!\w)" if self._at_eof else r"\W"
-        if re.match(gap + quote_character + no_letter, rest):
+        closing_quote = gap + quote_character + no_letter
+        if re.match(closing_quote, rest):
             return True
-        if re.fullmatch(f"{gap}{quote_character}?", rest) and not self._at_eof:
+        incomplete_closing_quote = f"{gap}{quote_character}?"
+        if re.fullmatch(incomplete_closing_quote, rest) and not self._at_eof:
             return Partial.MATCH
         return False
 
@@ -436,19 +436,22 @@ class OutputParser:
         Return False if more text is needed.
         """
         text = self._pending.lstrip()
-        if not text and not self._at_eof:
+        if not text and not self._at_eof:  # There is only whitespace so far.
             return False
         if self._state == "text" and text:
             consumed = self._skip_opener(text)
-            if consumed is False and self._tool_parser:
+            if consumed is False and self._tool_parser:  # There is no opener, so try a call.
                 consumed = yield from self._on_leading_call(text)
             if consumed is Partial.MATCH:
                 return False
             if consumed:
                 return True
-        # The section's body starts here. Drop the blank lines before it, or all of a body that is only whitespace.
-        if self._is_after_marker and (blank := _BLANK_LINES.match(self._pending)):
-            self._take(blank.end() if text else len(self._pending))
+
+        # The section's body starts here.
+        if self._is_after_marker and not text:  # Drop a body that is only whitespace.
+            self._pending = ""
+        elif self._is_after_marker and (blank_lines := _BLANK_LINES.match(self._pending)):
+            self._take(blank_lines.end())
         self._is_at_section_start = self._may_reason = False
         return True
 
@@ -472,29 +475,35 @@ class OutputParser:
     def _on_leading_call(self, text: str) -> _MarkerStep:
         """Handle a tool call, with or without its start marker, at the beginning of the content `text`."""
         index, marker = self._finders["text"].find(self._pending)
-        starts_with_marker = not self._pending[:index].strip()  # The marker may be incomplete.
+        starts_with_marker = not self._pending[:index].strip()
         if starts_with_marker:
             if marker in self._calls.start_markers:
                 return (yield from self._on_call_marker(index, marker))
-            if not self._at_eof:
+            if not self._at_eof:  # The marker is incomplete, or it is a closer.
                 return Partial.MATCH
-
-        # JSON content is never a call. If the format has a start marker, a call may omit it only before any content.
-        if self._json_schema is not None or (self._has_content and self._calls.start):
+        if self._json_schema is not None:  # Without a marker, the text is the requested JSON value.
             return False
-        is_native_call = self._calls.match_unmarked_call(text)
+        return (yield from self._on_unmarked_call(text))
+
+    def _on_unmarked_call(self, text: str) -> _MarkerStep:
+        """Handle content that may begin with a tool call, although it has no start marker."""
+        format_has_marker = bool(self._calls.start)
+        if format_has_marker and self._has_content:  # A call may omit its marker only before any content.
+            return False
+        native_match = self._calls.match_unmarked_call(text)
         bare_opener = self._calls.bare_opener.match(text)
-        if is_native_call is True:  # The format has no start marker, so this is an ordinary call.
+        if native_match is True:  # The format has no start marker, so this is an ordinary call.
             self._pending = text
-            self._open_call("")
+            self._open_call(marker="")
             return True
-        if Partial.MATCH in (is_native_call, bare_opener) and not self._at_eof:
+        is_undecided = native_match is Partial.MATCH or bare_opener is Partial.MATCH
+        if is_undecided and not self._at_eof:
             return Partial.MATCH
-        if not isinstance(bare_opener, re.Match):
+        if not isinstance(bare_opener, re.Match):  # The text does not look like a call.
             return False
         name = bare_opener.groupdict().get("name")
         names_unknown_tool = name and name not in self._calls.tools
-        if self._calls.start and names_unknown_tool:
+        if format_has_marker and names_unknown_tool:  # A missing marker is forgiven only for an offered tool.
             return False
         return (yield from self._on_misplaced_call(text))
 
@@ -502,17 +511,21 @@ class OutputParser:
         """Open a tool call if one follows the start `marker` at `index` of the pending text."""
         rest = self._pending[index + len(marker) :]
         quote = self._quotes.quote
-        is_in_unquoted_content = quote is None and self._state == "text"
-        if quote and (quote.is_empty or self._state == "reasoning"):  # The model is only quoting the marker.
+        # A marker that begins a quotation, or is quoted within reasoning, is only a mention.
+        if quote and (quote.is_empty or self._state == "reasoning"):
             return False
+
+        is_in_unquoted_content = quote is None and self._state == "text"
         is_on_own_line = is_in_unquoted_content and not self._quotes.line.strip() and rest.startswith("\n")
-        # Prose may mention the marker, so the start of a call must follow it, unless it is alone on its line.
-        if self._json_schema is None and not is_on_own_line:
-            if (opener := self._calls.opener.match(rest)) is None:
+        may_be_prose = self._json_schema is None and not is_on_own_line
+        if may_be_prose:  # Then the marker counts only if the start of a call follows it.
+            opener = self._calls.opener.match(rest)
+            if opener is None:
                 return False
             if opener is Partial.MATCH:
                 return False if self._at_eof else Partial.MATCH
-        if not is_in_unquoted_content:
+
+        if not is_in_unquoted_content:  # The call is inside reasoning or a quotation.
             return (yield from self._on_misplaced_call(self._pending[index:]))
         yield from self._flush_stop_filter()
         self._pending = rest
@@ -529,12 +542,12 @@ class OutputParser:
             return False
         wrappers = self._markers.wrappers if self._markers else ()
         sections = self._calls.split_sections(text, wrappers, is_complete=self._at_eof)
-        if sections is None:
+        if sections is None:  # The text has something besides calls.
             return False
         if not self._at_eof:
             return Partial.MATCH
         calls = self._calls.parse_misplaced(sections) if self._is_complete else []
-        if not calls:
+        if not calls:  # The response was truncated, or the calls are invalid.
             return False
         self._pending = ""
         yield from self._flush_stop_filter()
@@ -545,15 +558,13 @@ class OutputParser:
         """Drop markers that close the content, like `</answer>`, if a message, a call or the stream's end follows."""
         assert self._markers is not None, "a closer was found"
         closers = self._markers.closers
-        rest = self._pending
-        while closer := next(filter(rest.startswith, closers), None):
-            rest = rest.removeprefix(closer).lstrip()
+        rest = _strip_leading_markers(self._pending, closers)
         call_starts = self._tool_parser.start_markers if self._tool_parser else ()
-        next_starts = (self._markers.message_start, *call_starts)
+        next_starts = tuple(start for start in (self._markers.message_start, *call_starts) if start)
         may_become_marker = any(marker.startswith(rest) and marker != rest for marker in closers + next_starts)
         if may_become_marker and not self._at_eof:
             return Partial.MATCH
-        if rest and not rest.startswith(tuple(filter(None, next_starts))):  # More content follows the closer.
+        if rest and not rest.startswith(next_starts):  # More content follows the closer.
             return False
         yield from self._flush_stop_filter()
         self._pending = rest
@@ -577,22 +588,23 @@ class OutputParser:
 
         Once the guide is done, take back the text that it did not consume. Return False if more text is needed.
         """
-        for call in guide.feed(self._take(len(self._pending))):
+        text = self._take(len(self._pending))
+        for call in guide.feed(text):
             yield from self._emit_calls([call])
             if self.is_finished:
                 return False
-        if guide.state in ("open", "between") and not self._at_eof:  # The section of calls goes on.
+        if guide.state in ("open", "between") and not self._at_eof:  # It is within a call, or between two calls.
             return False
+
         self._guide = None
         self._pending = "" if guide.state == "between" else guide.text  # Text between calls is dropped.
         if guide.state in ("open", "abandoned"):  # Parse the unfinished call again, without a grammar.
             self._call_text = guide.marker
-        else:
-            # Allow no content after these calls: a model that has not learned the format would invent their results.
-            self._ends_after_calls = (
-                guide.state == "left" or self._calls.requires_grammar or self._calls.format.is_generic
-            )
-            self._enter_section("text")
+            return True
+        # Allow no content after these calls: a model that has not learned the format would invent their results.
+        lacks_end_marker = guide.state == "left"
+        self._ends_after_calls = lacks_end_marker or self._calls.requires_grammar or self._calls.format.is_generic
+        self._enter_section("text")
         return True
 
     def _emit(self, text: str) -> Iterator[ParsedOutput]:
@@ -626,12 +638,13 @@ class OutputParser:
             yield from self._emit_calls(calls)
             return
         self._calls.issues["malformed" if is_complete else "truncated"] += 1
-        self._is_at_section_start = self._ends_after_calls = False
-        if not (self._streamer and self._streamer.has_started):
+        self._is_at_section_start = self._ends_after_calls = False  # The response goes on as ordinary content.
+        was_streamed = self._streamer is not None and self._streamer.has_started
+        if not was_streamed:
             yield from self._emit(text)
-            self._quotes = QuoteTracker()
+            self._quotes = QuoteTracker()  # Forget any quotation that the broken call has left open.
         if self._streamer:
-            self._streamer.finish([])
+            self._streamer.finish(calls=[])  # Reset it for the next call.
 
     def _emit_calls(self, tool_calls: Sequence[ToolCall]) -> Iterator[ParsedOutput]:
         return self._stop_after_single_call(self._streamer.finish(tool_calls) if self._streamer else tool_calls)
@@ -644,6 +657,23 @@ class OutputParser:
             if is_whole_call and not self._parallel_tool_calls:
                 self.is_finished = True
                 return
+
+
+def _strip_leading_markers(text: str, markers: Sequence[str]) -> str:
+    while marker := next(filter(text.startswith, markers), None):
+        text = text.removeprefix(marker).lstrip()
+    return text
+
+
+def _create_marker_finders(markers: ReasoningMarkers | None, calls: ToolCallParser | None) -> dict[str, MarkerFinder]:
+    """Return a finder for each parser state, for the markers that can end its section."""
+    call_starts = calls.start_markers if calls else ()
+    closers = markers.closers if markers else ()
+    return {
+        "text": MarkerFinder([*call_starts, *closers]),
+        "reasoning": MarkerFinder([*call_starts, markers.end if markers else ""]),
+        "call": MarkerFinder([*call_starts, calls.end if calls else ""]),
+    }
 
 
 def annotate_last_delta(
@@ -696,18 +726,21 @@ class HarmonyParser(OutputParser):
         if not self._is_in_header:
             return (yield from super()._advance())
         text = self._pending.lstrip()
-        header, is_header_complete, rest = self._pending.partition(_MESSAGE)
         may_be_header = any(text.startswith(start) or start.startswith(text) for start in _FIRST_HEADERS)
-        if may_be_header and is_header_complete:
-            self._pending = rest
-            self._start_message(header + _MESSAGE)
-        elif may_be_header and not self._at_eof:
-            return False
-        elif text.startswith("<|") and may_be_header and TO_FUNCTIONS not in text:  # Drop a truncated header.
-            self._pending = ""
-        else:  # The model is not using the Harmony format, or was cut off.
-            self._is_in_header = False
-            self._enter_section("text")
+        if may_be_header:
+            header, header_end, body = self._pending.partition(_MESSAGE)
+            if header_end:
+                self._pending = body
+                self._start_message(header + header_end)
+                return True
+            if not self._at_eof:
+                return False
+            if text.startswith("<|") and TO_FUNCTIONS not in text:  # Drop a truncated header, except that of a call.
+                self._pending = ""
+                return True
+        # The text is content: either the model is not using the Harmony format, or its call was cut off.
+        self._is_in_header = False
+        self._enter_section("text")
         return True
 
     def _on_leading_call(self, text: str) -> _MarkerStep:
@@ -724,10 +757,11 @@ class HarmonyParser(OutputParser):
     def _on_marker(self, marker: str) -> _MarkerStep:
         """End the message at `marker` if another message's header or the end of the response follows."""
         rest = self._pending[len(marker) :]
-        is_forced_end = self._is_over_budget and self._is_reasoning
-        if not rest.startswith(_NEXT_HEADERS) and not is_forced_end:
+        is_forced_by_budget = self._is_over_budget and self._is_reasoning
+        is_certain_end = is_forced_by_budget or rest.startswith(_NEXT_HEADERS)
+        if not is_certain_end:
             may_become_header = any(header.startswith(rest) for header in _NEXT_HEADERS)
-            if not may_become_header:
+            if not may_become_header:  # The message goes on, so the marker is part of its text.
                 return False
             if not self._at_eof:
                 return Partial.MATCH
@@ -798,12 +832,14 @@ def create_output_parser(
         prompt_suffix = prompt_suffix + tool_parser.call_prefix
 
     markers = None if params.json_schema is not None else reasoning_markers  # JSON output has no reasoning.
-    has_reasoned = False
-    if markers is not None:
-        reasoning_ends = (markers.end, markers.content_start or markers.end)
-        has_reasoned = (prompt_end + prompt_suffix).rstrip().endswith(reasoning_ends)
+    has_reasoned = markers is not None and _ends_after_reasoning(prompt_end + prompt_suffix, markers)
     options = _get_parser_options(params) | {"has_reasoned": has_reasoned, "prefill": prefill}
     return prompt_suffix, OutputParser(params.stop, markers, tool_parser, initial_state=initial_state, **options)
+
+
+def _ends_after_reasoning(prompt: str, markers: ReasoningMarkers) -> bool:
+    endings = (markers.end, markers.content_start) if markers.content_start else (markers.end,)
+    return prompt.rstrip().endswith(endings)
 
 
 def _get_parser_options(params: ChatParams) -> dict[str, Any]:
@@ -857,10 +893,12 @@ def _create_harmony_parser(
     if has_only_content or needs_final_channel:
         return open_final_channel, OutputParser(params.stop, None, tool_parser, **options)
 
-    if not is_in_final_channel and resolve_enable_thinking(params) is not False:  # The model chooses its channel.
+    if is_in_final_channel:  # The prompt has chosen the channel, so content comes next.
+        return "", HarmonyParser(params.stop, tool_parser, header=None, **options)
+    may_reason = resolve_enable_thinking(params) is not False
+    if may_reason:  # The model chooses its channel.
         return "", HarmonyParser(params.stop, tool_parser, **options)
-    if has_native_tools and not is_in_final_channel:
-        # Skip reasoning, but let the model choose between the channels for calls and content.
+    if has_native_tools:  # Skip reasoning, but let the model choose between the channels for calls and content.
         prompt_suffix = f"{HARMONY_MARKERS.start}{HARMONY_MARKERS.end}<|start|>assistant<|channel|>"
         return prompt_suffix, HarmonyParser(params.stop, tool_parser, header="<|channel|>", **options)
     return open_final_channel, HarmonyParser(params.stop, tool_parser, header=None, **options)

@@ -13,12 +13,9 @@ from exo_cli.engine.system.machine.host import read_host_id
 
 
 def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarning]:
-    """Yield warnings about GPUs that an instance leaves unused, and about an `--expert-cache` without effect.
-
-    Install commands are valid only for this machine, so the hint for another machine is `exo doctor`.
-    """
+    """Yield warnings about GPUs that an instance leaves unused, and about an `--expert-cache` without effect."""
     uses_mlx_backend = bool(engine_profile(instance.engine).backends)
-    engine = "mlx" if uses_mlx_backend else instance.engine
+    engine = "mlx" if uses_mlx_backend else instance.engine  # For example, `mlx-embedding` counts as `mlx`.
     if engine not in ("mlx", "llamacpp"):
         return
     for shard in instance.shards:
@@ -29,12 +26,11 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
         is_local = facts.host is not None and facts.host.host_id == read_host_id()
         prefix = f"on {facts.name}, " if len(state.nodes) > 1 else ""
         for message, commands in advise(facts.devices, engine).values():
-            yield {
-                "message": prefix + message,
-                "hints": [*commands] if is_local else [Hint("exo doctor", f"on {facts.name}")],
-            }
+            # The install commands are valid only for this machine.
+            hints: list[str] = [*commands] if is_local else [Hint("exo doctor", f"on {facts.name}")]
+            yield {"message": prefix + message, "hints": hints}
         is_llamacpp_on_cpu = shard.offload and not shard.devices
-        if is_llamacpp_on_cpu and instance.processor != "cpu":
+        if is_llamacpp_on_cpu and instance.processor != "cpu":  # The user did not ask for the CPU.
             for message, hint in _explain_cpu_shard(state, instance, shard.node_id):
                 yield {"message": prefix + message, "hints": [hint]}
     offload = instance.shards[0].offload

@@ -42,26 +42,29 @@ class TensorReader:
             EngineError: The file is unreadable or truncated.
         """
         tensor = weight.tensor
-        row_bytes = tensor.size_bytes // math.prod(tensor.shape[: weight.row_axis + 1])
-        expert_starts = np.arange(0, tensor.size_bytes // row_bytes, tensor.shape[weight.row_axis])
+        rows_per_expert = tensor.shape[weight.row_axis]  # The shape is [*experts, rows, *columns].
+        n_file_rows = math.prod(tensor.shape[: weight.row_axis + 1])
+        row_bytes = tensor.size_bytes // n_file_rows
+        expert_starts = np.arange(0, tensor.size_bytes // row_bytes, rows_per_expert)
         rows_in_expert = np.concatenate([_list_rows(rows) for rows in weight.rows])
-        row_indexes = (expert_starts[:, None] + rows_in_expert).ravel()
+        row_indexes = (expert_starts[:, None] + rows_in_expert).ravel()  # Take the same rows from each expert.
 
         def visit_chunk(first_row: int) -> None:
             visit(first_row, self._read(tensor, row_indexes[first_row : first_row + n_rows], row_bytes))
 
-        list(self._executor.map(visit_chunk, range(0, len(row_indexes), n_rows)))
+        list(self._executor.map(visit_chunk, range(0, len(row_indexes), n_rows)))  # Wait for all, and raise any error.
 
     def _read(self, tensor: Tensor, indexes: Array, row_bytes: int) -> Array:
         """Read a tensor's rows at `indexes`, with one system call for each run of consecutive rows."""
         file, offset = self._locations[tensor.name]
         rows = np.empty((len(indexes), row_bytes), np.uint8)
-        run_starts = np.flatnonzero(np.diff(indexes) != 1) + 1
-        first_indexes = indexes[np.append(0, run_starts)].tolist()
+        breaks = np.flatnonzero(np.diff(indexes) != 1) + 1  # The positions whose index does not follow the last.
+        runs = np.split(rows, breaks)  # These are views, so reading into them fills `rows`.
+        first_index_per_run = indexes[np.append(0, breaks)].tolist()
         try:
             with file.open("rb", buffering=0) as stream:
-                for first, run in zip(first_indexes, np.split(rows, run_starts), strict=True):
-                    n_read = os.preadv(stream.fileno(), [run.data], offset + first * row_bytes)
+                for first_index, run in zip(first_index_per_run, runs, strict=True):
+                    n_read = os.preadv(stream.fileno(), [run.data], offset + first_index * row_bytes)
                     if n_read < run.nbytes:
                         raise EngineError(f"{file} is truncated", "bad_model")
         except OSError as error:

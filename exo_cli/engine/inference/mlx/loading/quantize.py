@@ -93,14 +93,15 @@ def _quantize_matrix(weight: mx.array, target: Format) -> dict[str, mx.array]:
     """Return the parameters of a quantized module, computed on all cores. Scales and biases keep the weight's type."""
     # NumPy has no bfloat16, which is the upper half of a float32.
     is_bfloat16 = weight.dtype == mx.bfloat16
-    stored = np.asarray(weight.view(mx.uint16) if is_bfloat16 else weight).reshape(-1, target.group_size)
-    n_chunks = -(-stored.size // CHUNK_WEIGHTS)  # Rounded up.
-    chunks = np.array_split(stored, n_chunks)
+    groups = np.asarray(weight.view(mx.uint16) if is_bfloat16 else weight).reshape(-1, target.group_size)
+    n_chunks = -(-groups.size // CHUNK_WEIGHTS)  # Rounded up.
+    chunks = np.array_split(groups, n_chunks)
 
     def widen(chunk: Array) -> Array:
         return (chunk.astype(np.uint32) << 16).view(np.float32) if is_bfloat16 else chunk.astype(np.float32)
 
     def fit(chunk: Array) -> Array:
+        """Return the scales and the biases, stacked as [2, n_groups, 1]."""
         return np.array(fit_scales_and_biases(widen(chunk), target.bits))
 
     def encode(chunk: Array, fitted: Array) -> Array:
@@ -108,12 +109,20 @@ def _quantize_matrix(weight: mx.array, target: Format) -> dict[str, mx.array]:
         return quantize_groups(widen(chunk), scales, biases, target.bits).ravel()
 
     with ThreadPoolExecutor(usable_cpu_count()) as executor:
-        # `fitted` stacks the scales and the biases. The codes are computed after rounding both to their stored type.
-        fitted = mx.array(np.concatenate(list(executor.map(fit, chunks)), axis=1)).astype(weight.dtype)
-        rounded = np.array_split(np.array(fitted.astype(mx.float32)), len(chunks), axis=1)
-        codes = np.concatenate(list(executor.map(encode, chunks, rounded)))
+        fitted = mx.array(np.concatenate(list(executor.map(fit, chunks)), axis=1))
+        # Round the scales and biases to their stored type first, so that the codes match what is saved.
+        fitted = fitted.astype(weight.dtype)
+        rounded = np.array(fitted.astype(mx.float32))
+        rounded_chunks = np.array_split(rounded, n_chunks, axis=1)
+        codes = np.concatenate(list(executor.map(encode, chunks, rounded_chunks)))
     arrays = {"weight": mx.array(codes.view(np.uint32)), "scales": fitted[0], "biases": fitted[1]}
     return {name: array.reshape(*weight.shape[:-1], -1) for name, array in arrays.items()}
+
+
+def _run_quantizer(quantizers: _Quantizers, path: str) -> dict[str, mx.array]:
+    """Return a module's parameters by their full names. Remove its quantizer, which holds the source weight."""
+    quantizer = quantizers.pop(path)
+    return {f"{path}.{key}": array for key, array in quantizer().items()}
 
 
 def _save_weights(model: Any, quantizers: _Quantizers, folder: Path, on_progress: Callable[[int, int], None]) -> None:
@@ -132,8 +141,9 @@ def _save_weights(model: Any, quantizers: _Quantizers, folder: Path, on_progress
         for name in shard:
             path = name.rpartition(".")[0]
             if path in quantizers:  # One call computes the module's weight, scales and biases.
-                computed |= {f"{path}.{key}": array for key, array in quantizers.pop(path)().items()}
-            shard[name] = computed.pop(name, shard[name])
+                computed |= _run_quantizer(quantizers, path)
+            if name in computed:  # Replace the placeholder.
+                shard[name] = computed.pop(name)
             mx.eval(shard[name])
             files[name] = file
             done_bytes += shard[name].nbytes

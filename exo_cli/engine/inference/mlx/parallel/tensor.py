@@ -46,11 +46,7 @@ class Leader(LeaderRank):
             self.max_chunk_tokens = _FIRST_CHUNK_TOKENS
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
-        """Send the embeddings to all ranks and run the layers with them.
-
-        On a GPU (`is_lazy`), decode does not wait for the result, and each prefill sets the size of the next chunk so
-        that a layer takes at most about `_MAX_LAYER_SECONDS`.
-        """
+        """Send the embeddings to all ranks and run the layers. On a GPU (`is_lazy`), decode does not wait for them."""
         hidden = self._stage.embed(tokens)
         guard = _guard_group(self._ring) if self.is_lazy else nullcontext()
         with guard:
@@ -60,10 +56,14 @@ class Leader(LeaderRank):
         start_time = time.perf_counter()
         hidden = _run_layers(self._stage, self._ring, hidden, cache, blocking=header.is_prefill or not self.is_lazy)
         if self.is_lazy and header.is_prefill and tokens.size >= MIN_CHUNK_TOKENS:
-            layer_seconds = (time.perf_counter() - start_time) / max(1, len(cache))
-            n_tokens = max(MIN_CHUNK_TOKENS, int(tokens.size * _MAX_LAYER_SECONDS / layer_seconds))
-            self.max_chunk_tokens = 1 << (n_tokens.bit_length() - 1)  # Rounded down to a power of two.
+            self._resize_chunks(tokens.size, time.perf_counter() - start_time, n_layers=len(cache))
         return lambda: header.select_outputs(hidden)
+
+    def _resize_chunks(self, n_tokens: int, seconds: float, n_layers: int) -> None:
+        """Given the time to prefill `n_tokens`, size later chunks so that a layer takes about `_MAX_LAYER_SECONDS`."""
+        layer_seconds = seconds / max(1, n_layers)
+        max_tokens = max(MIN_CHUNK_TOKENS, int(n_tokens * _MAX_LAYER_SECONDS / layer_seconds))
+        self.max_chunk_tokens = 1 << (max_tokens.bit_length() - 1)  # Rounded down to a power of two.
 
 
 class Follower(FollowerRank):
