@@ -59,7 +59,6 @@ def render_table(header: list[str], rows: list[list[str]]) -> str:
 
 
 def _describe_support(architecture: Architecture) -> tuple[str, str, str]:
-    """Return the Batching, Pipeline and Tensor cells of an architecture's row."""
     batching = "yes" if architecture.supports_batching else "no"
     # Layers that share a cache must stay on one node, so the split check must first find where a stage can start.
     pipeline = _AFTER_CHECK if architecture.may_share_state else "yes"
@@ -79,7 +78,6 @@ def _render_support() -> str:
 
 
 def _render_features() -> str:
-    """Render the table of the model types that support each optional feature."""
     features = {
         "Image input": [name for name, architecture in ARCHITECTURES.items() if architecture.vision],
         "`--draft mtp`": [name for name, architecture in ARCHITECTURES.items() if architecture.mtp],

@@ -11,6 +11,7 @@ from typing import cast
 from exo_cli.api import ExoError, Host
 from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
 from exo_cli.config.settings import Settings
+from exo_cli.engine.core.devices import Device
 from exo_cli.engine.core.fallbacks import FALLBACK_TYPES, FallbackKind
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.placement.engines import ENGINES, llamacpp_install_hint
@@ -19,7 +20,7 @@ from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.device_text import describe_device
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.system.gpu.device_inventory import discover_devices
-from exo_cli.engine.system.gpu.idle_gpus import advise, may_be_slow
+from exo_cli.engine.system.gpu.idle_gpus import Advice, advise, may_be_slow
 from exo_cli.engine.system.hardware import probe_backends, probe_node
 from exo_cli.engine.system.home.remembered_options import read_options
 from exo_cli.engine.system.machine import wsl
@@ -38,12 +39,12 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     if options.client:
         yield CheckResult("engine", OK, "none is needed: this machine is a client")
         return
-    inventory = discover_devices(NodeOptions(llama_server=options.llama_server))
-    selected_inventory = discover_devices(options) if options.devices else inventory
-    os.environ.update(inventory.environment)  # The backend probe must see the same llama.cpp.
-    facts = probe_node("", cache=host.paths.cache, monitor=MemoryMonitor(inventory))
+    full_inventory = discover_devices(NodeOptions(llama_server=options.llama_server))  # without the --device filter
+    selected_inventory = discover_devices(options) if options.devices else full_inventory
+    os.environ.update(full_inventory.environment)  # The backend probe must see the same llama.cpp.
+    facts = probe_node("", cache=host.paths.cache, monitor=MemoryMonitor(full_inventory))
     backends = probe_backends(host.paths.cache)
-    yield from check_engines(facts, backends.fault, inventory.build)
+    yield from check_engines(facts, backends.fault, full_inventory.build)
     if backends.kernel_fault:
         fallback = FALLBACK_TYPES[FallbackKind.CPU_KERNELS]
         detail = f"a model on mlx {fallback.template.cause}: {backends.kernel_fault}; {fallback.cost}"
@@ -52,18 +53,19 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     nodes = _fetch_node_facts(host)
     local_nodes = [node for node in nodes if node.host and facts.host and node.host.host_id == facts.host.host_id]
     yield from check_gpus(facts, local_nodes, [gpu.device_id for gpu in selected_inventory.gpus])
-    for node in nodes:
-        if node in local_nodes:
-            continue
-        # An integrated GPU may be slower than its CPU, so it gets no warning.
-        worthwhile_gpus = [device for device in node.devices if not may_be_slow(device)]
-        for advice in advise(worthwhile_gpus).values():
-            yield CheckResult(
-                "gpu", WARNING, f"on {node.name}, {advice.message}", Hint("exo doctor", f"on {node.name}")
-            )
+    yield from _check_remote_gpus([node for node in nodes if node not in local_nodes])
     if not facts.devices and wsl.has_wsl_gpu():
         detail = "no engine uses a GPU of Windows. In WSL2, AMD's need a ROCm build of llama.cpp, and Intel's SYCL"
         yield CheckResult("gpu", WARNING, detail, llamacpp_install_hint(options="--backend rocm"))
+
+
+def _check_remote_gpus(nodes: Sequence[NodeFacts]) -> Iterator[CheckResult]:
+    """Warn about each idle GPU of other machines, except an integrated one, which may be slower than its CPU."""
+    for node in nodes:
+        worthwhile_gpus = [device for device in node.devices if not may_be_slow(device)]
+        hint = Hint("exo doctor", f"on {node.name}")
+        for advice in advise(worthwhile_gpus).values():
+            yield CheckResult("gpu", WARNING, f"on {node.name}, {advice.message}", hint)
 
 
 def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None) -> Iterator[CheckResult]:
@@ -71,10 +73,7 @@ def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None)
     if fault:
         yield CheckResult("engine", FAILED, fault, backend_install_command())
     else:
-        names = [name for name in facts.engines if not _is_test_engine(name)]
-        is_llamacpp_wheel_broken = build and build.fault and not build.program  # The wheel has no program path.
-        if is_llamacpp_wheel_broken:
-            names = [name for name in names if name != "llamacpp"]
+        names = _list_working_engines(facts, build)
         yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(facts.backends)}")
         if "mlx" not in facts.engines:
             detail = "mlx is unavailable, so only GGUF models run"
@@ -83,6 +82,13 @@ def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None)
         yield CheckResult("engine", WARNING, build.fault, llamacpp_install_hint())
     elif build and build.program:
         yield CheckResult("engine", OK, f"llamacpp runs {build.program}")
+
+
+def _list_working_engines(facts: NodeFacts, build: LlamaBuild | None) -> list[str]:
+    names = [name for name in facts.engines if not _is_test_engine(name)]
+    # A build without a program path is the Python wheel. If a program is broken, the wheel can still take its place.
+    is_llamacpp_wheel_broken = build and build.fault and not build.program
+    return [name for name in names if name != "llamacpp"] if is_llamacpp_wheel_broken else names
 
 
 def _is_test_engine(name: str) -> bool:
@@ -100,22 +106,29 @@ def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Seque
     used_ids = node_devices if nodes else selected_ids
     selected_devices = [device for device in facts.devices if device.device_id in used_ids]
     engine = "llamacpp" if "llamacpp" in facts.engines else None
-    # Advice for a GPU that no engine can use overrides the advice for llama.cpp alone.
-    advice_by_id = advise(selected_devices, engine) | advise(selected_devices)
+    advice_for_llamacpp = advise(selected_devices, engine)
+    advice_for_any_engine = advise(selected_devices)  # for GPUs that no engine can use, which takes precedence
+    advice_by_id = advice_for_llamacpp | advice_for_any_engine
     for device in facts.devices:
-        node_view = node_devices.get(device.device_id, device)  # the GPU as the running node sees it
-        summary = f"{device.device_id}: {describe_device(device_item(node_view))}"
-        is_idle_only_in_shell = node_view.runs_mlx and device.is_idle
-        if device not in selected_devices:
-            yield CheckResult("gpu", OK, f"{device.device_id}: {device.name}, not selected by the node (--device)")
-        elif node_view.is_idle and not device.is_idle:
-            yield CheckResult("gpu", WARNING, f"{summary}, but a node started here would use it", _RESTART_COMMAND)
-        elif device.device_id in advice_by_id and not is_idle_only_in_shell:
-            message, commands = advice_by_id[device.device_id]
-            yield CheckResult("gpu", OK if may_be_slow(device) else WARNING, message, commands[0])
+        if device in selected_devices:
+            in_node = node_devices.get(device.device_id, device)
+            yield _check_selected_gpu(in_shell=device, in_node=in_node, advice=advice_by_id.get(device.device_id))
         else:
-            note = "" if node_view.runs_mlx or node_view.is_idle else " (GGUF files only)"
-            yield CheckResult("gpu", OK, summary + note)
+            yield CheckResult("gpu", OK, f"{device.device_id}: {device.name}, not selected by the node (--device)")
+
+
+def _check_selected_gpu(in_shell: Device, in_node: Device, advice: Advice | None) -> CheckResult:
+    """Report one GPU, given as this shell and as the running node see it. Without a node, the two are the same."""
+    summary = f"{in_shell.device_id}: {describe_device(device_item(in_node))}"
+    if in_node.is_idle and not in_shell.is_idle:
+        return CheckResult("gpu", WARNING, f"{summary}, but a node started here would use it", _RESTART_COMMAND)
+    is_idle_only_in_shell = in_node.runs_mlx and in_shell.is_idle  # The node uses it, so the advice does not apply.
+    if advice is not None and not is_idle_only_in_shell:
+        message, commands = advice
+        return CheckResult("gpu", OK if may_be_slow(in_shell) else WARNING, message, commands[0])
+    if in_node.runs_mlx or in_node.is_idle:
+        return CheckResult("gpu", OK, summary)
+    return CheckResult("gpu", OK, f"{summary} (GGUF files only)")
 
 
 def check_wsl_network() -> Iterator[CheckResult]:
@@ -150,19 +163,22 @@ def load_start_options(host: Host) -> NodeOptions:
 
 
 def _load_configured_options() -> NodeOptions:
-    """Return the hardware options that `exo node start` would take from the settings."""
     settings = Settings()
     server_setting = settings.find("node.start.llama-server")
     device_setting = settings.find("node.start.device")
-    devices = device_setting.value if device_setting else []
-    # A config file can give a list; a variable gives names separated by spaces.
-    device_names = map(str, cast("list[object]", devices)) if isinstance(devices, list) else str(devices).split()
+    devices = _parse_device_names(device_setting.value) if device_setting else ()
     if server_setting is None:
-        return NodeOptions(devices=tuple(device_names))
+        return NodeOptions(devices=devices)
     is_from_file = not server_setting.source.startswith("EXO_")
     if is_from_file and os.environ.get(LLAMA_SERVER_ENV):  # EXO_LLAMA_SERVER overrides a config file.
-        return NodeOptions(devices=tuple(device_names))
-    return NodeOptions(devices=tuple(device_names), llama_server=str(server_setting.value))
+        return NodeOptions(devices=devices)
+    return NodeOptions(devices=devices, llama_server=str(server_setting.value))
+
+
+def _parse_device_names(value: object) -> tuple[str, ...]:
+    """Parse a config file's list of names, or an environment variable's names separated by spaces."""
+    names = cast("list[object]", value) if isinstance(value, list) else str(value).split()
+    return tuple(str(name) for name in names)
 
 
 def _fetch_node_facts(host: Host) -> list[NodeFacts]:

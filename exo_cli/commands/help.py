@@ -43,16 +43,20 @@ def show_help(
     if is_alias:
         name = ALIASES[name].replace(" ", "-")
     if (page := pages.get(name)) is None:
-        spelling_hints = [f"exo help {candidate}" for candidate in get_close_matches(name, pages, n=2)]
-        plugin_hints = [f"exo {candidate.name} --help" for candidate in host.plugins() if candidate.name == name]
-        raise NotFoundError(f"no manual page for {name!a}", *(plugin_hints or spelling_hints or ["exo help"]))
+        raise NotFoundError(f"no manual page for {name!a}", *_suggest_help(host, name, pages))
     if host.console.on_terminal and (man := shutil.which("man")):
         raise typer.Exit(subprocess.run([man, str(page)], check=False).returncode)
     host.console.text(roff_to_text(page.read_text(encoding="utf-8")))
 
 
+def _suggest_help(host: Host, name: str, pages: dict[str, Path]) -> list[str]:
+    """Suggest the --help of a plugin called `name`, or else pages with a similar name, or else the list of topics."""
+    spelling_hints = [f"exo help {candidate}" for candidate in get_close_matches(name, pages, n=2)]
+    plugin_hints = [f"exo {plugin.name} --help" for plugin in host.plugins() if plugin.name == name]
+    return plugin_hints or spelling_hints or ["exo help"]
+
+
 def _find_man_pages() -> dict[str, Path]:
-    """Return exo's man pages, keyed by name without the `exo-` prefix."""
     directory = next((path for path in MAN_DIRS if (path / "man1/exo.1").is_file()), None)
     if directory is None:
         raise NotFoundError("the manual pages are missing from this installation", reinstall_command())

@@ -29,8 +29,7 @@ def build_place_params(
 ) -> JsonObject:
     """Build the parameters of the `place` RPC from a model or plan file, and the values of the other flags.
 
-    `flags["every"]` is --all. `implicit` names the flags that were not on the command line, such as config defaults.
-    If one of these conflicts with another flag, it is ignored instead of rejected.
+    `implicit` names the flags that were not typed, such as config defaults. In a conflict, these are ignored.
 
     Raises:
         UsageError: an option is invalid or conflicts with another.
@@ -38,39 +37,44 @@ def build_place_params(
         BadDataError: the plan file is invalid.
     """
     flags = _drop_conflicts(model, plan, flags, implicit)
-    if flags["every"] and not flags["dry_run"]:
-        raise UsageError("--all requires --dry-run", "exo place MODEL --dry-run --all")
-    params: JsonObject = {"dry_run": flags["dry_run"]}
-    if flags["every"]:
-        params["all"] = True
+    dry_run_params: JsonObject = {"dry_run": flags["dry_run"]}
+    if flags["every"]:  # --all
+        if not flags["dry_run"]:
+            raise UsageError("--all requires --dry-run", "exo place MODEL --dry-run --all")
+        dry_run_params["all"] = True
     if plan:
-        return load_plan(plan) | params
+        return load_plan(plan) | dry_run_params
     if not model:
         raise UsageError("MODEL is missing", "exo place smollm2")
-    return {"model": normalize_model_name(model), **parse_option_flags(flags), **params}
+    return {"model": normalize_model_name(model), **parse_option_flags(flags), **dry_run_params}
 
 
 def _drop_conflicts(model: str | None, plan: str | None, flags: JsonObject, implicit: Collection[str]) -> JsonObject:
-    """Return `flags` with None for the options that conflict with --plan (all) or --layers (the choice of nodes).
-
-    Only `implicit` options, such as config defaults, are dropped. One typed on the command line raises UsageError.
-    """
-    set_flags = {"model": "MODEL"} if model else {}  # the flag of each option that is set, by option name
-    set_flags |= {key: option.flag_for(flags[key]) for key, option in _OPTIONS.items() if option.is_set(flags[key])}
-    if flags["every"]:
-        set_flags["every"] = "--all"
-    if plan:
+    """Unset the `implicit` options that conflict with --plan or --layers. Raise UsageError for one that was typed."""
+    flag_by_option = _spell_set_options(model, flags)
+    if plan:  # A plan fixes every option.
         overriding_flag = "--plan"
-        conflicts = list(set_flags)
-    elif "layers" in set_flags:
-        overriding_flag = set_flags["layers"]
-        conflicts = [key for key in set_flags if key in {"nodes", "min_nodes"}]
+        conflicts = list(flag_by_option)
+    elif "layers" in flag_by_option:  # Layers fix the choice of nodes.
+        overriding_flag = flag_by_option["layers"]
+        conflicts = [option for option in flag_by_option if option in {"nodes", "min_nodes"}]
     else:
         return flags
-    for key in conflicts:
-        if key not in implicit:
-            raise UsageError(f"{set_flags[key]} cannot be used with {overriding_flag}", _HELP_HINT)
-    return flags | dict.fromkeys(conflicts)
+    for option in conflicts:
+        if option not in implicit:
+            raise UsageError(f"{flag_by_option[option]} cannot be used with {overriding_flag}", _HELP_HINT)
+    return flags | dict.fromkeys(conflicts, None)
+
+
+def _spell_set_options(model: str | None, flags: JsonObject) -> dict[str, str]:
+    """Map the name of each option that is set to its spelling on the command line."""
+    spellings = {"model": "MODEL"} if model else {}
+    for name, option in _OPTIONS.items():
+        if option.is_set(flags[name]):
+            spellings[name] = option.flag_for(flags[name])
+    if flags["every"]:
+        spellings["every"] = "--all"
+    return spellings
 
 
 def load_plan(file: str) -> JsonObject:
@@ -137,30 +141,36 @@ def place(
     params = build_place_params(model, plan, flags | {"dry_run": dry_run, "every": every}, implicit_options(ctx))
     with host.connect() as client:
         if dry_run:
-            _show_plans(host, call_place(client, rpc.place(**params), host.console.info))
-        else:
-            reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
-            if not flags["reschedule"] and reply["item"].get("reschedule"):
-                host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")
-            _report_and_wait(host, client, reply, timeout, wait=wait)
-            if wait and not params.get("new"):
-                _report_other_instances(host, client, str(params["model"]), reply["item"])
+            reply = call_place(client, rpc.place(**params), host.console.info)
+            if (candidates := reply.get("items")) is not None:  # --all
+                _show_candidates(host, reply, candidates)
+            else:
+                _show_chosen_plan(host, reply)
+            return
+        reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
+        is_no_reschedule_ignored = not flags["reschedule"] and reply["item"].get("reschedule")
+        if is_no_reschedule_ignored:
+            host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")
+        _report_and_wait(host, client, reply, timeout, wait=wait)
+        if wait and not params.get("new"):  # With --new, the user expects several instances.
+            _report_other_instances(host, client, str(params["model"]), reply["item"])
 
 
-def _show_plans(host: Host, reply: rpc.Placement) -> None:
-    """Print a dry run: the chosen plan's memory per node, or with --all every candidate (exit 9 if none fits)."""
-    if (items := reply.get("items")) is not None:  # --all; `why_not` is None for a candidate that fits
-        _print_warnings(host, cast("rpc.Instance", reply))
-        is_default_table = host.format in TABLE_FORMATS and not host.fields
-        if is_default_table and host.console.on_terminal:
-            reply = {**reply, "items": [{**entry, "why_not": _format_verdict(entry)} for entry in items]}
-        elif is_default_table:
-            reply = {**reply, "items": _select_script_rows(items)}
-        host.show_list(views.PLACEMENT_OPTION, reply)
-        is_feasible = any(entry.get("why_not") is None for entry in items)
-        if not is_feasible:
-            raise typer.Exit(ExitCode.INFEASIBLE)
-        return
+def _show_candidates(host: Host, reply: rpc.Placement, candidates: Sequence[rpc.PlanOption]) -> None:
+    """Print the candidate plans of a dry run with --all, and exit with INFEASIBLE if none fits."""
+    _print_warnings(host, cast("rpc.Instance", reply))
+    is_default_table = host.format in TABLE_FORMATS and not host.fields
+    if is_default_table and host.console.on_terminal:  # A terminal shows `why_not` as the VERDICT column.
+        reply = {**reply, "items": [{**candidate, "why_not": _format_verdict(candidate)} for candidate in candidates]}
+    elif is_default_table:
+        reply = {**reply, "items": _select_script_rows(candidates)}
+    host.show_list(views.PLACEMENT_OPTION, reply)
+    is_feasible = any(candidate.get("why_not") is None for candidate in candidates)
+    if not is_feasible:
+        raise typer.Exit(ExitCode.INFEASIBLE)
+
+
+def _show_chosen_plan(host: Host, reply: rpc.Placement) -> None:
     item = reply["item"]
     _print_warnings(host, item)
     if host.format in MACHINE_FORMATS:
@@ -177,15 +187,15 @@ def _format_verdict(option: rpc.PlanOption) -> str | None:
 
 
 def _select_script_rows(candidates: Sequence[rpc.PlanOption]) -> list[rpc.PlanOption]:
-    """Reduce the candidate plans to the rows that scripts expect in a pipe: the first for each strategy and node count.
-
-    Only candidates with the same model and engine as the very first one are considered.
-    """
-    rows: dict[object, rpc.PlanOption] = {}
+    """Return the rows that scripts expect in a pipe: one per strategy and node count, for one model and engine."""
+    first_by_split: dict[object, rpc.PlanOption] = {}
     for candidate in candidates:
-        if all(candidate.get(key) == candidates[0].get(key) for key in ("model", "engine")):
-            rows.setdefault((candidate.get("strategy"), candidate.get("n_nodes")), candidate)
-    return list(rows.values())
+        has_first_model = candidate.get("model") == candidates[0].get("model")
+        has_first_engine = candidate.get("engine") == candidates[0].get("engine")
+        if has_first_model and has_first_engine:
+            split = (candidate.get("strategy"), candidate.get("n_nodes"))
+            first_by_split.setdefault(split, candidate)
+    return list(first_by_split.values())
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
@@ -223,7 +233,6 @@ def _print_pools(host: Host, item: rpc.Instance) -> None:
 
 
 def _print_warnings(host: Host, item: rpc.Instance) -> None:
-    """Print the notices of a placement to stderr: evictions, encryption and warnings."""
     for instance_id in item.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
     if (is_encrypted := item.get("encrypted")) is not None:

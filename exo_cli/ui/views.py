@@ -226,14 +226,19 @@ def format_runner_status(item: rpc.Runner) -> str:
     if process := item.get("process"):  # Set only if the process is paused, missing or untracked.
         return f"({process})"
     if item.get("status") is None:
-        if item.get("pending_reason"):
-            return "(pending)"
-        if item.get("given_up"):
-            return "(given up)"
-        return "(restarting)" if item.get("failures") else "(starting)"
-    if item["status"] == "RunnerIdle" and item.get("cause"):  # The model's files are unusable.
+        return _format_unreported_status(item)
+    has_failed_download = item["status"] == "RunnerIdle" and item.get("cause")  # Nothing else gives it a `cause`.
+    if has_failed_download:
         return "(no-files)"
     return format_cell(item["status"])
+
+
+def _format_unreported_status(item: rpc.Runner) -> str:
+    if item.get("pending_reason"):
+        return "(pending)"
+    if item.get("given_up"):
+        return "(given up)"
+    return "(restarting)" if item.get("failures") else "(starting)"
 
 
 NODE = HardwareKind(
@@ -421,23 +426,26 @@ def format_phase(status: str, progress: str | None) -> str:
         return status
     if re.fullmatch(_STARTUP_PROGRESS, progress):
         return "starting"
-    if re.fullmatch(r"rank \d.* is warming up.*", progress) and "failed" not in progress:
+    is_any_rank_warming_up = re.fullmatch(r"rank \d.* is warming up.*", progress)
+    if is_any_rank_warming_up and "failed" not in progress:  # Do not hide the failure of another rank.
         return "warming up"
-    return progress if progress.startswith(status) else f"{status}, {progress}"
+    if progress.startswith(status):  # Avoid "downloading, downloading 5 %".
+        return progress
+    return f"{status}, {progress}"
 
 
 def format_placement(item: rpc.Instance) -> str:
     """Format an instance's nodes and context length: `smollm2: on n-a, 8192 tokens of context`."""
+    model = format_cell(item.get("model"))
     if item.get("pending_reason"):
-        return f"{format_cell(item.get('model'))}: pending ({format_cell(item.get('progress'))})"
-    unshortened_tokens = item.get("shortened_from_tokens")
-    note = f" (shortened from {format_cell(unshortened_tokens)} to fit in memory)" if unshortened_tokens else ""
+        return f"{model}: pending ({format_cell(item.get('progress'))})"
+    nodes = format_cell(item.get("nodes")) + _format_shares(item)
+    summary = f"{model}: on {nodes}, {format_cell(item.get('context_tokens'))} tokens of context"
+    if original_tokens := item.get("shortened_from_tokens"):
+        summary += f" (shortened from {format_cell(original_tokens)} to fit in memory)"
     if item.get("max_concurrent_requests") == 1:
-        note += ", one request at a time"
-    return (
-        f"{format_cell(item.get('model'))}: on {format_cell(item.get('nodes'))}{_format_shares(item)}, "
-        f"{format_cell(item.get('context_tokens'))} tokens of context{note}"
-    )
+        summary += ", one request at a time"
+    return summary
 
 
 def format_replacement(item: rpc.Instance) -> Iterator[str]:
@@ -477,16 +485,18 @@ def format_dry_run(item: rpc.Instance, revision: object) -> str:
     status = f"already placed as {item.get('instance_id')}" if item.get("changed") == "unchanged" else "not placed"
     summary = f"{format_placement(item)}, {format_bytes(item.get('needed_bytes'))} of memory"
     if item.get("tokens_per_second"):
-        nodes_with_layers = [node for node in item.get("memory") or () if node.get("layers")]
-        is_split = len(nodes_with_layers) > 1
-        strategy = item.get("strategy") if is_split else None
-        notes = ", ".join(format_cell(note) for note in (strategy, item.get("speed_source")) if note)
-        summary += f", about {item['tokens_per_second']:g} tokens/s"
-        if notes:
-            summary += f" ({notes})"
+        summary += f", about {item['tokens_per_second']:g} tokens/s{_format_speed_basis(item)}"
     if item.get("links"):
         summary += f", over {_format_links(item)}"
     return f"{summary}; {status} (revision {revision})"
+
+
+def _format_speed_basis(item: rpc.Instance) -> str:
+    """Format ` (STRATEGY, SPEED_SOURCE)` for a predicted speed. The strategy appears only if the model is split."""
+    nodes_with_layers = [node for node in item.get("memory") or () if node.get("layers")]
+    strategy = item.get("strategy") if len(nodes_with_layers) > 1 else None
+    notes = ", ".join(format_cell(note) for note in (strategy, item.get("speed_source")) if note)
+    return f" ({notes})" if notes else ""
 
 
 def format_model_warning(item: rpc.Instance | rpc.Model | rpc.GenerationEvent) -> str:

@@ -104,14 +104,9 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
     def _build_chat_request(self, turns: Sequence[JsonObject], **extra_params: Unpack[rpc.ChatRequest]) -> NodeRequest:
         """Build the `chat` RPC request for these messages, with the fields that chat and generate requests share."""
         options = self.options or Options()
-        for name in ("format", "grammar", "json_schema"):  # Ignoring these would leave the output unconstrained.
-            if (options.model_extra or {}).get(name) and not self.format:
-                raise field_error(f"options.{name}", "not supported; use the top-level format field")
+        self._reject_format_options(options)
         sampling = self._build_sampling(options)
-        response_format = None
-        if self.format not in (None, ""):
-            schema = self.format if isinstance(self.format, dict) else None
-            response_format = ObjectFormat(type="json_object", schema=schema)
+        response_format = self._build_response_format()
         system = [{"role": "system", "content": self.system}] if self.system else []
         stops = normalize_stops(options.stop) + normalize_stops(self.stop)
         params = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops)
@@ -121,6 +116,18 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
         params |= build_template_params(self.think, self.chat_template_kwargs)
         params |= self.build_budget_params()
         return NodeRequest(rpc.chat, [params | chat_params(**extra_params)])
+
+    def _reject_format_options(self, options: Options) -> None:
+        """Reject an output format that only `options` gives. Ignoring it would leave the output unconstrained."""
+        unknown_options = options.model_extra or {}
+        for name in ("format", "grammar", "json_schema"):
+            if unknown_options.get(name) and not self.format:
+                raise field_error(f"options.{name}", "not supported; use the top-level format field")
+
+    def _build_response_format(self) -> ObjectFormat | None:
+        if self.format in (None, ""):
+            return None
+        return ObjectFormat(type="json_object", schema=self.format if isinstance(self.format, dict) else None)
 
     def _build_sampling(self, options: Options) -> JsonObject:
         """Convert Ollama's options to the node's sampling parameters, omitting those that select the default."""
@@ -241,12 +248,13 @@ def build_document(body: ChatRequest | GenerateRequest, pieces: Sequence[ChoiceD
     ]
     text = join_delta_text(pieces)
     reasoning = join_delta_text(pieces, kind="reasoning")
-    extras = drop_none(thinking=reasoning or None, tool_calls=calls or None)
+    reasoning_and_calls = drop_none(thinking=reasoning or None, tool_calls=calls or None)
     if isinstance(body, ChatRequest):
-        content: JsonObject = {"message": {"role": "assistant", "content": text, **extras}}
+        content: JsonObject = {"message": {"role": "assistant", "content": text, **reasoning_and_calls}}
     else:
-        content = {"response": text, **extras}
-    content |= drop_none(logprobs=collect_logprobs(pieces, 0) or None)
+        content = {"response": text, **reasoning_and_calls}
+    if logprobs := collect_logprobs(pieces, choice=0):
+        content["logprobs"] = logprobs
     return {"model": body.model, "created_at": now_rfc3339(), **content, **fields}
 
 

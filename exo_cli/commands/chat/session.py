@@ -69,7 +69,6 @@ class Conversation:
         return "\n".join(str(message["content"]) for message in self.messages if message["role"] == "system")
 
     def add_prompt(self, text: str) -> None:
-        """Append a user message, and move the pending files and images into it."""
         images = self.pending_images
         self.pending_images = []
         text = "\n\n".join([text, *self.pending_files])
@@ -100,56 +99,56 @@ _MAX_MODEL_NAME_BYTES = 4096
 
 
 def preload_model(host: Host, client: Client, conversation: Conversation) -> None:
-    """Prepare the model before the first request, unless --no-place was given.
-
-    If no model is named, the user may be asked to choose one. A temporary (solo) node also loads the model now; any
-    other node is left alone.
-    """
-    if conversation.model is None and conversation.auto_place:
+    """Prepare the model before the first request. If no model is named, the user may be asked to choose one."""
+    if not conversation.auto_place:
+        return
+    if conversation.model is None:
         purpose = "vision" if conversation.has_images else "chat"
         if choice := host.offer_model(client, purpose, load_last_model(host)):
             conversation.requested_model = conversation.model = choice.name
-            conversation.start_turn()
-    if not client.hello.get("solo") or not conversation.auto_place:
+            conversation.start_turn()  # The time spent choosing does not count toward the timeout.
+    if not client.hello.get("solo"):  # Only a temporary (solo) node loads the model now; any other is left alone.
         return
     instances = client.call(rpc.instances()).get("items") or []
-    instances = [item for item in instances if _can_chat(item)]
-    if conversation.model is None and instances:
-        _wait_ready(host, client, conversation, instances[0])
+    chat_instances = [item for item in instances if _can_chat(item)]
+    if conversation.model is None and chat_instances:
+        _wait_ready(host, client, conversation, chat_instances[0])
     else:
-        _place_and_wait(host, client, conversation, conversation.model or load_last_model(host) or DEFAULT_MODEL)
+        model = conversation.model or load_last_model(host) or DEFAULT_MODEL
+        _place_and_wait(host, client, conversation, model)
 
 
 def require_model(host: Host, client: Client, conversation: Conversation) -> list[rpc.Instance]:
     """Return the instances that would serve the conversation, preferring ready ones. Place its model if there is none.
 
-    If the conversation names no model and several are placed, switch it to the last used model, or return [] if no
-    model was used before.
-
     Raises:
         ExoError: the model is unknown, cannot be placed or cannot chat.
     """
-    if instances := _find_instances(client, conversation.model):
-        ready = [instance for instance in instances if instance.get("status") == "ready"]
-        instances = ready or instances
-        if conversation.model is not None:
-            return instances
-        placed_models = {instance.get("model") for instance in instances}
-        if len(placed_models) == 1:
-            return instances
-        if (last_model := load_last_model(host)) is None:
-            return []  # The node will reject the request as ambiguous.
-        conversation.requested_model = conversation.model = last_model
-        return require_model(host, client, conversation)
-    model = conversation.model or load_last_model(host) or DEFAULT_MODEL
-    if not conversation.auto_place:
-        raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code="no_instance")
-    _place_and_wait(host, client, conversation, model)
-    return _find_instances(client, conversation.model)
+    instances = _find_instances(client, conversation.model)
+    if not instances:
+        model = conversation.model or load_last_model(host) or DEFAULT_MODEL
+        if not conversation.auto_place:
+            raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code="no_instance")
+        _place_and_wait(host, client, conversation, model)
+        return _find_instances(client, conversation.model)
+
+    ready = [instance for instance in instances if instance.get("status") == "ready"]
+    candidates = ready or instances
+    if conversation.model is not None:
+        return candidates
+    placed_models = {instance.get("model") for instance in candidates}
+    if len(placed_models) == 1:
+        return candidates
+
+    # Several models are placed and none is named, so start over with the last used one.
+    last_model = load_last_model(host)
+    if last_model is None:
+        return []  # The node will reject the request as ambiguous.
+    conversation.requested_model = conversation.model = last_model
+    return require_model(host, client, conversation)
 
 
 def _find_instances(client: Client, model: str | None) -> list[rpc.Instance]:
-    """Return the instances that can chat and that match `model`, or all that can chat if it is None."""
     reply = client.call(rpc.instances(model=model))
     chat_instances = [item for item in reply["items"] if _can_chat(item)]
     if model is None:
@@ -168,54 +167,50 @@ def _list_names(item: rpc.Instance) -> list[str | None]:
 
 
 def attach_named_images(host: Host, client: Client, conversation: Conversation, text: str) -> None:
-    """Attach the image files whose paths appear in `text` to the last message.
+    """Attach the image files that `text` names to the last message. `text` must be typed by the user, never piped."""
+    message = conversation.messages[-1]
+    attached_images = cast("list[JsonObject]", message.get("images", []))
+    new_images = {path: image for path, image in _read_named_images(host, text).items() if image not in attached_images}
+    if not new_images:
+        return
+    if not attached_images:  # Otherwise the request needs a vision model anyway.
+        instances = require_model(host, client, conversation)
+        has_vision = any("vision" in instance.get("capabilities", ()) for instance in instances)
+        if not has_vision:
+            model = conversation.requested_model or "the model"
+            host.console.info(f"warning: {model} cannot see images; only the name of {', '.join(new_images)} is sent")
+            return
+    message["images"] = [*attached_images, *new_images.values()]
+    for path in new_images:
+        host.console.info(f"attached {path}")
 
-    If a file is unreadable or the model has no vision, warn instead. `text` must be typed by the user, never piped.
-    """
-    images = dict[str, JsonObject]()
+
+def _read_named_images(host: Host, text: str) -> dict[str, JsonObject]:
+    images_by_path = dict[str, JsonObject]()
     for path in find_image_paths(text):
         try:
-            images[path] = read_image(path, "warning")
+            images_by_path[path] = read_image(path, "warning")
         except ExoError as error:
             host.console.info(f"{error.message}; only its name is sent")
-    message = conversation.messages[-1]
-    attached = cast("list[JsonObject]", message.get("images", []))
-    images = {path: image for path, image in images.items() if image not in attached}
-    if not images:
-        return
-    # If the message already has images, the request needs a vision model anyway, so skip the check.
-    instances = [] if attached else require_model(host, client, conversation)
-    if attached or any("vision" in instance.get("capabilities", ()) for instance in instances):
-        message["images"] = [*attached, *images.values()]
-        for path in images:
-            host.console.info(f"attached {path}")
-    else:
-        model = conversation.requested_model or "the model"
-        host.console.info(f"warning: {model} cannot see images; only the name of {', '.join(images)} is sent")
+    return images_by_path
 
 
 def recover_from_rejection(host: Host, client: Client, conversation: Conversation, rejection: ExoError) -> None:
-    """Fix the cause of a rejected request so that it can be retried, or re-raise the rejection.
-
-    If several models could serve it (`several_models`), select the last used one. If none can (`no_instance`), place
-    the named, last used or default model, or raise NotFoundError if placement is disabled.
-    """
+    """Select or place a model so that a rejected request can be retried. Raise an error if that is not possible."""
     model = conversation.model or load_last_model(host)
-    if model is None and rejection.code == "no_instance":
-        model = DEFAULT_MODEL
-    if rejection.code not in {"no_instance", "several_models"} or model is None:
-        raise rejection
-    conversation.requested_model = model
-    if rejection.code == "several_models":
-        conversation.model = model
-    elif conversation.auto_place:
+    if rejection.code == "several_models" and model is not None:
+        conversation.requested_model = conversation.model = model
+    elif rejection.code == "no_instance":
+        model = model or DEFAULT_MODEL
+        conversation.requested_model = model
+        if not conversation.auto_place:
+            raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code=rejection.code)
         _place_and_wait(host, client, conversation, model)
     else:
-        raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code=rejection.code)
+        raise rejection
 
 
 def _place_and_wait(host: Host, client: Client, conversation: Conversation, model: str) -> None:
-    """Place a model, make it the conversation's, report the placement and wait until it is ready."""
     instance = _request_placement(host, client, conversation, model)
     conversation.requested_model = model
     conversation.model = str(instance.get("preset") or instance["model"])
@@ -232,47 +227,54 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
     """Place the model and return its instance, retrying while busy models hold the memory it needs."""
     while True:
         try:
-            capability = "vision" if conversation.has_images else "completion"
-            # `again` makes the keep-alive default to that of the model's previous instance.
-            request = rpc.place(model=model, evict=True, again=True, capability=capability, **host.command_metadata())
-            # "Unload when idle" is left out here, and set after the response instead.
-            if conversation.keep_alive_seconds not in {None, rpc.UNLOAD_WHEN_IDLE_SECONDS}:
-                request.params["keep_alive_seconds"] = conversation.keep_alive_seconds
-            item = call_place(client, request, host.console.info)["item"]
+            instance = _call_place_once(host, client, conversation, model)
         except (UsageError, NotFoundError) as error:
             raise _suggest_other_command(error, model) from None
         except InfeasibleError as rejection:
             busy_models = rejection.details.get("in_use")
-            if not isinstance(busy_models, list):
+            if not isinstance(busy_models, list):  # Busy models are not the cause, so waiting cannot help.
                 raise
-            names = ", ".join(map(str, cast("list[object]", busy_models)))
+            obstacle = "memory is in use by " + ", ".join(map(str, cast("list[object]", busy_models)))
             if conversation.remaining_seconds == 0:
-                message = (
-                    f"could not place {model} within {conversation.timeout_seconds:g} s: memory is in use by {names}"
-                )
+                message = f"could not place {model} within {conversation.timeout_seconds:g} s: {obstacle}"
                 raise WaitTimeoutError(message, "exo runners", *rejection.hints) from None
-            host.console.progress(f"waiting to place {model}: memory is in use by {names}")
-            remaining_seconds = conversation.remaining_seconds
-            if remaining_seconds is None:
-                time.sleep(PLACEMENT_RETRY_SECONDS)
-            else:
-                time.sleep(min(PLACEMENT_RETRY_SECONDS, remaining_seconds))
+            host.console.progress(f"waiting to place {model}: {obstacle}")
+            _sleep_before_retry(conversation.remaining_seconds)
         else:
             host.console.end_progress()
-            return item
+            return instance
+
+
+def _call_place_once(host: Host, client: Client, conversation: Conversation, model: str) -> rpc.Instance:
+    capability = "vision" if conversation.has_images else "completion"
+    # `again` makes the keep-alive default to that of the model's previous instance.
+    request = rpc.place(model=model, evict=True, again=True, capability=capability, **host.command_metadata())
+    # "Unload when idle" is left out here, and set after the response instead.
+    if conversation.keep_alive_seconds not in {None, rpc.UNLOAD_WHEN_IDLE_SECONDS}:
+        request.params["keep_alive_seconds"] = conversation.keep_alive_seconds
+    return call_place(client, request, host.console.info)["item"]
+
+
+def _sleep_before_retry(max_seconds: float | None) -> None:
+    time.sleep(PLACEMENT_RETRY_SECONDS if max_seconds is None else min(PLACEMENT_RETRY_SECONDS, max_seconds))
 
 
 def _suggest_other_command(error: ExoError, model: str | None) -> ExoError:
     """Return `error` with hints for a wrong `model`: a misspelling, a saved chat, or an embedding or image model."""
     if suggestions := cast("list[str]", error.details.get("suggestions")):
         error.hints = tuple(f"exo chat -m {quote(name)}" for name in suggestions)
-    if model and is_transcript(model):  # Ollama users expect /save to have created a model.
+    if not model:
+        return error
+    if is_transcript(model):  # Ollama users expect /save to have created a model.
         error.message = f"{model} is a saved conversation, not a model"
         error.hints = (Hint.advice(f"start a session with exo chat, and type /load {quote(model)}"),)
     capabilities = cast("list[str]", error.details.get("capabilities") or [])
-    for capability, command in (("embedding", "embed"), ("image", "image")):
-        if model and capability in capabilities and "completion" not in capabilities:
-            error.hints = (f"exo {command} -m {quote(model)} TEXT", *error.hints)
+    if "completion" in capabilities:
+        return error
+    if "embedding" in capabilities:
+        error.hints = (f"exo embed -m {quote(model)} TEXT", *error.hints)
+    if "image" in capabilities:
+        error.hints = (f"exo image -m {quote(model)} TEXT", *error.hints)
     return error
 
 
@@ -320,10 +322,7 @@ def stream_response(host: Host, client: Client, conversation: Conversation) -> s
 
 
 def _stream_response_once(host: Host, client: Client, conversation: Conversation) -> str:
-    """Send the chat request, print the response as it streams, and return its text.
-
-    An error's `details["begun"]` says whether part of the response was printed, which rules out a retry.
-    """
+    """Send the chat request, print the response as it streams, and return its text."""
     remaining_seconds = conversation.remaining_seconds
     stream = client.stream(
         rpc.chat(
@@ -346,21 +345,20 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
     try:
         result = consume_stream(stream, partial(_handle_event, host, writer, conversation))
     except ExoError as error:
-        error = _to_option_error(error, conversation)
-        error = _suggest_other_command(error, conversation.model)
-        if isinstance(error, WaitTimeoutError) and conversation.timeout_seconds is not None:
-            longer_timeout = 2 * conversation.timeout_seconds or 60  # Doubling would not help a timeout of 0.
-            error = WaitTimeoutError(
-                f"response timed out after {conversation.timeout_seconds:g} s (including model loading)",
-                f"exo chat --timeout {longer_timeout:g}",
-            )
-        error.details["begun"] = writer.has_output
-        raise error from None
+        user_error = _to_user_error(error, conversation)
+        user_error.details["begun"] = writer.has_output  # A partly printed response must not be retried.
+        raise user_error from None
     finally:
         host.console.end_progress()
         writer.end()
+    _finish_response(host, client, conversation, writer, result["item"])
+    return writer.text
 
-    generation = result["item"]
+
+def _finish_response(
+    host: Host, client: Client, conversation: Conversation, writer: AnswerWriter, generation: rpc.Generation
+) -> None:
+    """End the output, apply the keep-alive, and report any new warning, truncation and statistics."""
     writer.finish(generation)
     warning = generation["usage"].get("warning")
     if warning and warning != conversation.last_warning:
@@ -371,10 +369,9 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
     try:
         if generation.get("finish_reason") == "length":
             _report_truncation(host, generation, writer, conversation)
-    finally:
+    finally:  # Print the statistics even if the truncation raises an error.
         if conversation.stats:
             host.console.info(views.format_chat_stats(generation))
-    return writer.text
 
 
 def set_keep_alive(host: Host, client: Client, instance_id: str, seconds: int) -> None:
@@ -383,50 +380,57 @@ def set_keep_alive(host: Host, client: Client, instance_id: str, seconds: int) -
         client.call(rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=seconds, **host.command_metadata()))
 
 
+def _to_user_error(error: ExoError, conversation: Conversation) -> ExoError:
+    """Reword a node's error in terms of the options of `exo chat`, and add hints."""
+    error = _to_option_error(error, conversation)
+    error = _suggest_other_command(error, conversation.model)
+    if isinstance(error, WaitTimeoutError) and conversation.timeout_seconds is not None:
+        message = f"response timed out after {conversation.timeout_seconds:g} s (including model loading)"
+        longer_timeout = 2 * conversation.timeout_seconds or 60  # Doubling would not help a timeout of 0.
+        return WaitTimeoutError(message, f"exo chat --timeout {longer_timeout:g}")
+    return error
+
+
 def _to_option_error(error: ExoError, conversation: Conversation) -> ExoError:
-    """Rewrite a node's "FIELD: problem" validation error to name the command-line option. Return others as is."""
-    field, _, reason = error.message.partition(": ")
-    name = field.partition(".")[0]
-    is_chat_option = name in {"stop", *conversation.request_options}
-    if not isinstance(error, UsageError) or error.hints or not is_chat_option:
-        return error
-    return UsageError(f"--{name.replace('_', '-')}: {reason}", "exo chat --help", code=error.code)
+    """Rewrite a validation error such as "json_schema.type: ..." as "--json-schema: ...". Return others as is."""
+    field_path, _, reason = error.message.partition(": ")
+    option, _, _ = field_path.partition(".")
+    is_chat_option = option == "stop" or option in conversation.request_options
+    if is_chat_option and isinstance(error, UsageError) and not error.hints:
+        return UsageError(f"--{option.replace('_', '-')}: {reason}", "exo chat --help", code=error.code)
+    return error
 
 
 def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, conversation: Conversation) -> None:
-    """Print which token limit cut a response off, or raise BadStateError if that makes the response unusable.
-
-    It is unusable if it has no answer, or if JSON or a tool call may be incomplete.
-    """
-    usage = item["usage"]
-    options = conversation.request_options
-    tokens = usage.get("tokens", 0)
-    limit = "max_tokens"
-    hint = f"exo chat --max-tokens {max(4 * tokens, 1024)}"
-    if tokens == conversation.sampling.get("max_tokens"):
-        cause = "--max-tokens"
-    elif tokens == writer.metadata.get("max_tokens"):
-        cause = "the preset's max_tokens"
+    """Print which token limit cut a response off, or raise BadStateError if that makes the response unusable."""
+    tokens = item["usage"].get("tokens", 0)
+    reached_option_limit = tokens == conversation.sampling.get("max_tokens")
+    reached_preset_limit = tokens == writer.metadata.get("max_tokens")
+    if reached_option_limit or reached_preset_limit:
+        limit = "max_tokens"
+        cause = "--max-tokens" if reached_option_limit else "the preset's max_tokens"
+        hint = f"exo chat --max-tokens {max(4 * tokens, 1024)}"
     else:
         limit = "context"
         cause = "the context is full"
-        model = conversation.served_model or "MODEL"
-        context_tokens = usage.get("prompt_tokens", 0) + tokens
-        hint = f"exo place {quote(model)} --context {2 * context_tokens}"
+        context_tokens = item["usage"].get("prompt_tokens", 0) + tokens
+        hint = f"exo place {quote(conversation.served_model or 'MODEL')} --context {2 * context_tokens}"
     notice = f"stopped at {tokens} tokens ({cause})"
+    if problem := _explain_unusable_truncation(writer, conversation):
+        hints = [hint, "exo chat --no-think"] if writer.reasoning else [hint]
+        details: dict[str, object] = {"limit": limit, "tokens": tokens, "begun": True}
+        raise BadStateError(f"{problem}: {notice}", *hints, code="truncated", details=details)
+    host.console.info(notice)
 
+
+def _explain_unusable_truncation(writer: AnswerWriter, conversation: Conversation) -> str | None:
     if not writer.text and not writer.calls:
-        problem = "no answer"
-    elif "json_schema" in options:
-        problem = "incomplete JSON"
-    elif "tools" in options:  # A call that is cut off arrives as text.
-        problem = "a tool call may be incomplete"
-    else:
-        host.console.info(notice)
-        return
-    hints = [hint, "exo chat --no-think"] if writer.reasoning else [hint]
-    details: dict[str, object] = {"limit": limit, "tokens": tokens, "begun": True}
-    raise BadStateError(f"{problem}: {notice}", *hints, code="truncated", details=details)
+        return "no answer"
+    if "json_schema" in conversation.request_options:
+        return "incomplete JSON"
+    if "tools" in conversation.request_options:  # A call that is cut off arrives as text.
+        return "a tool call may be incomplete"
+    return None
 
 
 _MIN_PREFILL_PROGRESS_TOKENS = 256
@@ -443,8 +447,16 @@ def _show_prefill(host: Host, event: rpc.GenerationEvent) -> None:
         host.console.progress(line, completed=done - cached, total=total - cached)
 
 
+def _remember_model(host: Host, conversation: Conversation, served_model: str | None) -> None:
+    """Record which model responds, and save the user's name for it as the default for the next chat."""
+    conversation.served_model = served_model
+    name = conversation.requested_model
+    if not name or name.startswith("i-"):  # An instance ID (i-...) is useless after its deletion.
+        name = str(served_model)
+    save_last_model(host, name)
+
+
 def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, event: rpc.GenerationEvent) -> None:
-    """Show one event of a response stream. When the response starts, also remember its model for the next chat."""
     if event.get("type") in {"chunk", "reasoning", "call"}:
         writer.update_progress()
     match event.get("type"):
@@ -458,11 +470,7 @@ def _handle_event(host: Host, writer: AnswerWriter, conversation: Conversation, 
             if event.get("warning"):
                 host.console.info(views.format_model_warning(event))
             writer.metadata = event
-            conversation.served_model = event.get("model")
-            model = conversation.requested_model
-            if not model or model.startswith("i-"):  # An instance ID (i-...) is useless after its deletion.
-                model = str(event.get("model"))
-            save_last_model(host, model)
+            _remember_model(host, conversation, event.get("model"))
         case "prefill" if not writer.has_output:
             _show_prefill(host, event)
         case "chunk":

@@ -16,20 +16,23 @@ from exo_cli.ui.console import sanitize
 def run_compare(args: ReplayArgs) -> int:
     """Print each log's lag, divergence and unreported failures, or with --explain an entity's history."""
     skip_policy = SkipPolicy(args.skip_bad, skip_unknown=args.skip_unknown or not args.strict)
-    if args.explain is None:
-        result = compare_logs(args.paths, check=args.check, skip_policy=skip_policy)
-        fill_in_log_path(args, result["item"]["incidents"], result["item"]["authoritative_log"])
-        return args.print_report("LogComparison", result, lambda item: _print_comparison(args, item))
-    history_result, path = explain_across_logs(args.paths, args.explain, check=args.check, skip_policy=skip_policy)
-    fill_in_log_path(args, history_result["item"]["incidents"], path)
-    names = Names(history_result["item"]["hosts"])
+    if args.explain is not None:
+        return _explain_entity(args, args.explain, skip_policy)
+    result = compare_logs(args.paths, check=args.check, skip_policy=skip_policy)
+    fill_in_log_path(args, result["item"]["incidents"], result["item"]["authoritative_log"])
+    return args.print_report("LogComparison", result, print_text=lambda item: _print_comparison(args, item))
+
+
+def _explain_entity(args: ReplayArgs, entity: str, skip_policy: SkipPolicy) -> int:
+    result, log_path = explain_across_logs(args.paths, entity, check=args.check, skip_policy=skip_policy)
+    fill_in_log_path(args, result["item"]["incidents"], log_path)
+    names = Names(result["item"]["hosts"])
     return args.print_report(
-        "Replay", history_result, lambda item: print_history(args, names.substitute_prose(item["history"]))
+        "Replay", result, print_text=lambda item: print_history(args, names.substitute_prose(item["history"]))
     )
 
 
 def _print_comparison(args: ReplayArgs, item: LogComparison) -> None:
-    """Print a table of the logs, then their incidents, alignment and findings."""
     console = args.host.console
     names = Names(item["hosts"])
     # Hide the empty log that a node abandons when it first joins a cluster.

@@ -49,15 +49,9 @@ class RemoteConnection:
             raise UsageError(f"{error} (from {endpoint.source})", "exo node list") from None
         try:
             reply = self._round_trip(_NODE_INFO_REQUEST, CONNECT_TIMEOUT_SECONDS)
-        except AuthError:
-            self.close()
-            raise
         except ExoError as error:
             self.close()
-            # If the port is open but speaks another protocol, which the requester reports as a plain ConnectionError,
-            # it may be a node's events or data port. Then name the control port in the error.
-            is_port_open = not isinstance(error, UnavailableError) or type(error.__context__) is ConnectionError
-            control_address = _find_base_address(self._requester.address, secret) if is_port_open else None
+            control_address = _find_base_address(self._requester.address, secret) if _may_be_wrong_port(error) else None
             if control_address:
                 hint = f"exo node show --endpoint {quote(control_address)}"
                 raise UnavailableError(f"the node is listening at {control_address}, not at {endpoint}", hint) from None
@@ -88,41 +82,45 @@ class RemoteConnection:
 
     def _read_stream(self, stream_id: str, deadline: float | None) -> ResponseStream:
         """Long-poll a stream, yield its events and return its result. Leaving early cancels it on the node."""
-        n_frames_received = 0
-        finished = False
+        last_sequence = -1  # Frames are numbered from 0.
+        has_final_frame = False
         try:
             while True:
                 if deadline is not None and time.monotonic() > deadline:
                     raise unavailable_error(self._endpoint, "the node is not responding", "hung")
-                poll = messages.PollRequest(after={stream_id: n_frames_received - 1}, wait_seconds=LONG_POLL_SECONDS)
-                reply = self._poll_frames(poll)
-                if not isinstance(reply, messages.PollResponse) or stream_id in reply.unknown:
-                    raise unavailable_error(self._endpoint, "the node lost the stream", "lost")
-                for frame in reply.control.get(stream_id, ()):
-                    n_frames_received += 1
+                for frame in self._fetch_frames(stream_id, after=last_sequence):
+                    last_sequence += 1
                     if "event" in frame:
                         yield cast("JsonObject", frame["event"])
                         continue
-                    finished = True
+                    has_final_frame = True
                     if "error" in frame:
                         raise decode_error(cast("JsonObject", frame["error"]))
                     return cast("JsonObject", frame.get("result") or {})
         finally:
-            if not finished:
+            if not has_final_frame:
                 cancel = messages.ControlRequest(method="cancel", params={"stream_id": stream_id})
                 with suppress(ExoError):
                     self._round_trip(cancel, CONNECT_TIMEOUT_SECONDS)
 
+    def _fetch_frames(self, stream_id: str, after: int) -> tuple[dict[str, object], ...]:
+        reply = self._poll_frames(messages.PollRequest(after={stream_id: after}, wait_seconds=LONG_POLL_SECONDS))
+        if not isinstance(reply, messages.PollResponse) or stream_id in reply.unknown:
+            raise unavailable_error(self._endpoint, "the node lost the stream", "lost")
+        return reply.control.get(stream_id, ())
+
     def _poll_frames(self, poll: messages.PollRequest) -> messages.Message:
-        """Fetch the next frames. After a disconnect, reread the secret, which may have been rotated, and retry."""
-        deadline: float | None = None  # starts at the first failure, since a long poll may idle before that
+        """Send a poll. After a disconnect, reread the secret, which may have been rotated, and retry for a while."""
+        retry_deadline: float | None = None
         while True:
             try:
                 return self._round_trip(poll, LONG_POLL_SECONDS + IDLE_PROBE_SECONDS, data=True)
             except (AuthError, UnavailableError) as error:
-                if deadline is None:
-                    deadline = time.monotonic() + RECONNECT_TIMEOUT_SECONDS
-                if error.details.get("reason") == "hung" or time.monotonic() > deadline:
+                if error.details.get("reason") == "hung":  # The poll timed out, which is not a disconnect.
+                    raise
+                if retry_deadline is None:  # Count from the first failure, since a long poll may idle before that.
+                    retry_deadline = time.monotonic() + RECONNECT_TIMEOUT_SECONDS
+                if time.monotonic() > retry_deadline:
                     raise
             time.sleep(0.1)
             self._requester.close()
@@ -147,11 +145,19 @@ class RemoteConnection:
 
 
 def _encode_request(body: messages.Message) -> bytes:
-    return messages.encode_envelope(
-        messages.Envelope(
-            v=messages.CLIENT_PROTOCOL_VERSION, source=f"command-{os.getpid()}", version=__version__, body=body
-        )
-    )
+    source = f"command-{os.getpid()}"
+    envelope = messages.Envelope(v=messages.CLIENT_PROTOCOL_VERSION, source=source, version=__version__, body=body)
+    return messages.encode_envelope(envelope)
+
+
+def _may_be_wrong_port(error: ExoError) -> bool:
+    """Return whether a failed first request may have reached a node's events or data port, not its control port."""
+    if isinstance(error, AuthError):
+        return False
+    if isinstance(error, UnavailableError):
+        # A closed port causes a subclass of ConnectionError. An open one with another protocol causes the class itself.
+        return type(error.__context__) is ConnectionError
+    return True
 
 
 def _find_base_address(address: str, secret: Secret | None) -> str | None:

@@ -89,7 +89,6 @@ class Sidecar:
         self._db.execute("BEGIN")
 
     def close(self) -> None:
-        """Close the database connection."""
         self._db.close()
 
     def discard(self) -> None:
@@ -106,7 +105,6 @@ class Sidecar:
         return None if db_row is None else json.loads(db_row[0])
 
     def add_checkpoint(self, checkpoint: SeekPoint) -> None:
-        """Store a checkpoint with its state compressed."""
         start = checkpoint.start
         state = self._compress_json(checkpoint.state)
         path = os.fsencode(start.path)  # paths need not be valid UTF-8
@@ -127,12 +125,10 @@ class Sidecar:
         self._db.execute("INSERT INTO block VALUES (?, ?)", (first_record, self._compress_json(rows)))
 
     def add_postings(self, postings: dict[EntityKey, "array[int]"]) -> None:
-        """Store the record indexes that relate to each entity."""
         rows = ((entity_type, name, records.tobytes()) for (entity_type, name), records in postings.items())
         self._db.executemany("INSERT INTO posting VALUES (?, ?, ?)", rows)
 
     def finish(self) -> None:
-        """Index the postings by entity ID and type, and commit."""
         self._db.execute("CREATE INDEX of_name ON posting (name)")
         self._db.execute("CREATE INDEX of_sort ON posting (sort)")
         self._db.execute("COMMIT")
@@ -255,16 +251,18 @@ class _Indexer:
             return
         self.last_checkpoint_index = fold.state.index
         path = str(Path(entry.path).resolve())
-        start = ScanPosition(path, entry.offset + entry.size, entry.number, fold.state.index)
-        self.sidecar.add_checkpoint(
-            SeekPoint(start, self.latest_time, fold.checkpoint(), fold.state.dump(), fold.incidents)
-        )
+        line_end = ScanPosition(path, offset=entry.offset + entry.size, number=entry.number, record=fold.state.index)
+        checkpoint = SeekPoint(line_end, self.latest_time, fold.checkpoint(), fold.state.dump(), fold.incidents)
+        self.sidecar.add_checkpoint(checkpoint)
 
 
 def open_or_build_sidecar(source: LogSource, cache: Path) -> Sidecar | None:
     """Open a log's sidecar, building it if needed. Return None for small, changing or unindexable logs."""
     files = source.files
-    if source.is_upstream or not files or sum(path.stat().st_size for path in files) < MIN_INDEXED_BYTES:
+    if source.is_upstream or not files:
+        return None
+    log_bytes = sum(path.stat().st_size for path in files)
+    if log_bytes < MIN_INDEXED_BYTES:
         return None
     sidecar_path = get_sidecar_path(cache, files)
     fingerprint = fingerprint_files(files)
@@ -274,19 +272,27 @@ def open_or_build_sidecar(source: LogSource, cache: Path) -> Sidecar | None:
         return None
     try:
         cache.mkdir(parents=True, exist_ok=True)
-        temp_path = sidecar_path.with_suffix(f".{os.getpid()}.tmp")
-        try:
-            if not _build_sidecar(source, temp_path, fingerprint):
-                return None
-            if fingerprint_files(files) != fingerprint:
-                return None  # The log changed while it was indexed.
-            temp_path.replace(sidecar_path)
-        finally:
-            temp_path.unlink(missing_ok=True)
+        is_built = _build_atomically(source, files, sidecar_path, fingerprint)
     except (OSError, sqlite3.Error, OverflowError, BadDataError, NotFoundError, BadLineError):
         return None  # the cache is full or unwritable, or the log is partly unreadable
+    if not is_built:
+        return None
     prune_sidecars(cache)
     return _open_if_current(sidecar_path, fingerprint)
+
+
+def _build_atomically(source: LogSource, files: list[Path], sidecar_path: Path, fingerprint: str) -> bool:
+    """Build a sidecar in a temporary file and rename it. Return False if that fails or the log changes meanwhile."""
+    temp_path = sidecar_path.with_suffix(f".{os.getpid()}.tmp")
+    try:
+        if not _build_sidecar(source, temp_path, fingerprint):
+            return False
+        if fingerprint_files(files) != fingerprint:
+            return False
+        temp_path.replace(sidecar_path)
+        return True
+    finally:
+        temp_path.unlink(missing_ok=True)
 
 
 def locate_checkpoint(source: LogSource, checkpoint: SeekPoint) -> ScanPosition:
@@ -343,20 +349,21 @@ def _index_log(source: LogSource, sidecar: Sidecar) -> None:
     """Replay a log into a sidecar, with checkpoints at its start, at intervals, before each footer and at its end."""
     fold = LogFold()
     indexer = _Indexer(sidecar)
-    previous_entry = None
     fold.add_observer(indexer.observe)
+    last_fed = None
     for entry in source.iter_lines(SkipPolicy()):
-        if type(entry) is not ScannedLine:
+        if type(entry) is not ScannedLine:  # The fold takes only lines that were parsed.
             continue
-        if previous_entry is not None and isinstance(entry.line, SegmentFooter):
+        if last_fed is not None and isinstance(entry.line, SegmentFooter):
             # Checkpoint before the footer: a replay that stops at the last record must not see the footer's hash check.
-            indexer.save_checkpoint(fold, previous_entry)
+            indexer.save_checkpoint(fold, last_fed)
         fold.feed(entry.line, entry.size)
-        is_checkpoint_due = isinstance(entry.line, Record) and entry.line.index % CHECKPOINT_INTERVAL == 0
-        if previous_entry is None or is_checkpoint_due:
+        is_first_line = last_fed is None
+        is_at_interval = isinstance(entry.line, Record) and entry.line.index % CHECKPOINT_INTERVAL == 0
+        if is_first_line or is_at_interval:
             indexer.save_checkpoint(fold, entry)
-        previous_entry = entry
-    if previous_entry is not None:
-        indexer.save_checkpoint(fold, previous_entry)
+        last_fed = entry
+    if last_fed is not None:  # the end of the log
+        indexer.save_checkpoint(fold, last_fed)
     indexer.flush_rows()
     indexer.flush_postings()

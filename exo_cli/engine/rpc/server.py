@@ -85,22 +85,28 @@ async def invoke_method(method: RpcMethod, params: JsonObject, emit: rpc.Emit[Js
     try:
         limits.check_structure(params)
         return {"result": await method(params, emit)}
-    except ExoError as error:
-        return {"error": error_frame(error)}
     except ClientGoneError:
         raise
-    except ValidationError as error:
+    except Exception as error:
+        return {"error": error_frame(_to_exo_error(error))}
+
+
+def _to_exo_error(error: Exception) -> ExoError:
+    """Convert a method's exception for the client. Those that bad params typically cause count as usage errors."""
+    if isinstance(error, ExoError):
+        return error
+    if isinstance(error, ValidationError):
         first_error = error.errors(include_url=False)[0]
         field_path = ".".join(str(part) for part in first_error["loc"])
-        return {"error": error_frame(UsageError(f"{field_path}: {first_error['msg'].lower()}"))}
-    except (ValueError, KeyError, TypeError, OverflowError) as error:
-        reason = next(iter(str(error).splitlines()), type(error).__name__)
-        return {"error": error_frame(UsageError(f"invalid request: {reason}"))}
-    except Exception as error:
-        if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
-            return {"error": error_frame(UsageError("a name or path in the request is too long", "exo models"))}
-        _LOG.exception("a control method failed")
-        return {"error": error_frame(InternalError(f"{type(error).__name__}: {error}", "exo node logs"))}
+        return UsageError(f"{field_path}: {first_error['msg'].lower()}")
+    if isinstance(error, ValueError | KeyError | TypeError | OverflowError):
+        lines = str(error).splitlines()
+        reason = lines[0] if lines else type(error).__name__
+        return UsageError(f"invalid request: {reason}")
+    if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
+        return UsageError("a name or path in the request is too long", "exo models")
+    _LOG.exception("a control method failed")
+    return InternalError(f"{type(error).__name__}: {error}", "exo node logs")
 
 
 class ControlServer:
@@ -143,22 +149,23 @@ class ControlServer:
         return trio.SocketListener(listener)
 
     async def _accept_until_removed(self, listener: trio.SocketListener, clients: trio.Nursery) -> trio.SocketListener:
-        """Accept clients until the socket file disappears, then create it again and return the new listener.
-
-        A temp-file cleaner or a logout may empty the file's directory.
-        """
+        """Accept clients until the socket file disappears, then create it again and return the new listener."""
         async with trio.open_nursery() as nursery:
+            # Connections run in `clients`, so they outlive this listener.
             nursery.start_soon(partial(trio.serve_listeners, self._serve_client, [listener], handler_nursery=clients))
-            while True:
-                await trio.sleep(_SOCKET_CHECK_SECONDS)
-                with contextlib.suppress(OSError, ExoError):
-                    if not self.path.exists():
-                        ensure_private_dir(self.path.parent)
-                        listener = await self._listen()
-                        break
+            new_listener = await self._listen_after_removal()
             nursery.cancel_scope.cancel()
         _LOG.warning("%s was removed, and has been created again", self.path)
-        return listener
+        return new_listener
+
+    async def _listen_after_removal(self) -> trio.SocketListener:
+        """Wait until the socket file is gone, as after a temp-file cleanup or a logout, and then listen again."""
+        while True:
+            await trio.sleep(_SOCKET_CHECK_SECONDS)
+            with contextlib.suppress(OSError, ExoError):  # Retry at the next check.
+                if not self.path.exists():
+                    ensure_private_dir(self.path.parent)
+                    return await self._listen()
 
     async def _serve_client(self, stream: trio.SocketStream) -> None:
         self.connections += 1
@@ -190,24 +197,23 @@ class _Connection:
         """Send the hello frame, then dispatch requests until the client disconnects."""
         await self._send({"hello": hello})
         async with trio.open_nursery() as nursery:
-            buffer = bytearray()
+            partial_line = bytearray()
             while chunk := await self._stream.receive_some(65536):
-                *line_ends, rest = chunk.split(b"\n")
-                for line_end in line_ends:
-                    self._dispatch_line(bytes(buffer) + line_end, nursery)
-                    buffer.clear()
-                # Discard the rest of an oversized line, so that the client can finish sending and read the error.
-                if len(buffer) <= LINE_LIMIT_BYTES:
-                    buffer += rest
-                elif not _LEADING_ID.match(buffer):  # Without a request ID, no error can be sent.
-                    break
+                *terminated_pieces, unterminated_piece = chunk.split(b"\n")
+                for piece in terminated_pieces:
+                    self._dispatch_line(bytes(partial_line) + piece, nursery)
+                    partial_line.clear()
+                if len(partial_line) <= LINE_LIMIT_BYTES:
+                    partial_line += unterminated_piece
+                    continue
+                # The line is too long. Read and drop its rest, so that the client can finish sending and get the error.
+                if not _LEADING_ID.match(partial_line):
+                    break  # Without a request ID, no error can be sent.
             nursery.cancel_scope.cancel()
 
     def _dispatch_line(self, line: bytes, nursery: trio.Nursery) -> None:
-        """Start or cancel the request on one line.
-
-        A line that exceeds a limit is rejected. A malformed one closes the connection, by cancelling `nursery`.
-        """
+        """Parse a line and dispatch it. If it exceeds a limit, reject it. If it is malformed, close the connection."""
+        close_connection = nursery.cancel_scope.cancel
         if len(line) > LINE_LIMIT_BYTES:
             self._reject(line, limits.TOO_LARGE, nursery)
             return
@@ -217,22 +223,24 @@ class _Connection:
             if SURROGATE_ESCAPE.search(text):
                 frame = replace_lone_surrogates(frame)
         except (json.JSONDecodeError, UnicodeDecodeError):
-            nursery.cancel_scope.cancel()
-            return
-        except (ValueError, RecursionError) as error:
-            violation = limits.TOO_DEEP if isinstance(error, RecursionError) else limits.TOO_MANY_DIGITS
-            self._reject(line, violation, nursery)
-            return
-        if not isinstance(frame, dict):
-            nursery.cancel_scope.cancel()
-            return
-        request_id = frame.get("id")
-        if not isinstance(request_id, int):
-            nursery.cancel_scope.cancel()
-        elif frame.get("cancel") is True:
-            if (scope := self._cancel_scopes.get(request_id)) is not None:
-                scope.cancel()
-        elif request_id not in self._cancel_scopes:
+            close_connection()
+        except RecursionError:
+            self._reject(line, limits.TOO_DEEP, nursery)
+        except ValueError:  # Python refuses to parse a very long integer.
+            self._reject(line, limits.TOO_MANY_DIGITS, nursery)
+        else:
+            if isinstance(frame, dict) and isinstance(frame.get("id"), int):
+                self._dispatch_frame(frame["id"], frame, nursery)
+            else:
+                close_connection()
+
+    def _dispatch_frame(self, request_id: int, frame: JsonObject, nursery: trio.Nursery) -> None:
+        """Start or cancel a request. A second request with the ID of a running one is ignored."""
+        running_scope = self._cancel_scopes.get(request_id)
+        if frame.get("cancel") is True:
+            if running_scope is not None:
+                running_scope.cancel()
+        elif running_scope is None:
             # Register before the task starts: the same chunk may contain its cancellation.
             scope = self._cancel_scopes[request_id] = trio.CancelScope()
             nursery.start_soon(self._handle_request, request_id, frame, scope)
@@ -290,7 +298,6 @@ class _Connection:
                 raise ClientGoneError("the client stopped reading")
 
     def _write_nowait(self) -> None:
-        """Write as many buffered bytes as the socket accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
             n_written = os.write(self._stream.socket.fileno(), self._send_buffer)
             del self._send_buffer[:n_written]
@@ -349,18 +356,20 @@ class RpcRelay:
             return ErrorResponse(code="auth", reason=reason, hint=hint, exit_code=ExitCode.AUTH)
         method = self._methods.get(control.method)
         if method is None:
-            return ErrorResponse(
-                code="usage", reason=f"this node does not support the method {control.method!a}", exit_code=2
-            )
-        if control.method not in _STREAMING_METHODS:
-            final_frame = await invoke_method(method, control.params, discard_event)
-            if "result" in final_frame:
-                return ControlResponse(result=final_frame["result"])
-            return _to_rejection(final_frame["error"])
+            reason = f"this node does not support the method {control.method!a}"
+            return ErrorResponse(code="usage", reason=reason, exit_code=ExitCode.USAGE)
+        if control.method in _STREAMING_METHODS:
+            return ControlResponse(stream_id=self._start_stream(method, control.params))
+        final_frame = await invoke_method(method, control.params, discard_event)
+        if "result" in final_frame:
+            return ControlResponse(result=final_frame["result"])
+        return _to_rejection(final_frame["error"])
+
+    def _start_stream(self, method: RpcMethod, params: JsonObject) -> str:
         stream_id = random_id("s")
         stream = self._streams[stream_id] = _RelayedStream(trio.CancelScope())
-        self._nursery.start_soon(self._run_stream, stream_id, stream, method, control.params)
-        return ControlResponse(stream_id=stream_id)
+        self._nursery.start_soon(self._run_stream, stream_id, stream, method, params)
+        return stream_id
 
     async def _run_stream(self, stream_id: str, stream: _RelayedStream, method: RpcMethod, params: JsonObject) -> None:
         """Run a streaming method and buffer its frames. While the buffer is full, the method waits for a poll."""
@@ -368,18 +377,19 @@ class RpcRelay:
         async def emit(event: JsonObject) -> None:
             capacity = MAX_BUFFERED_IMAGES if event.get("type") == "image" else MAX_BUFFERED_FRAMES
             while len(stream.frames) >= capacity:
-                stream.drained = trio.Event()
+                stream.drained = trio.Event()  # The next poll sets it.
                 await stream.drained.wait()
             stream.frames.append({"event": event})
             stream.notify()
 
         try:
             with stream.scope:
-                stream.frames.append(await invoke_method(method, params, emit))
+                final_frame = await invoke_method(method, params, emit)
+                stream.frames.append(final_frame)
         finally:
             stream.is_finished = True
             stream.notify()
-            if stream.scope.cancelled_caught:
+            if stream.scope.cancelled_caught:  # Any other stream stays, so that the client can poll its last frames.
                 self._streams.pop(stream_id, None)
 
     def has_stream(self, stream_id: str) -> bool:
@@ -399,7 +409,6 @@ class RpcRelay:
         return tuple(stream.frames)
 
     def expire_idle_streams(self) -> None:
-        """Cancel streams that were not polled recently, and remove them once finished."""
         for stream_id, stream in list(self._streams.items()):
             if trio.current_time() - stream.polled_at > CLIENT_STALL_SECONDS:
                 stream.scope.cancel()

@@ -48,18 +48,20 @@ class CatalogEntry:
 
     @cached_property
     def gguf_card(self) -> "ModelCard | None":
-        """An estimate of the GGUF model's card, or None without one. Any vision tower counts as its projector file."""
+        """An estimate of the GGUF model's card, derived from the MLX model's, or None without a GGUF model."""
         from exo_cli.engine.core.cards import card_from_config
         from exo_cli.engine.core.models.gguf_estimate import estimate_gguf_card
 
         if self.gguf is None:
             return None
+        # GGUF keeps a vision tower in a separate projector file, so estimate the text model and then add vision back.
         projector_bytes = self.extra_bytes if self.card.supports("vision") else 0
-        text_card = card_from_config(self.repository, self.config, self.storage_bytes - projector_bytes)
-        card = estimate_gguf_card(text_card, self.gguf, self.routed_fraction)
+        mlx_text_card = card_from_config(self.repository, self.config, self.storage_bytes - projector_bytes)
+        gguf_text_card = estimate_gguf_card(mlx_text_card, self.gguf, self.routed_fraction)
         if not projector_bytes:
-            return card
-        return card.model_copy(update={"projector_bytes": projector_bytes, "capabilities": self.card.capabilities})
+            return gguf_text_card
+        vision_fields = {"projector_bytes": projector_bytes, "capabilities": self.card.capabilities}
+        return gguf_text_card.model_copy(update=vision_fields)
 
     @property
     def routed_fraction(self) -> float:
@@ -104,8 +106,9 @@ def list_model_ids(name: str) -> tuple[str, ...]:
 def resolve_short_name(name: str) -> str:
     """Expand a short name or hub URL to its MLX repository's ID, keeping any revision. Other names are unchanged."""
     short, at, revision = name.partition("@")
-    # NAME@local-DIGEST is a copy of a peer's local model, even if the catalog has NAME too.
-    entry = None if revision.startswith("local-") else load_catalog().get(short)
+    if revision.startswith("local-"):  # This is a copy of a peer's local model, even if the catalog has its name too.
+        return normalize_hub_name(name)
+    entry = load_catalog().get(short)
     return f"{entry.repository}{at}{revision}" if entry else normalize_hub_name(name)
 
 

@@ -17,22 +17,24 @@ _LOG = logging.getLogger(__name__)
 def find_projector(model_path: Path) -> Path | None:
     """Return the image projector (`mmproj` file) of the GGUF model whose first part is `model_path`, or None.
 
-    Look in exo's manifest, then in Ollama's manifests, then among nearby files. Pass the path that the store gave,
-    without resolving symlinks. Load the projector only if the instance's card has `projector_bytes`: otherwise no
-    memory is reserved for it.
+    Pass the path that the store gave, without resolving symlinks. Load the projector only if the instance's card has
+    `projector_bytes`: otherwise no memory is reserved for it.
     """
     with suppress(OSError):
         manifest = read_manifest(model_path.parent)
-        if manifest and manifest.gguf_file == model_path.name and manifest.projector_file:
+        if manifest and manifest.gguf_file == model_path.name and manifest.projector_file:  # exo's own download
             file = model_path.parent / manifest.projector_file
             return file if file.is_file() else None
         if blob := find_ollama_projector(model_path):
-            projector_header = _read_header(blob)
-            model_header = _read_header(model_path)
-            is_compatible = projector_header and model_header and projects_into(projector_header, model_header)
-            return blob if is_compatible else None
+            return blob if _is_compatible(blob, model_path) else None
         return _find_nearby_projector(model_path)
     return None
+
+
+def _is_compatible(projector_path: Path, model_path: Path) -> bool:
+    projector_header = _read_header(projector_path)
+    model_header = _read_header(model_path)
+    return bool(projector_header and model_header and projects_into(projector_header, model_header))
 
 
 def _find_nearby_projector(model_path: Path) -> Path | None:

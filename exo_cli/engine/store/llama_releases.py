@@ -166,15 +166,16 @@ class ReleaseSource:
         if not asset.sha256:
             raise BadDataError(f"the release {self.tag} gives no SHA-256 for {asset.name}", _OFFLINE_HINT)
         retrier = self._create_retrier(f"cannot download {asset.name}")
-        peak_bytes = 0
-        with (folder / asset.name).open("wb") as file:
+        path = folder / asset.name
+        peak_bytes = 0  # A server may restart the file, so only a new peak counts as progress.
+        with path.open("wb") as file:
             while file.tell() < asset.size_bytes:
                 try:
                     self._download_remainder(asset, file, on_progress)
                 except TransientError as error:
                     retrier.back_off(error, made_progress=file.tell() > peak_bytes)
                     peak_bytes = max(peak_bytes, file.tell())
-        verify_asset(_hash_file(folder / asset.name), [asset])
+        verify_asset(actual=_hash_file(path), published=[asset])
 
     def _download_remainder(self, asset: Asset, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
         """Append the rest of an asset to `file`, or rewrite the file if the server ignores the range."""
@@ -244,7 +245,6 @@ def _get(url: str, offset: int = 0) -> Iterator[httpx2.Response]:
 
 
 def _check_status(url: str, response: httpx2.Response) -> None:
-    """Raise TransientError for a server error, and ExoError for any other unsuccessful response."""
     reason = f"{url} returned HTTP {response.status_code}"
     if response.status_code == httpx2.codes.NOT_FOUND:
         raise NotFoundError(f"{url} does not exist", Hint("exo engine install --help", "check --release and --mirror"))

@@ -83,7 +83,7 @@ class ModelChecker:
     def _marker_path(self, card: ModelCard, folder: Path | None) -> Path:
         """Return the path of a model's marker. Its name hashes the model's identity and the installed versions."""
         model_identity: list[object] = [card.model_id, card.revision, _needs_split_report(card)]
-        if folder and not card.revision:
+        if folder and not card.revision:  # Without a commit or digest, only the files' metadata shows a change.
             model_identity += [(str(file), *identity) for file, identity in identify_folder(folder).items()]
         key = ascii([__version__, install_fingerprint(), model_identity])
         return self._cache / hashlib.sha256(key.encode()).hexdigest()
@@ -91,23 +91,27 @@ class ModelChecker:
     async def _run(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
         """Run a check and wake its waiters. Write `marker` if it passes, or store the error if the model is refused."""
         try:
-            with tempfile.NamedTemporaryFile(prefix="exo-") as report_file:
-                flags = (SPLIT_REPORT_FLAG, report_file.name) if _needs_split_report(card) else ()
-                if folder:
-                    has_passed = await self._build(card, folder, *flags)
-                else:
-                    has_passed = await self._build_from_hub(card, *flags)
-                if has_passed:
-                    await trio.Path(self._cache).mkdir(parents=True, exist_ok=True)
-                    await trio.to_thread.run_sync(atomic_write, marker, report_file.read())
+            await self._build_and_mark(card, folder, marker)
         except Exception as error:  # An exception in a system task would stop the node.
             if isinstance(error, ExoError) and error.code in {"bad_model", "unsupported_model"}:
                 file_problem = await trio.to_thread.run_sync(diagnose_folder, folder) if folder else None
                 self._running[marker].error = file_problem or _build_refusal(card, folder, error)
-            else:
+            else:  # The check is inconclusive, so the actual load will decide.
                 _LOG.info("cannot check %s: %s", card.model_id, error)
         finally:
             self._running.pop(marker).done.set()
+
+    async def _build_and_mark(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
+        """Build a model. If it passes, write `marker` with its split report, which is empty if none is needed."""
+        with tempfile.NamedTemporaryFile(prefix="exo-") as report_file:
+            flags = (SPLIT_REPORT_FLAG, report_file.name) if _needs_split_report(card) else ()
+            if folder:
+                has_passed = await self._build(card, folder, *flags)
+            else:
+                has_passed = await self._build_from_hub(card, *flags)
+            if has_passed:
+                await trio.Path(self._cache).mkdir(parents=True, exist_ok=True)
+                await trio.to_thread.run_sync(atomic_write, marker, report_file.read())
 
     async def _build_from_hub(self, card: ModelCard, *flags: str) -> bool:
         """Download a model's skeleton into a temporary directory and check it. Return whether it passed."""

@@ -47,7 +47,6 @@ class TransferSource:
 
     @property
     def manifest_json(self) -> dict[str, object]:
-        """The manifest in wire format."""
         return asdict(self.manifest)
 
     def available_bytes(self) -> dict[str, int]:
@@ -62,8 +61,9 @@ class TransferSource:
         if start >= end:
             return b""
         try:
-            with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as source:
-                if not self._may_serve(file, os.fstat(source.fileno())):
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)  # Refuse a symlink; do not hang on a FIFO.
+            with os.fdopen(fd, "rb", buffering=0) as source:
+                if not self._may_serve(file, os.fstat(fd)):
                     return b""
                 source.seek(start)
                 return source.read(min(TRANSFER_CHUNK_BYTES, end - start))
@@ -86,8 +86,7 @@ class TransferSource:
 class ExternalSource(TransferSource):
     """A reader for a complete model that exo did not download. It serves a file only while that is unchanged.
 
-    A symlink is served only if it is a weight file (whose format was checked), or leads to a Hugging Face blob or to
-    a file of the same name. A cloned repository therefore cannot expose a private file as its `merges.txt`.
+    Symlinks are restricted, so that a cloned repository cannot expose a private file as its `merges.txt`.
     """
 
     def __init__(self, folder: Path, manifest: Manifest, files: Mapping[str, Path]) -> None:
@@ -96,7 +95,11 @@ class ExternalSource(TransferSource):
         self._targets = dict[str, Path]()
         for name, file in files.items():
             target = file.resolve()
-            has_safe_target = is_weight_file(name) or blob_checksum(file) or target.as_posix().endswith(f"/{name}")
+            has_safe_target = (
+                is_weight_file(name)  # Its format was checked.
+                or blob_checksum(file)  # It links to a blob in the Hugging Face cache.
+                or target.as_posix().endswith(f"/{name}")  # It is no link, or links to a file of the same name.
+            )
             if has_safe_target and not is_code_file(name):
                 self._targets[name] = target
         self._identities = {name: identify_file(target) for name, target in self._targets.items()}
@@ -138,28 +141,22 @@ class TransferSink:
         with ExitStack() as cleanup:
             cleanup.enter_context(lock_model_folder(folder))
             cleanup.callback(self._close_files)
-
-            # Write the manifest. When resuming the same commit, keep the checksums that are already recorded.
-            previous = read_manifest(folder)
-            if previous is None or previous.commit != full_manifest.commit:
-                prepare_download(full_manifest, folder, _check_cancelled)
-            else:
-                adopt_checksums(full_manifest, previous, previous.files).write(folder)
+            _write_manifest(folder, full_manifest)
             if seed is not None:
                 seed(folder, manifest)
-
             self.offsets = resume_offsets(folder, manifest)
             _require_free_space(folder, manifest.total_bytes - sum(self.offsets.values()))
             self._finish_complete_files()
-            self._cleanup = cleanup.pop_all()
+            self._cleanup = cleanup.pop_all()  # Nothing failed, so keep the lock until `close`.
 
     def _finish_complete_files(self) -> None:
         """Verify and rename the files that need no more data: full partial files and empty files."""
         for file, size in self._manifest.files.items():
-            awaits_rename = self.offsets[file] == size and file_size(self._folder / file) != size
+            is_received = self.offsets[file] == size
+            awaits_rename = is_received and file_size(self._folder / file) != size
             if awaits_rename or size == 0:
                 self.open(file)
-                self.append(file, b"")
+                self.append(file, b"")  # This adds nothing, but finishes a file that has reached its size.
 
     def close(self) -> None:
         """Close the files and release the lock, keeping partial data."""
@@ -180,15 +177,26 @@ class TransferSink:
         partial = self._partials[file]
         partial.write(chunk)
         self.offsets[file] = partial.offset
-        is_fsync_due = partial.offset % _FSYNC_INTERVAL_BYTES < len(chunk)
-        if is_fsync_due:
+        bytes_past_fsync_boundary = partial.offset % _FSYNC_INTERVAL_BYTES
+        if bytes_past_fsync_boundary < len(chunk):  # This chunk crossed the boundary.
             partial.flush()
         if partial.offset < partial.size:
             return True
-        with closing(self._partials.pop(file)):
+        del self._partials[file]
+        with closing(partial):
             is_valid = partial.finish()
         self.offsets[file] = partial.size if is_valid else 0
         return is_valid
+
+
+def _write_manifest(folder: Path, manifest: Manifest) -> None:
+    """Write a download's manifest. Keep the recorded checksums of the same commit, or else delete mismatched files."""
+    previous = read_manifest(folder)
+    if previous is not None and previous.commit == manifest.commit:
+        merged = adopt_checksums(manifest, previous, previous.files)
+        merged.write(folder)
+    else:
+        prepare_download(manifest, folder, _check_cancelled)
 
 
 def _require_free_space(folder: Path, needed_bytes: int) -> None:

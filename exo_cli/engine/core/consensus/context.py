@@ -58,8 +58,7 @@ class ReplicaContext:
         self.membership = FailureDetector()
         self.conditions = ConditionTracker(node_id, facts.name, self.membership)
         member_addresses = [node.facts.addresses[0] for node in state.nodes.values() if node.facts.addresses]
-        own_addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
-        previous_address = own_addresses[0] if own_addresses and own_addresses[0] not in seeds else ""
+        previous_address = _find_previous_address(state, node_id, seeds)
         self.follower = Follower(address, facts, [*seeds, *member_addresses], state.index + 1, previous_address)
         self.scheduler = scheduler
         self.reconciler = Reconciler(node_id, scheduler.must_unload)
@@ -87,8 +86,11 @@ class ReplicaContext:
     @property
     def can_bootstrap(self) -> bool:
         """Whether this node may start a term without an election: it has no cluster, or is the only member."""
-        is_alone = self.state.master in {"", self.node_id} and self.state.is_sole_member(self.node_id)
-        return is_alone and self.follower.link.cluster_id in {"", self.state.cluster_id}
+        has_other_master = self.state.master not in {"", self.node_id}
+        is_joining_other_cluster = self.follower.link.cluster_id not in {"", self.state.cluster_id}
+        if has_other_master or is_joining_other_cluster:
+            return False
+        return self.state.is_sole_member(self.node_id)
 
     @property
     def is_member(self) -> bool:
@@ -159,7 +161,6 @@ class ReplicaContext:
                 self.reconciler.settle_report(command, self.state)
 
     def propose(self, events: Iterable[Event], by: By, now: Now, effects: Effects) -> list[Record]:
-        """Assign log indexes to events, apply them to the tentative state and request their append."""
         records = self.log.propose(events, by, now.at)
         for record in records:
             apply(self.tentative, record)
@@ -185,3 +186,9 @@ class ReplicaContext:
 
     def reply(self, reply_to: object, message: Message, effects: Effects) -> None:
         effects.messages.append(SendResponse(reply_to, message))
+
+
+def _find_previous_address(state: State, node_id: str, seeds: Sequence[str]) -> str:
+    """Return the node's address in its last run, or "". A seed does not count, so that errors there are reported."""
+    addresses = state.nodes[node_id].facts.addresses if node_id in state.nodes else ()
+    return addresses[0] if addresses and addresses[0] not in seeds else ""

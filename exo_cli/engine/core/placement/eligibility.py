@@ -60,11 +60,12 @@ def format_cordoned(node_ids: list[str]) -> str:
 
 def find_replacement(state: State, instance_id: str) -> Instance | None:
     """Return the instance placed to replace `instance_id`, if any."""
-    replaced_placement_id = None
+    replaced_placement_id = None  # This is set once the loop has passed `instance_id`.
     for instance in state.instances.values():  # In order of creation.
-        # A replacement can itself be replaced and deleted first, so any later replacement in the placement counts.
-        is_later_replacement = instance.replaces and instance.placement_id == replaced_placement_id
-        if instance.replaces == instance_id or is_later_replacement:
+        if instance.replaces == instance_id:
+            return instance
+        # The direct replacement may itself be replaced and deleted, so any later one in the same placement counts.
+        if instance.replaces and instance.placement_id == replaced_placement_id:
             return instance
         if instance.instance_id == instance_id:
             replaced_placement_id = instance.placement_id

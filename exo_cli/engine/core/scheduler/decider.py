@@ -84,7 +84,7 @@ def decide_promote(state: State, command: PromoteNode) -> Decision:
     if node is None:
         return Rejection("not_found", f"node {command.node_id!a} not found", "exo node list", ExitCode.NOT_FOUND)
     next_master = state.successor or state.master
-    if command.node_id in (next_master, ""):
+    if command.node_id == next_master:
         return ()
     if node.facts.votes is False:
         option = "--client" if node.facts.is_client else "--no-vote"
@@ -99,7 +99,9 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
     `busy` lists the instances whose nodes report running requests, which may not be in the log yet.
     """
     decision = _dispatch(state, command, command_id, busy)
-    if isinstance(decision, Rejection) or (isinstance(command, PlaceInstance) and command.force):
+    if isinstance(decision, Rejection):
+        return decision
+    if isinstance(command, PlaceInstance) and command.force:  # --force permits overcommitting memory.
         return decision
     return _check_reservations(state, decision) or decision
 
@@ -108,18 +110,18 @@ def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | No
     """Return a rejection if an instance that the events create would overcommit memory, however it was planned."""
     created = [event.instance for event in events if isinstance(event, InstanceCreated)]
     for instance in created:
-        if instance.placement is not None and instance.placement.force:
+        if instance.placement is not None and instance.placement.force:  # --force permits overcommitting memory.
             continue
         deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
-        for overcommitment in find_overcommitments(without_instances(state, deleted), instance):
-            # A resumed instance is still loaded, so it lacks memory only where another instance has reserved some.
-            if not instance.is_resumed or overcommitment.reserved_bytes:
-                return reject_overcommitment(instance, overcommitment, "exo node list")
+        state_after_deletions = without_instances(state, deleted)
+        for overcommitment in find_overcommitments(state_after_deletions, instance):
+            if instance.is_resumed and not overcommitment.reserved_bytes:
+                continue  # It is still loaded, and no other instance has reserved memory in this pool.
+            return reject_overcommitment(instance, overcommitment, "exo node list")
     return None
 
 
 def _dispatch(state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:  # noqa: C901
-    """Pass a command to the handler for its type."""
     match command:
         case PlaceInstance():
             return instances.decide_place(state, command, command_id, busy)
@@ -196,16 +198,19 @@ def _shut_down_node_runners(state: State, node_id: str) -> list[Event]:
 
 def _decide_node_report(state: State, report: ReportNode) -> Decision:
     """Log that a node joined, restarted or changed its facts. Reject a report from an earlier incarnation."""
-    current = state.nodes.get(report.node_id)
-    if current is not None and current.incarnation > report.incarnation:
-        return Rejection(
-            "stale", f"node {report.node_id} has already joined with a newer incarnation", None, ExitCode.CONFLICT
-        )
-    if current is not None and current.incarnation == report.incarnation:
-        if not is_significant_change(current.facts, report.facts):
-            return ()
-        gathered = NodeGatheredInfo(node_id=report.node_id, facts=report.facts)
-        return (*link_tracker.stale_edge_events(state, report), gathered)
+    logged = state.nodes.get(report.node_id)
+    if logged is None or report.incarnation > logged.incarnation:
+        return _join_node(state, report)
+    if report.incarnation < logged.incarnation:
+        reason = f"node {report.node_id} has already joined with a newer incarnation"
+        return Rejection("stale", reason, None, ExitCode.CONFLICT)
+    if not is_significant_change(logged.facts, report.facts):
+        return ()
+    gathered = NodeGatheredInfo(node_id=report.node_id, facts=report.facts)
+    return (*link_tracker.stale_edge_events(state, report), gathered)
+
+
+def _join_node(state: State, report: ReportNode) -> Decision:
     joined = NodeJoined(node_id=report.node_id, facts=report.facts, incarnation=report.incarnation)
     # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
     return (
@@ -219,51 +224,55 @@ def _decide_node_report(state: State, report: ReportNode) -> Decision:
 def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
     """Remove a node: fail its tasks, shut down its runners, and pause or delete the instances that use it."""
     if report.node_id not in state.nodes:
-        if report.reason == "retired":
+        if report.reason == "retired":  # The node was lost earlier. Log that it will not return.
             return (NodeTimedOut(node_id=report.node_id, reason=report.reason),)
         return ()
-    events: list[Event] = _fail_node_tasks(state, report.node_id, f"node {report.node_id} was lost")
+    events = _fail_node_tasks(state, report.node_id, f"node {report.node_id} was lost")
     events += _shut_down_node_runners(state, report.node_id)
-    deleted_task_ids = {event.task_id for event in events if isinstance(event, TaskDeleted)}
     for instance in state.instances.values():
         if report.node_id not in instance.node_ids:
             continue
-        if report.may_return and instance.placement is not None and instance.placement.reschedule:
+        can_resume = report.may_return and instance.placement is not None and instance.placement.reschedule
+        if can_resume:
             instance_events = pause.pause_events(state, instance, DeleteReason.NODE_LOST)
         else:
-            instance_events = [*instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)]
-        # Skip the runner shutdowns and the task endings that `events` already has.
-        events += [
-            event
-            for event in instance_events
-            if event not in events and getattr(event, "task_id", None) not in deleted_task_ids
-        ]
-    has_stopped = report.may_return and state.nodes[report.node_id].facts.is_stopping
-    reason = "stopped" if has_stopped else report.reason
+            instance_events = list(instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST))
+        events += _omit_redundant_events(instance_events, earlier=events)
+    had_announced_stop = report.may_return and state.nodes[report.node_id].facts.is_stopping
+    reason = "stopped" if had_announced_stop else report.reason
     # `NodeTimedOut` goes last, so that a torn write is retried.
     return (*events, NodeTimedOut(node_id=report.node_id, reason=reason))
 
 
+def _omit_redundant_events(events: list[Event], earlier: list[Event]) -> list[Event]:
+    """Filter out the events that repeat an `earlier` one, or that concern a task that an `earlier` one deletes."""
+    deleted_task_ids = {event.task_id for event in earlier if isinstance(event, TaskDeleted)}
+    new_events = [event for event in events if event not in earlier]
+    return [event for event in new_events if getattr(event, "task_id", None) not in deleted_task_ids]
+
+
 def _decide_runner_report(state: State, report: ReportRunner) -> Decision:
     """Log a runner's new status. A repeated report is a no-op, and a stale or invalid one is rejected."""
-    current = state.runners.get(report.runner_id)
-    shard = state.shard_of_runner(report.runner_id)
+    logged = state.runners.get(report.runner_id)
     is_shutdown = isinstance(report.status, RunnerShutdown)
-    if current is None and is_shutdown:
+    if logged is None and is_shutdown:  # A shutdown removes a runner from the state, and there is none to remove.
         return _reject_stale_report(report, "unknown runner")
-    if current is not None and current.attempt is not None and report.attempt < current.attempt:
-        return _reject_stale_report(report, f"attempt {report.attempt} is older than {current.attempt}")
-    if shard is None and not is_shutdown:
+    if logged is not None and logged.attempt is not None and report.attempt < logged.attempt:
+        return _reject_stale_report(report, f"attempt {report.attempt} is older than {logged.attempt}")
+
+    shard = state.shard_of_runner(report.runner_id)
+    if shard is None and not is_shutdown:  # The runner of a deleted instance may only report its shutdown.
         return _reject_stale_report(report, "its instance was deleted")
     if shard is not None and shard.node_id != report.node_id:
         return _reject_stale_report(report, f"it belongs to node {shard.node_id}")
     if report.node_id not in state.nodes:
         return _reject_stale_report(report, f"node {report.node_id} is not a member")
-    if current is not None and current.attempt == report.attempt:
-        if current.status == report.status:
+
+    if logged is not None and logged.attempt == report.attempt:  # A new attempt may start with any status.
+        if logged.status == report.status:
             return ()
-        if not is_valid_transition(current.status.type, report.status.type):
-            return _reject_stale_report(report, f"{report.status.type} cannot follow {current.status.type}")
+        if not is_valid_transition(logged.status.type, report.status.type):
+            return _reject_stale_report(report, f"{report.status.type} cannot follow {logged.status.type}")
     return (RunnerStatusUpdated(runner_id=report.runner_id, runner_status=report.status, attempt=report.attempt),)
 
 
@@ -283,35 +292,40 @@ def _decide_download_report(state: State, report: ReportDownload) -> Decision:
 def _decide_task_report(state: State, report: ReportTask) -> Decision:
     """Log a task's start, its end or both. If its instance was deleted, accept only a report that ends the task."""
     task = report.task
-    task_id = report.task.task_id
-    is_instance_deleted = task.instance_id not in state.instances
-    if is_instance_deleted and task.instance_id not in state.past_instances:
-        return Rejection("stale", f"task {task_id} refers to an unknown instance")
-    if is_instance_deleted and not report.ends:
-        return Rejection("stale", f"task {task_id} is running on a deleted instance")
-    logged_task = state.tasks.get(task_id)
-    events: list[Event] = []
-    if logged_task is None:
-        if not report.begins:
-            return Rejection("stale", f"task {task_id} has already finished")
-        running = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS})
-        events.append(TaskCreated(task_id=task_id, task=running if report.ends else task))
-    if report.ends:
-        if logged_task is None or logged_task.task_status in ACTIVE_TASK_STATUSES:
-            events.append(
-                TaskStatusUpdated(
-                    task_id=task_id,
-                    task_status=task.task_status,
-                    tokens=task.tokens,
-                    seconds=task.seconds,
-                    finish_reason=task.finish_reason,
-                    error_message=task.error_message,
-                    timing=task.timing,
-                    is_runner_fault=task.is_runner_fault,
-                )
-            )
-        events.append(TaskDeleted(task_id=task_id))
-    return tuple(events)
+    if task.instance_id not in state.instances:
+        if task.instance_id not in state.past_instances:
+            return Rejection("stale", f"task {task.task_id} refers to an unknown instance")
+        if not report.ends:
+            return Rejection("stale", f"task {task.task_id} is running on a deleted instance")
+
+    if (logged_task := state.tasks.get(task.task_id)) is not None:
+        if not report.ends:  # Its start is already logged.
+            return ()
+        if logged_task.task_status in ACTIVE_TASK_STATUSES:
+            return (_task_result_event(task), TaskDeleted(task_id=task.task_id))
+        return (TaskDeleted(task_id=task.task_id),)  # Its result is already logged.
+
+    if not report.begins:  # A finished task is deleted from the state.
+        return Rejection("stale", f"task {task.task_id} has already finished")
+    if not report.ends:
+        return (TaskCreated(task_id=task.task_id, task=task),)
+    # The report has both the start and the end, so first log the task as it was at its start.
+    started_task = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS})
+    created = TaskCreated(task_id=task.task_id, task=started_task)
+    return (created, _task_result_event(task), TaskDeleted(task_id=task.task_id))
+
+
+def _task_result_event(task: GenerationTask) -> TaskStatusUpdated:
+    return TaskStatusUpdated(
+        task_id=task.task_id,
+        task_status=task.task_status,
+        tokens=task.tokens,
+        seconds=task.seconds,
+        finish_reason=task.finish_reason,
+        error_message=task.error_message,
+        timing=task.timing,
+        is_runner_fault=task.is_runner_fault,
+    )
 
 
 _EMPTY_RESULT_FIELDS = {

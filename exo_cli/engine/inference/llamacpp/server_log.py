@@ -21,6 +21,7 @@ _LOAD_FAILURES = (
     ("bad_model", r"key not found|not within the file bounds|mismatch between text model|unable to find tensor"),
     ("bad_model", r"error loading model (hyperparameters|vocabulary)|invalid magic"),
     ("load_failed", r"error loading model|GGML_ASSERT|what\(\)"),
+    ("load_failed", r"(?i)error|fail"),
 )
 _CRASH = re.compile(r"GGML_ASSERT|\.(c|cc|cpp|cu|cuh|h|m):\d+: |what\(\)|(CUDA|ROCm|HIP) error|Error(DeviceLost|OutOf)")
 _NO_GPU = re.compile(r"no usable GPU found")
@@ -29,16 +30,16 @@ _LINE_PREFIX = re.compile(r"^(?:[\d.]+ )?(?:[EWID] )?(?:srv +)?(?:\w+: )*(?:erro
 _INFO_LINE = re.compile(r"(?:[\d.]+ )?I ")
 _BUFFER = re.compile(r": +(\S+) +(\w[\w ]* buffer|MoE cache) size = +(\d{1,9}\.\d+) MiB")
 _MAX_CAUSE_CHARACTERS = 300
-_REMEDIES = {"unsupported_model": "; a newer llama.cpp may support it"}
 
 
 def load_error(subject: str, lines: Sequence[str], fallback: str) -> EngineError:
     """Return a failed load's error, quoting the log or else `fallback`. Its code says whether a retry can help."""
     lines = [line for line in lines if not _INFO_LINE.match(line)]  # These quote the model's metadata.
-    for code, pattern in (*_LOAD_FAILURES, ("load_failed", r"(?i)error|fail")):
+    for code, pattern in _LOAD_FAILURES:
         for line in lines:
             if re.search(pattern, line):
-                remedy = _REMEDIES.get(code, "") if "unknown" in line else ""
+                is_unknown_to_build = code == "unsupported_model" and "unknown" in line  # as in "unknown tokenizer"
+                remedy = "; a newer llama.cpp may support it" if is_unknown_to_build else ""
                 return EngineError(f"llama.cpp cannot load {subject}: {_shorten(line)}{remedy}", code)
     return EngineError(f"llama.cpp cannot load {subject}: {fallback}", "load_failed")
 
@@ -56,19 +57,19 @@ def report_load_fallbacks(lines: Sequence[str], *, expects_gpu: bool, speculates
 
 
 def count_buffer_bytes(lines: Sequence[str], devices: Sequence[str]) -> tuple[int, ...]:
-    """Return the total size of the buffers on each device, or nothing if the log of a load names none of them.
-
-    A context may reserve its compute buffer several times, so only the largest counts. A mapped file does not count.
-    """
+    """Return the total size of each device's buffers, apart from mapped files, or () if a load's log names none."""
     other_bytes = dict.fromkeys(devices, 0)
     compute_bytes = dict.fromkeys(devices, 0)
-    for match in filter(None, map(_BUFFER.search, lines)):
-        device = match[1]
-        kind = match[2]
-        size_bytes = int(float(match[3]) * (1 << 20))
-        if device in other_bytes and kind == "compute buffer":
+    for line in lines:
+        if (match := _BUFFER.search(line)) is None:
+            continue
+        device, kind, size_mib = match.groups()
+        size_bytes = int(float(size_mib) * (1 << 20))
+        if device not in devices:
+            continue
+        if kind == "compute buffer":  # A context may reserve it several times, so only the largest counts.
             compute_bytes[device] = max(compute_bytes[device], size_bytes)
-        elif device in other_bytes:
+        else:
             other_bytes[device] += size_bytes
     sizes = tuple(other_bytes[device] + compute_bytes[device] for device in devices)
     return sizes if any(sizes) else ()

@@ -8,11 +8,7 @@ from exo_cli.engine.core.state import State
 
 
 def select_shared_context(state: State, request: PlacementRequest, min_tokens: int) -> int:
-    """Return the context length for an instance that needs at least `min_tokens`.
-
-    The request's own context, or else the default, is used if it is long enough. Otherwise `min_tokens` is raised as
-    far toward the next power of two as fits on the same GPUs, so that a growing conversation seldom reloads the model.
-    """
+    """Return the request's own or default context length, or a longer one if that is below `min_tokens`."""
     max_tokens = request.command.model_card.context_length
     min_tokens = min(min_tokens, max_tokens)
     plan = plan_request(state, request)
@@ -20,14 +16,21 @@ def select_shared_context(state: State, request: PlacementRequest, min_tokens: i
         default_tokens = default_context_plan(plan).context_tokens
         if default_tokens >= min_tokens:
             return default_tokens
+    return _round_up_context(state, request, min_tokens, max_tokens)
 
-    # Halve the extra context until it fits about as well as the minimum does.
+
+def _round_up_context(state: State, request: PlacementRequest, min_tokens: int, max_tokens: int) -> int:
+    """Raise `min_tokens` toward the next power of two, so that a growing conversation seldom reloads the model."""
     minimum_plan = plan_request(state, request.amend(context_tokens=min_tokens))
+    if not minimum_plan:
+        return min_tokens
     next_power_of_two = 1 << (min_tokens - 1).bit_length()
     extra_tokens = min(next_power_of_two, max_tokens) - min_tokens
-    while minimum_plan and extra_tokens > 0:
+    while extra_tokens > 0:  # Halve the extra context until it fits on the GPUs about as well as the minimum does.
         plan = plan_request(state, request.amend(context_tokens=min_tokens + extra_tokens))
         if plan and is_nearly_as_good(plan, minimum_plan):
             return min_tokens + extra_tokens
-        extra_tokens = extra_tokens // 2 if extra_tokens >= CONTEXT_STEP else 0
+        if extra_tokens < CONTEXT_STEP:
+            break
+        extra_tokens //= 2
     return min_tokens

@@ -8,12 +8,14 @@ import trio
 
 from exo_cli.engine.core.desired_state import placement_id_of, placement_instances
 from exo_cli.engine.core.errors import InfeasibleError, rejection_to_error
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Precondition
 from exo_cli.engine.core.scheduler.decider import check_precondition
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout
+from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver
@@ -42,34 +44,18 @@ class RolloutHandlers:
         # The instance IDs that the client will delete, by placement ID.
         deletions = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
         obsolete = [instance for placement_id in deletions for instance in placement_instances(state, placement_id)]
-        # Hundreds of replicas take seconds, which must not delay heartbeats.
-        steps = await trio.to_thread.run_sync(plan_rollout, state, requests, obsolete)
-        if isinstance(steps, RolloutFailure):
-            error = await trio.to_thread.run_sync(steps.to_error, requests[steps.position])
-            error.details["position"] = steps.position
-            raise error
+        steps = await _plan_steps(state, requests, obsolete)
         if any(step.evicted for step in steps):
             await self._check_disks(steps)
-
-        # Delete obsolete pending placements with the first eviction, or the rescheduler would give them its memory.
-        pending_ids = [
-            instance_id for placement_id, instance_id in deletions.items() if placement_id in state.pending_placements
-        ]
-        items = list[rpc.RolloutStep]()
-        for step in steps:
-            delete_first = list(dict.fromkeys(deletions[instance.placement_id] for instance in step.evicted))
-            if delete_first:
-                delete_first = [*pending_ids, *delete_first]
-                pending_ids = []
-            items.append({"delete_first": delete_first})
-        return {"revision": state.index, "items": items}
+        return {"revision": state.index, "items": _schedule_deletions(state, steps, deletions)}
 
     async def _resolve_requests(self, requests: Sequence[rpc.PlaceParams]) -> list[PlacementRequest]:
         """Resolve the requests, each distinct one only once."""
         keys = [json.dumps(request, sort_keys=True) for request in requests]
         resolved = dict[str, PlacementRequest]()
-        for key, request in dict(zip(keys, requests, strict=True)).items():
-            # Force it, so that the load check runs although memory is short for now.
+        distinct_requests = dict(zip(keys, requests, strict=True))
+        for key, request in distinct_requests.items():
+            # Resolve with `force`, so that the load check runs although memory is short for now. Then plan without it.
             forced: rpc.PlaceParams = {**request, "force": True}
             placement = await self._resolver.resolve(forced)
             resolved[key] = placement.request.amend(force=False)
@@ -90,12 +76,8 @@ class RolloutHandlers:
             problem = steps[position].plan.problem
             card = problem.card
             facts = problem.state.nodes[shard.node_id].facts
-            node_copies = (
-                copy for copy in copies if copy.get("node_id") == shard.node_id and copy["model"] == card.model_id
-            )
-            stored_bytes = max((copy.get("on_disk_bytes") or 0 for copy in node_copies), default=0)
             shard_bytes = card.storage_bytes * len(shard.layers) // card.n_layers
-            missing_bytes = shard_bytes - stored_bytes
+            missing_bytes = shard_bytes - _count_stored_bytes(copies, shard.node_id, card.model_id)
             if missing_bytes > (facts.free_disk_bytes or 0):
                 raise InfeasibleError(
                     f"{facts.name} must download {format_bytes(missing_bytes)} of {card.model_id}, "
@@ -103,3 +85,33 @@ class RolloutHandlers:
                     "exo models list --cluster",
                     details={"position": position},
                 )
+
+
+async def _plan_steps(state: State, requests: list[PlacementRequest], obsolete: list[Instance]) -> list[RolloutStep]:
+    """Plan a rollout, or raise its error. Hundreds of replicas take seconds, so a thread keeps heartbeats going."""
+    outcome = await trio.to_thread.run_sync(plan_rollout, state, requests, obsolete)
+    if isinstance(outcome, RolloutFailure):
+        error = await trio.to_thread.run_sync(outcome.to_error, requests[outcome.position])
+        error.details["position"] = outcome.position
+        raise error
+    return outcome
+
+
+def _schedule_deletions(state: State, steps: Sequence[RolloutStep], deletions: dict[str, str]) -> list[rpc.RolloutStep]:
+    """List the instance IDs to delete before each step. `deletions` maps obsolete placements to their instance IDs."""
+    pending_ids = [deletions[placement_id] for placement_id in deletions if placement_id in state.pending_placements]
+    items = list[rpc.RolloutStep]()
+    for step in steps:
+        evicted_ids = [deletions[instance.placement_id] for instance in step.evicted]
+        delete_first = list(dict.fromkeys(evicted_ids))
+        if delete_first:
+            # Pending placements go with the first eviction, or the rescheduler would give them its memory.
+            delete_first = [*pending_ids, *delete_first]
+            pending_ids = []
+        items.append({"delete_first": delete_first})
+    return items
+
+
+def _count_stored_bytes(copies: Sequence[rpc.NodeModel], node_id: str, model_id: str) -> int:
+    node_copies = (copy for copy in copies if copy.get("node_id") == node_id and copy["model"] == model_id)
+    return max((copy.get("on_disk_bytes") or 0 for copy in node_copies), default=0)

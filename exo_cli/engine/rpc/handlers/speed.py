@@ -18,26 +18,21 @@ from exo_cli.engine.rpc.peers import call_peer, peer_address
 
 _POLL_SECONDS = 0.25
 MIN_MODEL_BYTES = 1 << 30
-"""A smaller model loads in about the time that a measurement takes, so its default split does not wait for one."""
 
 
 def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
-    """Return the IDs of the nodes whose speed should be measured before `command` is planned.
-
-    A list of all alternatives (`lists_all`) and the automatic strategy compare all nodes. Otherwise, only the nodes
-    across which a large model would be split matter. Explicit layers or an existing instance need no speeds.
-    """
+    """Return the IDs of the nodes whose speed should be measured before `command` is planned."""
     unmeasured = [node_id for node_id in state.nodes if _can_measure(state, command, node_id)]
     if command.engine not in {"mlx", "llamacpp"} or not unmeasured:
         return []
-    if lists_all:
-        speed_matters = command.engine == "mlx" or len(state.nodes) > 1
-        return unmeasured if speed_matters else []
-    if command.layers or find_existing_instance(state, command):
+    if lists_all:  # A list of all alternatives compares every node, except for llama.cpp on a lone node.
+        is_llamacpp_on_lone_node = command.engine == "llamacpp" and len(state.nodes) == 1
+        return [] if is_llamacpp_on_lone_node else unmeasured
+    if command.layers or find_existing_instance(state, command):  # The split is already decided.
         return []
-    if command.strategy == AUTO_STRATEGY:
+    if command.strategy == AUTO_STRATEGY:  # It compares every node.
         return unmeasured
-    if command.model_card.storage_bytes < MIN_MODEL_BYTES:
+    if command.model_card.storage_bytes < MIN_MODEL_BYTES:  # The model loads about as fast as a node is measured.
         return []
     return [node_id for node_id in _list_split_nodes(state, command) if node_id in unmeasured]
 

@@ -1,6 +1,7 @@
 """Read-only RPC handlers for the committed state and the event log. Neither contains prompts or completions."""
 
 import json
+from collections.abc import Iterable
 from typing import cast
 
 import trio
@@ -28,6 +29,7 @@ from exo_cli.engine.rpc.node_json import cluster_status_item, local_node_item, n
 from exo_cli.engine.rpc.peers import gather_items
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import list_model_ids, short_names
+from exo_cli.engine.store.presets import Preset
 
 _REMOTE_MEMORY_SECONDS = 1.0
 
@@ -43,13 +45,10 @@ class EventLogHandlers:
         return {"revision": self._node.state.index, "item": self._node.state.dump()}
 
     async def events(self, params: rpc.EventsParams, emit: rpc.Emit[rpc.RecordEvent]) -> rpc.Revision:
-        """Emit `begun`, then a `record` event for each committed record after index `after`; `follow` awaits more.
-
-        `after` defaults to the newest record, or with `whole` to just before the oldest one that is retained.
-        """
-        newest = self._node.state.index
-        oldest = self._node.event_log.first_index - 1
-        default_after = oldest if params.get("whole") else newest
+        """Emit `begun`, then a `record` event for each committed record after index `after`; `follow` awaits more."""
+        newest_index = self._node.state.index
+        oldest_retained_index = self._node.event_log.first_index
+        default_after = oldest_retained_index - 1 if params.get("whole") else newest_index
         after = params.get("after", default_after)
         if after is None or after < -1:
             raise UsageError("after must be a record index or -1")
@@ -59,10 +58,11 @@ class EventLogHandlers:
             for record in records:
                 after = record.index
                 await emit({"type": "record", "record": _record_item(record)})
-            if not records:
-                if not params.get("follow"):
-                    return {"revision": after}
-                await self._node.wait_changed(1.0)
+            if records:
+                continue
+            if not params.get("follow"):
+                return {"revision": after}
+            await self._node.wait_changed(1.0)
 
     async def _read_records(self, first_index: int) -> list[Record]:
         try:
@@ -75,7 +75,6 @@ class EventLogHandlers:
 
 
 def _record_item(record: Record) -> JsonObject:
-    """Serialize a record as in the log, without its checksum."""
     item: JsonObject = json.loads(encode_record(record))
     del item["crc"]
     return item
@@ -102,7 +101,7 @@ def _explain_pending(state: State, query: str) -> list[rpc.Reason]:
         instance = pending.instance  # The lost instance that awaits a replacement.
         model_id = instance.served_card.model_id
         names = (placement_id, instance.instance_id, model_id, *instance.node_ids, *pending.node_names)
-        prefixes = (query, *list_model_ids(query))
+        prefixes = (query, *list_model_ids(query))  # A catalog name also matches the model IDs that it stands for.
         if any(name.startswith(prefixes) for name in names):
             why = f"{model_id} waits for rescheduling: {describe_pending(state, pending)}"
             rules: list[rpc.Rule] = [{"rule": "reschedule", "acts": False, "why": why}]
@@ -136,45 +135,46 @@ class StatusHandlers:
         return {"revision": self._node.state.index, "item": item}
 
     async def runners(self, params: rpc.RunnersParams, _emit: object) -> rpc.ListResult[rpc.Runner]:
-        """List the runners, including orphaned ones, with the `pid` and `memory` of local processes.
-
-        Unless `local` is set, peers are asked for theirs too: for all runners with `remote_memory`, and otherwise only
-        for paused ones (kept loaded while their instance has lost a node), to leave out those that have exited.
-        """
-        # A runner leaves the state when its process exits; one that never started is derived from its instance.
+        """List the runners, including orphaned ones, with the `pid` and `memory` of their processes where known."""
         items = runner_items_with_logs(self._node)
-        for item in items:
-            memory = self._node.runner_memory.get(item["runner_id"])
-            item["memory"] = cast("rpc.Memory", memory.model_dump(exclude={"type"})) if memory else None
-            pid = self._node.runner_pids.get(item["runner_id"])
-            if pid and item.get("process") != "untracked":
-                item["pid"] = pid
+        self._add_local_processes(items)
         revision = self._node.state.index
         responding_ids = {self._node.node_id}
         if not params.get("local"):
-            items_to_query = [item for item in items if params.get("remote_memory") or item.get("process") == "paused"]
-            responding_ids |= await self._add_remote_processes(items_to_query)
+            # A paused runner stays loaded while its instance lacks a node. Only its own node knows if it has exited.
+            paused_items = [item for item in items if item.get("process") == "paused"]
+            responding_ids |= await self._add_remote_processes(items if params.get("remote_memory") else paused_items)
 
         def has_exited(item: rpc.Runner) -> bool:  # During a pause, an exit is not logged.
             return item.get("process") == "paused" and item["node_id"] in responding_ids and "pid" not in item
 
         return {"revision": revision, "items": [item for item in items if not has_exited(item)]}
 
+    def _add_local_processes(self, items: list[rpc.Runner]) -> None:
+        for item in items:
+            memory = self._node.runner_memory.get(item["runner_id"])
+            item["memory"] = cast("rpc.Memory", memory.model_dump(exclude={"type"})) if memory else None
+            pid = self._node.runner_pids.get(item["runner_id"])
+            if pid and item.get("process") != "untracked":  # An untracked process has no runner in the state.
+                item["pid"] = pid
+
     async def _add_remote_processes(self, items: list[rpc.Runner]) -> set[str]:
         """Add the `pid` and `memory` of other nodes' runners, and return the IDs of the nodes that answered."""
-        hosts = {item["node_id"] for item in items} - {self._node.node_id}
-        if not hosts:
+        peer_ids = {item["node_id"] for item in items} - {self._node.node_id}
+        if not peer_ids:
             return set()
-        peers = [node for node in node_items(self._node) if node["node_id"] in hosts and node["state"] == "alive"]
-        by_node: dict[str, list[rpc.Runner]] = {}
+        peers = [node for node in node_items(self._node) if node["node_id"] in peer_ids and node["state"] == "alive"]
+        runners_by_peer: dict[str, list[rpc.Runner]] = {}  # This stays empty after a timeout.
         with trio.move_on_after(_REMOTE_MEMORY_SECONDS):
-            by_node = await gather_items(self._node, peers, rpc.runners(local=True), self.runners, rpc.Runner)
+            runners_by_peer = await gather_items(
+                self._node, peers, rpc.runners(local=True), local_handler=self.runners, item_type=rpc.Runner
+            )
         for item in items:
-            for remote in by_node.get(item["node_id"] or "", ()):
-                if remote["runner_id"] == item["runner_id"] and "pid" in remote:
-                    item["memory"] = remote.get("memory")
-                    item["pid"] = remote["pid"]
-        return set(by_node)
+            for peer_item in runners_by_peer.get(item["node_id"] or "", ()):
+                if peer_item["runner_id"] == item["runner_id"] and "pid" in peer_item:
+                    item["memory"] = peer_item.get("memory")
+                    item["pid"] = peer_item["pid"]
+        return set(runners_by_peer)
 
     async def instances(self, params: rpc.ModelParams, _emit: object) -> rpc.InstanceList:
         """List the instances, each with its aliases (matching presets and catalog short names) in `presets`.
@@ -182,7 +182,7 @@ class StatusHandlers:
         With `model`, `matches` lists the IDs of the instances that serve that name.
         """
         name = params.get("model")
-        target = name and await resolve_request_target(self._node, name)
+        resolved_name = await resolve_request_target(self._node, name) if name else None
         presets = await trio.to_thread.run_sync(self._node.store.presets.all)
         state = self._node.state
         response: rpc.InstanceList = {"revision": state.index, "items": instance_items(state)}
@@ -192,29 +192,18 @@ class StatusHandlers:
             ]
             item["presets"] = [*preset_names, *short_names(instance.served_card.model_id)]
             item["capabilities"] = list(instance_capabilities(state, instance))
-            if instance.instance_id in state.instances:
+            if instance.instance_id in state.instances:  # Otherwise it is a pending placement.
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
-        if target:
-            preset = next((preset for preset in presets if preset.name == target), None)
-            model = preset.served_model if preset else target
-            min_context = preset.context_tokens if preset else None
-            response["matches"] = [
-                instance.instance_id
-                for instance in desired_instances(state)
-                if serves_model(instance, model, min_context)
-            ]
+        if resolved_name:
+            response["matches"] = _find_serving_ids(state, resolved_name, presets)
         return response
 
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:
         """List each planner rule's verdict for the runner, instance or node `id` (default: all)."""
-        query = await resolve_model_name(self._node, params.get("id") or "")
+        name = await resolve_model_name(self._node, params.get("id") or "")
         state = self._node.state
         now = self._node.now().at
-        cards = [instance.served_card for instance in desired_instances(state)]
-        model_by_path = {card.path: card.model_id for card in cards}
-        host_by_lowercase = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
-        # Translate a model's path to its ID, and a host name in any case to its exact spelling.
-        query = model_by_path.get(query) or host_by_lowercase.get(query.lower(), query)
+        query = _normalize_query(state, name)
         rows = explain_matching_runners(state, query, now)
         if not rows:  # It may be a catalog name, which stands for one or two model IDs.
             for model_id in list_model_ids(query):
@@ -223,6 +212,22 @@ class StatusHandlers:
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")
         return {"revision": state.index, "items": items}
+
+
+def _find_serving_ids(state: State, name: str, presets: Iterable[Preset]) -> list[str]:
+    """Return the IDs of the instances that serve a model, or a preset's model with at least the preset's context."""
+    preset = next((preset for preset in presets if preset.name == name), None)
+    model = preset.served_model if preset else name
+    min_context = preset.context_tokens if preset else None
+    return [instance.instance_id for instance in desired_instances(state) if serves_model(instance, model, min_context)]
+
+
+def _normalize_query(state: State, query: str) -> str:
+    """Translate a placed model's path to its ID, or a host name in any case to its exact spelling."""
+    cards = [instance.served_card for instance in desired_instances(state)]
+    model_by_path = {card.path: card.model_id for card in cards}
+    host_by_lowercase = {member.facts.name.lower(): member.facts.name for member in state.nodes.values()}
+    return model_by_path.get(query) or host_by_lowercase.get(query.lower(), query)
 
 
 def _omit_addresses(item: rpc.Node, retired: tuple[str, ...]) -> rpc.Node:

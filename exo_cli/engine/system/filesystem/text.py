@@ -54,6 +54,15 @@ def replace_invalid_utf8(text: str) -> str:
     return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
+def _read_head(stream: io.BufferedReader) -> bytes:
+    """Read enough bytes to detect the encoding. Stop at a newline, since a pipe may pause after a short first line."""
+    head = stream.readline(_HEAD_BYTES)
+    may_be_utf16_or_32 = head.startswith((codecs.BOM_UTF16_LE, b"\n")) or b"\0" in head
+    if may_be_utf16_or_32:  # There, a newline byte is only part of a character.
+        head += stream.read(_HEAD_BYTES - len(head))
+    return head
+
+
 class Utf8Reader(io.RawIOBase):
     """Transcodes a stream to UTF-8 without a byte order mark, as its data arrives.
 
@@ -63,14 +72,10 @@ class Utf8Reader(io.RawIOBase):
     def __init__(self, stream: io.BufferedReader) -> None:
         """Take ownership of `stream` and read enough of it to detect the encoding."""
         self._stream = stream
-        # Stop at a newline, because a pipe may pause after a short first line. In UTF-16 or UTF-32, that newline byte
-        # is only part of a character, so read the rest of the head.
-        head = stream.readline(_HEAD_BYTES)
-        may_be_wide_encoding = head.startswith((codecs.BOM_UTF16_LE, b"\n")) or b"\0" in head
-        if may_be_wide_encoding:
-            head += stream.read(_HEAD_BYTES - len(head))
+        head = _read_head(stream)
         codec = detect_encoding(head)
-        self._decoder = None if codec.startswith("utf-8") else codecs.getincrementaldecoder(codec)("surrogatepass")
+        is_already_utf8 = codec in {"utf-8", "utf-8-sig"}
+        self._decoder = None if is_already_utf8 else codecs.getincrementaldecoder(codec)(errors="surrogatepass")
         if codec != "utf-8":  # The head may be only a byte order mark, but a caller that peeks needs some text.
             head += stream.read1(_CHUNK_BYTES)
         self._output = memoryview(self._transcode(head.removeprefix(codecs.BOM_UTF8)))

@@ -68,7 +68,6 @@ def _read_integer_sysctl(name: bytes) -> int | None:
 
 
 def _read_sysctl(name: bytes, buffer: "ctypes.c_uint64 | ctypes.Array[ctypes.c_char]") -> bool:
-    """Read a sysctl into `buffer`, and return whether that succeeded."""
     library = _libsystem()
     if library is None:
         return False

@@ -28,17 +28,16 @@ def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users
 
 @lru_cache(maxsize=2)
 def _read_build(llama_server: Path, _stamp: tuple[int, ...]) -> tuple[str, str | None]:
-    """Run `--version` and return the build's name and commit. `_stamp` only keys the cache.
-
-    The commit is None if it is unknown, or if it already serves as the name because the build has no number.
-    """
+    """Run `--version` and return the build's name and, if that adds anything, its commit. `_stamp` keys the cache."""
     try:
         version_text = run_listing(build_command(llama_server, "--version"), with_stderr=True)
     except OSError:
         return UNKNOWN_BUILD, None
     build = parse_build(version_text)
     match = _VERSION.search(version_text)
-    if match is None or match["commit"] in (build, UNKNOWN_BUILD):
+    if match is None or match["commit"] == UNKNOWN_BUILD:
+        return build, None
+    if match["commit"] == build:  # A build without a number is already named after its commit.
         return build, None
     return build, match["commit"]
 

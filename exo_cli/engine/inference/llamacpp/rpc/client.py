@@ -71,12 +71,13 @@ class RpcClient:
 
     def forward_load_error(self, error: EngineError) -> bool:
         """If llama-server's load error names a buffer on this rank, send the error to the rank and return True."""
-        # "RPC0[host:port] buffer" becomes "a buffer".
-        message, n_names = re.subn(rf"RPC\d*\[{re.escape(self.endpoint)}\]", "a", str(error))
-        if n_names:
-            with suppress(OSError):  # The receiving thread reports it.
-                self._tunnel.send(Frame.LOAD_FAILED, message.encode(errors="replace"))
-        return n_names > 0
+        device_name = re.compile(rf"RPC\d*\[{re.escape(self.endpoint)}\]")
+        if not device_name.search(str(error)):
+            return False
+        message = device_name.sub("a", str(error))  # "RPC0[host:port] buffer" becomes "a buffer".
+        with suppress(OSError):  # The receiving thread reports it.
+            self._tunnel.send(Frame.LOAD_FAILED, message.encode(errors="replace"))
+        return True
 
     def close(self) -> None:
         self._closed.set()
@@ -118,26 +119,22 @@ class RpcClient:
             connection.close()
 
     def _relay_connection(self, reader: BufferedReader) -> None:
-        """Relay one connection's RPC requests to the rank until it closes.
-
-        A large request's first bytes are sent as they are, and the rest in blocks that the rank can cache. A token's
-        inputs are many small SET_TENSOR requests, so those are buffered and share a frame with the next command.
-        """
         buffered = bytearray()
         while True:
             header = read_local(reader, _REQUEST_HEADER.size)
             if len(header) != _REQUEST_HEADER.size:
                 return
-            command, size = _REQUEST_HEADER.unpack(header)
-            n_uncached = _UNCACHED_BYTES if size >= _MIN_CACHED_BYTES else size
-            buffered += header + read_local(reader, n_uncached)
-            is_small_tensor = command == _SET_TENSOR and n_uncached == size
-            if is_small_tensor and len(buffered) < READ_BYTES:
-                continue
+            command, body_bytes = _REQUEST_HEADER.unpack(header)
+            # A small body is sent as it is. Of a large one, only the start is, and the rest goes in cacheable blocks.
+            is_small = body_bytes < _MIN_CACHED_BYTES
+            uncached_bytes = body_bytes if is_small else _UNCACHED_BYTES
+            buffered += header + read_local(reader, uncached_bytes)
+            if command == _SET_TENSOR and is_small and len(buffered) < READ_BYTES:
+                continue  # A token's inputs are many such requests, so they share a frame with the next command.
             self._tunnel.send(Frame.DATA, bytes(buffered))
             buffered.clear()
             block_bytes = BLOCK_BYTES if self._is_loading else READ_BYTES
-            for block in read_blocks(reader, size - n_uncached, block_bytes):
+            for block in read_blocks(reader, body_bytes - uncached_bytes, block_bytes):
                 self._send_block(block)
 
     def _send_block(self, block: bytes) -> None:

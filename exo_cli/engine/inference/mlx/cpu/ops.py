@@ -96,11 +96,12 @@ def rope(
     """Apply rotary position embeddings to the first `dims` features of x [B, n_heads, L, D], like `mx.fast.rope`."""
     if x.dtype != mx.float32 or x.ndim != 4:
         return _mlx_rope(x, dims, base=base, scale=scale, offset=offset, freqs=freqs, **options)
-    offsets = tuple(np.asarray(offset).reshape(-1).tolist())
-    base_or_freqs = base if freqs is None else np.asarray(freqs).tobytes()  # Bytes can be a cache key.
+    # The cache of cosines and sines needs hashable keys, so arrays become a tuple and bytes.
+    offsets = tuple(np.asarray(offset).reshape(-1).tolist())  # one for the whole batch, or one per sequence
+    base_or_freqs = base if freqs is None else np.asarray(freqs).tobytes()
     cosines, sines = _rope_cos_sin(offsets, x.shape[2], dims, scale, base_or_freqs)
-    is_interleaved = options["traditional"]
-    if is_interleaved:
+    # Features rotate in pairs: neighbors in the traditional layout, and otherwise one from each half.
+    if options["traditional"]:
         first, second = slice(0, dims, 2), slice(1, dims, 2)
     else:
         first, second = slice(dims // 2), slice(dims // 2, dims)
@@ -132,27 +133,26 @@ def inverse_frequencies(dims: int, base_or_freqs: Any) -> Array:
 def attention(
     queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, mask: Any = None, **options: Any
 ) -> mx.array:
-    """Compute `mx.fast.scaled_dot_product_attention`, with one matmul for all query heads that share a KV head.
-
-    Shapes: queries [B, n_heads, L, D], keys and values [B, n_kv_heads, S, D]. float32 input uses the JIT kernels, or
-    without them a softmax in NumPy. Other types, and sinks without the kernels, are left to MLX.
-    """
+    """Replace MLX's attention. Queries are [B, n_heads, L, D]; keys and values are [B, n_kv_heads, S, D]."""
     if queries.dtype == mx.float32 and has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.sdpa import attention as kernels
 
         return kernels.attention(queries, keys, values, scale=scale, mask=mask, sinks=options.get("sinks"))
     if queries.dtype != mx.float32 or options.get("sinks") is not None:
         return _mlx_attention(queries, keys, values, scale=scale, mask=mask, **options)
+
+    # This is float32 without the JIT kernels: MLX does the matmuls, and NumPy the softmax.
     batch_size, n_heads, length, head_dim = queries.shape
     n_kv_heads, kv_len = keys.shape[1:3]
+    # Stack the query heads that share a KV head, so that they take one matmul.
     scores = (queries * scale).reshape(batch_size, n_kv_heads, -1, head_dim) @ keys.swapaxes(-1, -2)
-    if mask is not None:
+    if mask is not None:  # The mask broadcasts over heads, so unstack them to add it.
         scores = scores.reshape(batch_size, n_heads, length, kv_len) + to_additive_mask(mask, length, kv_len)
         scores = scores.reshape(batch_size, n_kv_heads, -1, kv_len)
     scores_array = np.asarray(scores)
     probs = scores_array - scores_array.max(axis=-1, keepdims=True)
     np.exp(np.maximum(probs, _MIN_SOFTMAX_EXPONENT, out=probs), out=probs)
-    out = (mx.array(probs) @ values) / mx.array(probs.sum(axis=-1, keepdims=True))
+    out = (mx.array(probs) @ values) / mx.array(probs.sum(axis=-1, keepdims=True))  # Normalize after the matmul.
     return out.reshape(batch_size, n_heads, length, -1)
 
 

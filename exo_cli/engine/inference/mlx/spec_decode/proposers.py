@@ -47,8 +47,9 @@ class PromptLookup:
         """Append an emitted token, update the acceptance rate of its prediction, and extend or replace the match."""
         is_correct = self._match_length > 0 and token == self.tokens[self._match_end]
         self.n_correct = self.n_correct + 1 if is_correct else 0
-        index = self._rate_index(0)
-        self._rates[index] = _update_rate(self._rates[index], is_correct)
+        rate_index = self._rate_index(0)  # the rate for matches of the current length
+        self._rates[rate_index] = _update_rate(self._rates[rate_index], is_correct)
+
         self.tokens.append(token)
         self._text += chr(token % sys.maxunicode)
         if is_correct:
@@ -75,9 +76,10 @@ class PromptLookup:
     def _find_match(self) -> None:
         """Find the longest suffix that also occurs earlier, and the end of its latest such occurrence."""
         self._match_length = 0
-        self._match_end = len(self._text) - 1
+        self._match_end = len(self._text) - 1  # This keeps the suffix from matching itself.
         for length in range(1, _MAX_NGRAM_TOKENS + 1):
-            start = self._text.rfind(self._text[-length:], 0, self._match_end)
+            suffix = self._text[-length:]
+            start = self._text.rfind(suffix, 0, self._match_end)  # It cannot end later than the shorter match did.
             if start < 0:
                 break
             self._match_length = length
@@ -86,13 +88,16 @@ class PromptLookup:
     def _resume_match(self) -> None:
         """Resume a long match that just broke off, if the latest token occurs shortly after the place where it did."""
         is_break_recent = len(self.tokens) < self._resume_deadline
-        if is_break_recent and self._match_length < _RESUMED_MATCH_TOKENS:
-            end = min(self._resume_start + _EDIT_TOKENS, len(self._text) - 1)
-            index = self._text.find(self._text[-1], self._resume_start, end)
-            if index >= 0:
-                self._match_length = _RESUMED_MATCH_TOKENS
-                self._match_end = index + 1
-                self._resume_deadline = 0
+        has_long_match = self._match_length >= _RESUMED_MATCH_TOKENS
+        if has_long_match or not is_break_recent:
+            return
+        latest_position = len(self._text) - 1
+        search_end = min(self._resume_start + _EDIT_TOKENS, latest_position)  # The token must not find itself.
+        position = self._text.find(self._text[latest_position], self._resume_start, search_end)
+        if position >= 0:
+            self._match_length = _RESUMED_MATCH_TOKENS
+            self._match_end = position + 1
+            self._resume_deadline = 0  # Resume only once per break.
 
 
 class ModelProposer:
