@@ -33,7 +33,6 @@ class ResponseStore:
         return self._entries.get(key)
 
     def _put(self, key: str, items: list[JsonObject]) -> None:
-        """Store items as JSON and evict the least recently used entries. Skip items too large for the store."""
         data = json.dumps(items, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
         if len(data) + _ENTRY_OVERHEAD_BYTES > self._max_bytes:
             return

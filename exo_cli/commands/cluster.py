@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated
 
@@ -124,31 +123,30 @@ def init(
     machine. If the cluster already exists, only issues a new join code.
     """
     host = Host.of(ctx)
-    with lock_membership(host, "init"), ExitStack() as stack:
+    with lock_membership(host, "init"):
         _check_listen_option(listen)
         secret = read_secret(host.paths.secret)
         client = connect_if_running()
-        if client is not None:
-            stack.enter_context(client)
-            _check_node_secret(client, secret)
-            _check_listen_address(client, listen)
-            if strict:
-                _check_strict(client)
+        if client is not None:  # A node is running, so it must already have the secret and these options.
+            with client:
+                _check_node_secret(client, secret)
+                _check_listen_address(client, listen)
+                if strict:
+                    _check_strict(client)
+                host.console.info("this machine already belongs to a cluster")
+                issue_invitation(host, client)
+            return
 
         if secret is None:
             _create_cluster(host, _add_remembered_options(host, listen=listen, strict=strict))
         else:
             host.console.info("this machine already belongs to a cluster")
-            if client is None:
-                start_local_node(host, _add_remembered_options(host, listen=listen, strict=strict))
-
-        if client is None:  # The node has only just been started.
-            client = stack.enter_context(Client(local_endpoint()))
-        issue_invitation(host, client)
+            start_local_node(host, _add_remembered_options(host, listen=listen, strict=strict))
+        with Client(local_endpoint()) as new_client:
+            issue_invitation(host, new_client)
 
 
 def _create_cluster(host: Host, options: JsonObject) -> None:
-    """Generate a secret and start a node with it. Delete the secret if the node fails to start."""
     file = host.paths.secret
     try:
         write_secret(file, generate_secret())
@@ -174,15 +172,14 @@ def _add_remembered_options(host: Host, *omitted: str, **options: object) -> Jso
     """
     overrides = {name: value for name, value in options.items() if value}
     remembered = read_options(host.paths)
-    excluded_names = set(omitted)
+    kept = {name: value for name, value in remembered.items() if name not in overrides}
+    names_to_drop = set(omitted)
     if not host.paths.secret.exists():
         # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
-        excluded_names.add("listen")
-    dropped_names = (excluded_names & remembered.keys()) - overrides.keys()
-    dropped = {name: remembered[name] for name in dropped_names}
+        names_to_drop.add("listen")
+    dropped = {name: kept.pop(name) for name in names_to_drop.intersection(kept)}
     if dropped:
         host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
-    kept = {name: value for name, value in remembered.items() if name not in overrides and name not in dropped}
     if kept:
         host.console.info(f"using remembered options: {sanitize(format_options(kept))}")
     return kept | overrides
@@ -210,7 +207,6 @@ def _check_node_secret(client: Client, secret: Secret | None) -> None:
 
 
 def _check_listen_address(client: Client, listen: str | None) -> None:
-    """Raise ConflictError if the running node listens on an address other than `listen`."""
     if listen is None:
         return
     current = client.call(rpc.node())["item"]["listen"]
@@ -281,7 +277,7 @@ def _stop_and_deregister(host: Host, client: Client) -> None:
     members = [] if is_temporary_node else client.call(rpc.nodes())["items"]
     # Leave out other client nodes (--client), which cannot become the master.
     nodes = [node for node in members if node["node_id"] == node_id or not node.get("client")]
-    if len(nodes) > 1:
+    if len(nodes) > 1:  # There is a peer that could be the master.
         _transfer_leadership(host, client, node_id)
     stop_node(client, STOP_TIMEOUT_SECONDS, host.console.progress)
 
@@ -305,23 +301,23 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
         nodes = client.call(rpc.nodes())["items"]
         live_peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
         voters = [node for node in nodes if node["voter"]]
-        if any(node["master"] for node in live_peers):
-            n_remaining_voters = sum(node in live_peers for node in voters)
-            peers_have_quorum = 2 * n_remaining_voters > len(voters)
-            if peers_have_quorum:
-                return
+        is_peer_master = any(node["master"] for node in live_peers)
+        if is_peer_master:
+            n_remaining_voters = sum(voter in live_peers for voter in voters)
+            if 2 * n_remaining_voters > len(voters):
+                return  # The peers have a quorum of their own.
             host.console.progress("waiting for the remaining nodes to form a quorum")
             time.sleep(0.1)
             continue
-        candidates = [node["node_id"] for node in live_peers if node["node_id"] not in failed_ids]
-        if not candidates:
+
+        candidate_ids = [node["node_id"] for node in live_peers if node["node_id"] not in failed_ids]
+        if not candidate_ids:
             return
         try:
-            host.follow(
-                client.stream(rpc.promote(node_id=candidates[0], timeout_seconds=5.0, **host.command_metadata()))
-            )
+            request = rpc.promote(node_id=candidate_ids[0], timeout_seconds=5.0, **host.command_metadata())
+            host.follow(client.stream(request))
         except ExoError:
-            failed_ids.add(candidates[0])  # a non-voter, or just lost
+            failed_ids.add(candidate_ids[0])  # It is not a voter, or was just lost.
 
 
 def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:
@@ -425,13 +421,13 @@ def join(
 
     with lock_membership(host, "join"):
         _check_listen_option(listen)
-        if secret_file is None:
+        if secret_file is None:  # A join code is single-use, so everything is checked before it is redeemed.
             text = _read_first_line() if invitation == "-" else invitation
             code, addresses = parse_invitation(text or "")
             _check_can_join(host.paths)
             options = _build_join_options(host, listen, client=client)
             if listen is not None:
-                check_can_listen(listen)  # before the single-use code is spent
+                check_can_listen(listen)
             secret, peers = _redeem_join_code(code, addresses)
         else:
             peers = tuple(peer or ())
@@ -554,19 +550,21 @@ def _wait_until_joined(host: Host) -> rpc.ItemResult[rpc.Cluster]:
                 host.console.end_progress()
                 return client.call(rpc.cluster())
             check_can_be_reached(client)
-            has_found_master = node["phase"] != "seeking"
-            if time.monotonic() > deadline and has_found_master:
-                message = f"the node found the master, but did not finish joining within {JOIN_TIMEOUT_SECONDS:.0f} s"
-                raise WaitTimeoutError(message, "exo doctor network")
             if time.monotonic() > deadline:
-                attempts = "".join(f"\n  {address}: {reason}" for address, reason in node["peer_errors"].items())
-                raise WaitTimeoutError(
-                    f"the node is running but found no master within {JOIN_TIMEOUT_SECONDS:.0f} s{attempts}",
-                    "exo node show",
-                )
-            labels = _JOIN_PHASE_LABELS if host.console.err.isatty() else {}
-            host.console.progress(f"joining: the node is {labels.get(node['phase'], node['phase'])}")
+                raise _join_timeout_error(node)
+            phase = node["phase"]
+            label = _JOIN_PHASE_LABELS.get(phase, phase) if host.console.err.isatty() else phase
+            host.console.progress(f"joining: the node is {label}")
             time.sleep(0.1)
+
+
+def _join_timeout_error(node: rpc.Node) -> WaitTimeoutError:
+    limit = f"{JOIN_TIMEOUT_SECONDS:.0f} s"
+    if node["phase"] == "seeking":
+        attempts = "".join(f"\n  {address}: {reason}" for address, reason in node["peer_errors"].items())
+        return WaitTimeoutError(f"the node is running but found no master within {limit}{attempts}", "exo node show")
+    message = f"the node found the master, but did not finish joining within {limit}"
+    return WaitTimeoutError(message, "exo doctor network")
 
 
 app = typer.Typer(
@@ -676,7 +674,6 @@ app.command()(leave)
 
 
 def _summary_rows(item: rpc.Cluster) -> Iterator[tuple[str, str]]:
-    """Yield the label and value of each row of `exo cluster show`."""
     yield "cluster", views.format_cell(item.get("cluster_id"))
     yield "fingerprint", views.format_cell(item.get("fingerprint"))
     yield "master", views.format_cell(item.get("master"))

@@ -34,10 +34,7 @@ class AnswerWriter:
     def __init__(
         self, console: Console, form: AnswerFormat, *, markdown: bool = False, shows_reasoning: bool = True
     ) -> None:
-        """Start an empty response in the output format `form`.
-
-        `markdown` renders Markdown, but only on a color terminal: without styles, its source is easier to read.
-        """
+        """`markdown` renders Markdown, but only on a color terminal: without styles, its source is easier to read."""
         self.console = console
         self.form = form
         self.text = ""
@@ -59,7 +56,6 @@ class AnswerWriter:
 
     @property
     def has_output(self) -> bool:
-        """Whether any text, reasoning or tool call has been received."""
         return bool(self.text or self.reasoning or self.calls)
 
     def update_progress(self) -> None:
@@ -92,7 +88,7 @@ class AnswerWriter:
         self.reasoning += piece
         self.logprobs += logprobs or ()
         if self.form is AnswerFormat.TEXT and not self._shows_reasoning:
-            if self.console.can_redraw and not self.text:
+            if self.console.can_redraw and not self.text:  # Show the progress line only until the answer begins.
                 self.console.progress("thinking")
         elif self.form is AnswerFormat.TEXT:
             self._end_markdown()
@@ -103,7 +99,6 @@ class AnswerWriter:
             self._write_chunk({"role": "assistant", "reasoning_content": piece}, {"finish_reason": None}, logprobs)
 
     def write_tool_call(self, event: rpc.GenerationEvent) -> None:
-        """Write a tool call. The text format prints it as one line of JSON."""
         self._end_reasoning()
         arguments = event["arguments"]
         if self.form is AnswerFormat.TEXT:
@@ -134,7 +129,8 @@ class AnswerWriter:
         if self.form is AnswerFormat.JSON:
             logprobs = {"content": self.logprobs} if self.logprobs else None
             optional_fields = {"reasoning": self.reasoning, "calls": self.calls, "logprobs": logprobs}
-            content = {"text": self.text, **{name: value for name, value in optional_fields.items() if value}}
+            present_fields = {name: value for name, value in optional_fields.items() if value}
+            content = {"text": self.text, **present_fields}
             self.console.document(views.item_document("Chat", None, {**item, **content}))
         elif self.form is AnswerFormat.JSONL:
             stopped_to_call_tools = self.calls and item.get("finish_reason") == "stop"
@@ -178,7 +174,7 @@ class AnswerWriter:
             text = f"\x1b[2m{text}\x1b[0m"
         err.write(text)
         err.flush()
-        self.console.is_mid_line = self._in_reasoning
+        self.console.is_mid_line = self._in_reasoning  # Keep the console's wait notice from overwriting the reasoning.
 
     def _write_chunk(self, delta: JsonObject, item: views.Item, logprobs: list[rpc.Logprob] | None = None) -> None:
         """Print an OpenAI chat completion chunk, with the finish reason, usage and seed that `item` has."""

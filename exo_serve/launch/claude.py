@@ -12,9 +12,8 @@ _PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHRO
 _MAX_FILE_TOKENS = 25_000  # Claude Code's default.
 
 
-def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
-    """Point Claude Code at the backend with variables, and a settings file that includes the user's `--settings`."""
-    routing_env = {
+def _build_routing_env(backend: Backend) -> dict[str, str]:
+    return {
         "ANTHROPIC_BASE_URL": backend.url,
         "ANTHROPIC_AUTH_TOKEN": backend.api_key,
         # Clear the variables that would take precedence over that URL and token.
@@ -27,7 +26,10 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "ANTHROPIC_SMALL_FAST_MODEL": backend.model,
         "CLAUDE_CODE_SUBAGENT_MODEL": backend.model,
     }
-    limits_env = {
+
+
+def _build_limits_env(backend: Backend) -> dict[str, str]:
+    return {
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(backend.context_tokens),
         "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(backend.output_tokens),
         "CLAUDE_CODE_FILE_READ_MAX_OUTPUT_TOKENS": str(min(_MAX_FILE_TOKENS, backend.context_tokens // 4)),
@@ -38,16 +40,21 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "CLAUDE_ASYNC_AGENT_STALL_TIMEOUT_MS": str(TIMEOUT_MS),
     }
 
+
+def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
+    """Point Claude Code at the backend with variables, and a settings file that includes the user's `--settings`."""
+    routing_env = _build_routing_env(backend)
+    limits_env = _build_limits_env(backend)
     # Saved settings override the environment, so repeat the variables in a --settings file, which overrides both.
     # Claude Code reads only the last --settings, so merge the user's into ours.
     user_settings, other_arguments = _extract_settings(arguments)
     # Disable auto mode, in which a classifier model approves commands, so that Claude Code asks the user.
     defaults: JsonObject = {"env": limits_env, "disableAutoMode": "disable", "permissions": {"deny": []}}
     settings = merge_settings(defaults, user_settings)
-    settings = merge_settings(settings, {"env": routing_env})
+    settings = merge_settings(settings, {"env": routing_env})  # The user may change the limits, but not the routing.
     settings["permissions"]["deny"] = [*settings["permissions"]["deny"], "WebSearch"]  # It runs on Anthropic's servers.
     path = directory / "settings.json"
-    # With this variable, no settings file can select a provider, including those that are not listed above.
+    # With this variable, no settings file can select a provider, even one that is not in `_PROVIDERS`.
     variables = {**routing_env, **limits_env, "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1"}
     return AgentSettings(variables, ("--settings", str(path), *other_arguments), {path: json.dumps(settings)})
 

@@ -43,7 +43,6 @@ one space.
 
 
 def _describe_model(backend: Backend) -> JsonObject:
-    """Build the model's entry in Codex's catalog."""
     efforts = _EFFORTS if backend.can_reason else {}
     return {
         "slug": backend.model,
@@ -68,18 +67,22 @@ def _describe_model(backend: Backend) -> JsonObject:
     }
 
 
+def _has_proxy(variables: dict[str, str]) -> bool:
+    proxies = [value for name, value in variables.items() if name.lower() in {"http_proxy", "all_proxy"}]
+    return any(proxy.strip("\"' ") for proxy in proxies)  # A value from a .env file may be just quotes.
+
+
 def _check_saved_proxy() -> None:
     """Raise ConflictError if a proxy is set and Codex's .env file has a `no_proxy` that omits our server.
 
     That file overrides the `no_proxy` that we set, so prompts would go through the proxy.
     """
-    path = Path(os.environ.get("CODEX_HOME") or Path.home() / ".codex", ".env")
+    codex_home = os.environ.get("CODEX_HOME") or Path.home() / ".codex"
+    path = Path(codex_home, ".env")
     is_readable = path.is_file() and os.access(path, os.R_OK)
     text = path.read_text(errors="replace") if is_readable else ""
     saved_variables = dict(_ENV_ASSIGNMENT.findall(text))
-    variables = {**os.environ, **saved_variables}
-    proxies = [value.strip("\"' ") for name, value in variables.items() if name.lower() in {"http_proxy", "all_proxy"}]
-    if not any(proxies):
+    if not _has_proxy({**os.environ, **saved_variables}):
         return
     for name, value in saved_variables.items():
         if name.lower() != "no_proxy":

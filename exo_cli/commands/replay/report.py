@@ -34,16 +34,16 @@ def run_report(args: ReplayArgs) -> int:
         last=args.last_index,
     )
     query.since, query.until = args.time_range
-    # A JSON document collects the events. Text and JSON Lines print each one while the log is read.
-    if args.prints_events and args.output is ReplayFormat.JSON:
-        query.on_event = records.append
-    elif args.prints_events:
-        query.on_event = lambda row: print_event(args, row, query.names)
-    result = replay_log(args, query)
-    if args.prints_events and args.output is ReplayFormat.JSONL:
-        _print_jsonl_results(args, result["item"])
-        return result["exit_code"]
     if args.prints_events:
+        # A JSON document collects the events. Text and JSON Lines print each one while the log is read.
+        is_document = args.output is ReplayFormat.JSON
+        query.on_event = records.append if is_document else lambda row: print_event(args, row, query.names)
+    result = replay_log(args, query)
+
+    if args.prints_events:
+        if args.output is ReplayFormat.JSONL:  # The results follow the events, as more lines.
+            _print_jsonl_results(args, result["item"])
+            return result["exit_code"]
         result["item"]["records"] = records
     return args.print_report("Replay", result, lambda item: _print_text_report(args, item))
 
@@ -104,7 +104,6 @@ def print_event(args: ReplayArgs, row: EventRow, names: Names) -> None:
 
 
 def _print_jsonl_results(args: ReplayArgs, item: Replay) -> None:
-    """Print each query result and finding on its own line, under its name."""
     args.host.show_json_lines(add_aliases("Replay", {name: item[name]}) for name in _QUERY_RESULTS if name in item)
     args.host.show_json_lines({"finding": finding} for finding in item["findings"] if args.check)
 
@@ -127,12 +126,7 @@ def _print_causes(args: ReplayArgs, item: Replay, names: Names) -> None:
     args.print_lines(cause_lines, ui_replay.format_planner_reasons(item["why"]))
 
 
-def _print_text_report(args: ReplayArgs, item: Replay) -> None:
-    """Print the query results. Without a query, or with --check, print the incidents, summary and findings."""
-    console = args.host.console
-    names = Names(item["hosts"])
-    logs = args.paths
-    item = names.substitute_prose(item)  # Show names instead of IDs.
+def _print_query_results(args: ReplayArgs, item: Replay, names: Names) -> None:
     if "history" in item:
         print_history(args, item["history"])
     if "request" in item:
@@ -143,13 +137,22 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
         entity_ids = (*statistics["nodes"], *(entry["id"] for entry in statistics["busiest"]))
         labels = {entity_id: sanitize(names.substitute(entity_id)) for entity_id in entity_ids}
         for table in ui_replay.build_statistics_tables(statistics, labels):
-            console.table(table)
-            console.data("")
-        args.print_lines(ui_replay.format_floods(statistics, logs))
+            args.host.console.table(table)
+            args.host.console.data("")
+        args.print_lines(ui_replay.format_floods(statistics, args.paths))
+
+
+def _print_text_report(args: ReplayArgs, item: Replay) -> None:
+    """Print the query results. Without a query, or with --check, print the incidents, summary and findings."""
+    console = args.host.console
+    names = Names(item["hosts"])
+    logs = args.paths
+    item = names.substitute_prose(item)  # Show names instead of IDs.
+    _print_query_results(args, item, names)
     has_query_output = args.prints_events or any(name in item for name in _QUERY_RESULTS)
     if has_query_output and not args.check:
         return
-    if has_query_output and statistics is None:  # The statistics' tables already end with a blank line.
+    if has_query_output and item.get("statistics") is None:  # The statistics' tables already end with a blank line.
         console.data("")
     args.print_lines(replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]))
     console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)

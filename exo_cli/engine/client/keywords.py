@@ -17,7 +17,7 @@ def check_request(method: rpc.Request[Any, Any] | str, keywords: JsonObject) -> 
     """Build the request for a client's arguments, and warn of each keyword that would have no effect."""
     request = to_request(method, keywords)
     name = request.method.name
-    is_request_object = request is method
+    is_request_object = not isinstance(method, str)  # It has its own parameters, so `keywords` went unused.
     if is_request_object:
         for key in keywords:
             _warn(f"{name}: the keyword {key!r} is ignored beside a request object; pass it to the request")
@@ -63,7 +63,6 @@ def _is_placement_option(name: str, key: str) -> bool:
 
 
 def _suggest_parent(name: str, key: str) -> str:
-    """Return advice to move an unknown keyword into `sampling` or `placement` if it belongs there, or else ""."""
     from exo_cli.engine.core.sampling import Sampling
 
     declared = _METHODS[name].params.__annotations__

@@ -87,10 +87,10 @@ class RingLink:
             if has_previous and has_next:
                 return
             if time.monotonic() > start + timeout_seconds:
-                neighbor = "previous" if has_next else "next"
+                missing_neighbor = "previous" if has_next else "next"
                 address = self._own_address if has_next else self._next_address
                 raise TimeoutError(
-                    f"no authenticated connection to the {neighbor} rank within {timeout_seconds:g} s;"
+                    f"no authenticated connection to the {missing_neighbor} rank within {timeout_seconds:g} s;"
                     f" a firewall may block TCP {address}, or the nodes have different secrets"  # nng hides which.
                 )
             self._raise_if_interrupted_or_timed_out(start)
@@ -144,11 +144,11 @@ class RingLink:
         if pipe_ids != self._outgoing_pipes:  # The connection has changed, so send all unacknowledged messages again.
             self._outgoing_pipes = pipe_ids
             self._sent = 0
-        oldest_sequence = self._queued - len(self._unacknowledged)
+        oldest_sequence = self._queued - len(self._unacknowledged)  # The sequence number of `_unacknowledged[0]`.
         while oldest_sequence < self._acknowledged and self._unacknowledged:
             self._unacknowledged.popleft()
             oldest_sequence += 1
-        self._sent = max(self._sent, oldest_sequence)
+        self._sent = max(self._sent, oldest_sequence)  # Do not send again what was acknowledged.
         with translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
             while self._sent < self._queued:
                 self._outgoing.send(self._unacknowledged[self._sent - oldest_sequence], block=block)
@@ -159,23 +159,25 @@ class RingLink:
         self._newest_incoming_pipe = pipe.id
 
     def _maintain(self) -> None:
-        """Acknowledge, redial and resend in the background until the link is closed."""
         n_received_before = 0
         poll_seconds = self._POLL_SECONDS
         while not self._closed.wait(poll_seconds):
             with contextlib.suppress(pynng.NNGException, ConnectionError):
                 self._exchange_acknowledgments()
                 self._replace_dead_connections()
-                if self._send_lock.acquire(blocking=False):  # Otherwise `send` is flushing.
-                    try:
-                        self._flush(block=False)
-                    finally:
-                        self._send_lock.release()
+                self._flush_unless_sending()
             # Each round wakes nng's threads a dozen times, so a quiet link that works sends only heartbeats.
             has_recent_ack = time.monotonic() - self._heard_at < self._REDIAL_SECONDS / 2
             is_idle = has_recent_ack and not self._unacknowledged and n_received_before == self._received
             poll_seconds = self._IDLE_POLL_SECONDS if is_idle else self._POLL_SECONDS
             n_received_before = self._received
+
+    def _flush_unless_sending(self) -> None:
+        if self._send_lock.acquire(blocking=False):  # Otherwise `send` is flushing.
+            try:
+                self._flush(block=False)
+            finally:
+                self._send_lock.release()
 
     def _exchange_acknowledgments(self) -> None:
         """Tell the previous rank how many messages have arrived, and read the same count from the next rank."""

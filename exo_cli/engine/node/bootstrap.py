@@ -89,8 +89,9 @@ def open_log(directory: Path | None, node_id: str, *, fsync: bool) -> tuple[Disk
     try:
         log = DiskLog.open_or_create(directory, lambda: initial_header(node_id), visit=builder.visit, sync=fsync)
     except BadDataError as error:
-        hint = Hint(f"mv {quote(directory)} {quote(f'{directory}.damaged')}", "then start to rejoin")
-        error.hints = (*error.hints[:1], hint)
+        inspect_hints = error.hints[:1]  # The first hint says how to inspect the damage.
+        recovery_hint = Hint(f"mv {quote(directory)} {quote(f'{directory}.damaged')}", "then start to rejoin")
+        error.hints = (*inspect_hints, recovery_hint)
         raise
     if log.header.format < LOG_FORMAT_VERSION:
         _upgrade_log(log, builder.state)
@@ -236,7 +237,7 @@ def persist_vote(paths: Paths, vote: Vote) -> None:
 
 def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
     """Return the variables to add to a runner's environment. Setting up OpenBLAS in the cache may block."""
-    has_memory_limit = options.max_memory_bytes or any(cap for _, cap in parse_device_option(options.devices))
+    has_memory_limit = options.max_memory_bytes or any(limit for _gpu, limit in parse_device_option(options.devices))
     return {
         **blas_environment(paths.blas, usable_cpu_count()),
         "EXO_RUNNER_CACHE": str(paths.converted),
@@ -251,6 +252,6 @@ def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
     """Return the runner's argv. Delete the on-disk prefix cache if it is disabled, as it holds conversations."""
     prefix_cache_dir = paths.cache / "prefixes"
-    if not options.prefix_cache_bytes and not options.solo:
+    if not options.prefix_cache_bytes and not options.solo:  # A solo node is temporary, and leaves the cache alone.
         shutil.rmtree(prefix_cache_dir, ignore_errors=True)
     return (*RUNNER_ARGV, *options.runner_argv(prefix_cache_dir))

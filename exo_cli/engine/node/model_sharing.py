@@ -86,25 +86,26 @@ class SharingStore(ModelStore):
         cards = list[ModelCard]()
         errors = list[ExoError]()
         hub_failed = trio.Event()
-        hub_card = super()._remote_card
+        read_hub_card = super()._remote_card
 
+        # These two tasks race: the first to return cancels the other.
         async def ask_hub() -> None:
             try:
-                cards.append(await hub_card(name))
+                cards.append(await read_hub_card(name))
             except ExoError as error:
                 errors.append(error)
                 hub_failed.set()
-                await trio.sleep_forever()  # Let the peers answer.
+                await trio.sleep_forever()  # Returning would cancel the query to the peers.
 
         async def ask_peers() -> None:
-            with trio.move_on_after(HUB_HEAD_START_SECONDS):
+            with trio.move_on_after(HUB_HEAD_START_SECONDS):  # Give the hub its head start.
                 await hub_failed.wait()
             if card := await self._peer_card(name):
                 cards.append(card)
             else:
-                await hub_failed.wait()  # The hub may still answer.
+                await hub_failed.wait()  # Returning now would cancel the hub's request, which may still succeed.
 
-        await run_with_background(ask_hub, ask_peers)  # Ends as soon as either returns.
+        await run_with_background(ask_hub, ask_peers)
         if not cards:
             raise errors[0]
         return cards[0]
@@ -112,8 +113,8 @@ class SharingStore(ModelStore):
     async def _peer_card(self, name: str) -> ModelCard | None:
         """Return a peer's card for `name`, preferring a placed revision, or None. Raises if a peer is still hashing."""
         request = GetModelCard(model_id=name)
-        seconds = HASH_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS
-        responses = await query_peers(self._request_peer, self._peer_addresses(), request, seconds)
+        timeout_seconds = HASH_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS  # A peer may first have to hash its files.
+        responses = await query_peers(self._request_peer, self._peer_addresses(), request, timeout_seconds)
         offers = {node_id: body for node_id, body in responses.items() if isinstance(body, ModelCardResponse)}
         offered_cards = (offer.card for offer in offers.values())
         cards = [card for card in offered_cards if card and card.model_id == name and card.revision]
@@ -180,9 +181,10 @@ class SharingStore(ModelStore):
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
         """Download the needed files from peers where available, and the rest from the hub."""
-        # Peers never transfer Python code. It must be trusted and come from the hub.
-        has_unobtainable_code = card.own_code and (card.digest or not self._trusts_code)
-        if card.revision is None or has_unobtainable_code:
+        if card.revision is None:  # Peers identify a model's files by its revision.
+            return await super().fetch(card, on_progress, layers)
+        if card.own_code and (card.digest or not self._trusts_code):
+            # Peers never transfer Python code, so their weights help only if it is trusted and the hub can supply it.
             return await super().fetch(card, on_progress, layers)
         key = (card.model_id, card.revision)
         on_progress = monotonic_progress(on_progress)
@@ -192,14 +194,15 @@ class SharingStore(ModelStore):
             await trio.sleep(_POLL_SECONDS)
         started_at = trio.current_time()
         is_offline = self.is_offline or card.digest is not None  # The hub cannot supply a local model.
-        coordinator = self._coordinators[key] = DownloadCoordinator(
+        coordinator = DownloadCoordinator(
             self._node_id, started_at, is_offline=is_offline, layers=layers, link_rate=self._link_rate
         )
+        self._coordinators[key] = coordinator
         try:
             if await trio.to_thread.run_sync(self.find, card, layers) is None:
-                need = file_selection(card, layers)
+                selection = file_selection(card, layers)
                 await PeerDownloader(
-                    self, card, need, coordinator, self._request_peer, self._peer_addresses, on_progress
+                    self, card, selection, coordinator, self._request_peer, self._peer_addresses, on_progress
                 ).run()
                 # Tell peers whether this node now downloads the rest from the hub.
                 coordinator.status = "nothing" if is_offline else "fetching"

@@ -65,7 +65,6 @@ class ModelStore(ModelLibrary):
     # Metadata
 
     async def resolve(self, name: str) -> ModelCard:
-        """Return a model's card from its local files, falling back to the hub."""
         card = await self._load_card(name)
         self._check_remote_code(card)
         return card
@@ -83,8 +82,9 @@ class ModelStore(ModelLibrary):
         try:
             return await self._remote_card(name)
         except (AuthError, NotFoundError, UnavailableError) as error:
-            # A replica is the last resort, because its original may have changed. Code `hashing` asks for a retry.
-            if error.code != "hashing" and (card := await trio.to_thread.run_sync(self.pinned.replica_card, name)):
+            # A replica is the last resort, because its original may have changed.
+            is_peer_hashing = error.code == "hashing"  # A retry may then get the original's card.
+            if not is_peer_hashing and (card := await trio.to_thread.run_sync(self.pinned.replica_card, name)):
                 return card
             # A broken manual copy on this machine explains the failure better than the remote error does.
             if error.details.get("permanent") and (cause := await trio.to_thread.run_sync(self.diagnose_copy, name)):
@@ -127,7 +127,6 @@ class ModelStore(ModelLibrary):
         return await self._hub.read_gguf_headers(card)
 
     async def search(self, query: str) -> list[Mapping[str, object]]:
-        """Search the hub; see `HubSource.search`."""
         return await self._hub.search(query)
 
     # Download
@@ -138,7 +137,8 @@ class ModelStore(ModelLibrary):
         """Download the files needed for `layers`, resuming any partial download, and return the model path."""
         self._check_remote_code(card)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
-            on_progress(*await trio.to_thread.run_sync(self.download_progress, card, layers))
+            downloaded_bytes, total_bytes = await trio.to_thread.run_sync(self.download_progress, card, layers)
+            on_progress(downloaded_bytes, total_bytes)
             return path
         if card.digest:
             return await self._fetch_pinned(card, on_progress, layers)
@@ -158,7 +158,7 @@ class ModelStore(ModelLibrary):
         The hub may have the same files, because the model may be another program's copy of a repository.
         """
         _, replica_manifest = await trio.to_thread.run_sync(self.pinned.replica, card)
-        transient_error = None
+        transient_hub_error = None
         may_be_on_hub = card.source == "hub" and "/" in card.model_id
         has_transfer_started = replica_manifest is not None
         if may_be_on_hub and not has_transfer_started:
@@ -166,21 +166,24 @@ class ModelStore(ModelLibrary):
                 await self.fetch(card.unpinned(), on_progress)
             except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
                 _LOG.info("the hub cannot supply %s: %s", card.model_id, error.message)
-                transient_error = error if error.details.get("permanent") is False else None
+                transient_hub_error = error.message if error.details.get("permanent") is False else None
+        # A pinned model can be found only after its files have been hashed.
         await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             return path
+        raise await self._no_copy_error(card, transient_hub_error)
 
-        # No copy matches the digest. Report what is wrong here, and why nobody else supplied the model.
+    async def _no_copy_error(self, card: ModelCard, transient_hub_error: str | None) -> UnavailableError:
+        """Build the error that says what is wrong with a pinned model here, and why nobody else supplied it."""
         fault = await self._find_fault(card)
         reason, hint, permanent = await self._explain_no_source(card)
-        if transient_error:
-            reason = f"{reason}; tried the hub: {transient_error.message}"
+        if transient_hub_error is not None:
+            reason = f"{reason}; tried the hub: {transient_hub_error}"
             permanent = False
         details: dict[str, object] = {"permanent": permanent}
         if fault is None:
-            raise UnavailableError(f"{card.model_id} is missing, and {reason}", hint, details=details)
-        raise UnavailableError(f"{fault}, and {reason}", hint, details=details | fault.details)
+            return UnavailableError(f"{card.model_id} is missing, and {reason}", hint, details=details)
+        return UnavailableError(f"{fault}, and {reason}", hint, details=details | fault.details)
 
     async def _find_fault(self, card: ModelCard) -> FileFault | None:
         return await trio.to_thread.run_sync(self.pinned.find_fault, card)
@@ -197,7 +200,8 @@ class ModelStore(ModelLibrary):
         A model that this node neither stores nor has found on the hub, such as a peer's, is not checked until it loads.
         """
         is_skipped = is_truthy(self._environment.get(SKIP_CHECK_VARIABLE))
-        if is_skipped or card.source not in {"hub", "folder"} or not card.supports("completion"):
+        is_safetensors = card.source in {"hub", "folder"}
+        if is_skipped or not is_safetensors or not card.supports("completion"):
             return card
         folder = await trio.to_thread.run_sync(self.find, card)
         if folder or self._hub.has_supplied(card):
@@ -205,9 +209,8 @@ class ModelStore(ModelLibrary):
         return card
 
     async def corruption_warning(self, card: ModelCard) -> str | None:
-        """Return a warning if the local copy of a model may be a corrupt GGUF import."""
         if card.commit or card.source not in {"hub", "folder"}:
-            return None
+            return None  # Only a safetensors folder without a hub commit can be a corrupt GGUF import of exo 0.1.0.
 
         def is_suspect() -> bool:
             folder = self.find(card)
@@ -216,7 +219,6 @@ class ModelStore(ModelLibrary):
         return legacy_imports.WARNING if await trio.to_thread.run_sync(is_suspect) else None
 
     async def pin(self, card: ModelCard) -> ModelCard:
-        """Add the digest of a local model's files to its card; see `hashing.pin`."""
         return await hashing.pin(self, card, HASH_WAIT_SECONDS)
 
     async def check_files(

@@ -78,9 +78,9 @@ def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int])
     def is_stray(process: MarkedProcess) -> bool:
         if process.session_id in runner_sessions:
             return False
-        if process.runner_id not in runner_started_at:
+        if process.runner_id not in runner_started_at:  # Its runner is gone.
             return True
-        return process.started_at < runner_started_at[process.runner_id]
+        return process.started_at < runner_started_at[process.runner_id]  # An earlier attempt left it behind.
 
     return list(filter(is_stray, marked))
 

@@ -26,8 +26,9 @@ _HF_QUANT_CONFIG = "hf_quant_config.json"
 def is_known_architecture(config: Mapping[str, object]) -> bool:
     """Return whether a model has a shardable architecture and does not override it with remote code."""
     model_type = str(config.get("model_type"))
-    if model_type.removesuffix("_text") in ARCHITECTURES and is_text_half(config):
-        model_type = model_type.removesuffix("_text")
+    base_type = model_type.removesuffix("_text")
+    if base_type in ARCHITECTURES and is_text_half(config):  # The text half of a multimodal type runs as that type.
+        model_type = base_type
     return "model_file" not in config and model_type in ARCHITECTURES
 
 
@@ -46,8 +47,10 @@ def has_native_weights(config: Mapping[str, object], has_file: Callable[[str], b
     """
     is_third_party = bool(get_text_config(config).get("quantization_config") or config.get("quantization_config"))
     # A conversion may keep the settings of its source. As in mlx_lm, `quantization` takes precedence over them.
-    is_native = isinstance(config.get("quantization"), dict) or not (is_third_party or has_file(_HF_QUANT_CONFIG))
-    return is_native and not config.get("quantize_activations")
+    is_mlx_quantized = isinstance(config.get("quantization"), dict)
+    if not is_mlx_quantized and (is_third_party or has_file(_HF_QUANT_CONFIG)):
+        return False
+    return not config.get("quantize_activations")
 
 
 def is_unused_weight(weight_name: str) -> bool:

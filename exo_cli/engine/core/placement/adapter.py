@@ -23,8 +23,9 @@ def estimate_adapter_bytes(model: ModelCard, adapter: ModelCard, *, on_cpu: bool
     """Return the most memory that an adapter adds to a rank: its weights, and one MLP's float32 activation updates."""
     lora_rank = adapter.lora.rank if adapter.lora else RANK_MULTIPLE
     padded_rank = lora_rank + -lora_rank % RANK_MULTIPLE  # Rounded up.
-    # Weights of at least 16 bits become float32.
+    # Weights of at least 16 bits become float32, so they at most double. They also grow with the padded rank.
     weight_bytes = 2 * adapter.storage_bytes * padded_rank // lora_rank
     chunk_tokens = MIN_CHUNK_TOKENS if on_cpu else MAX_CHUNK_TOKENS
     mlp_width = max(model.inner_size or 0, 4 * model.hidden_size)
-    return weight_bytes + 8 * chunk_tokens * mlp_width
+    activation_bytes = 2 * 4 * chunk_tokens * mlp_width  # Room for two float32 arrays of [chunk_tokens, mlp_width].
+    return weight_bytes + activation_bytes

@@ -30,12 +30,14 @@ def dedicated_engine(card: ModelCard) -> str | None:
 def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
     """Return what a model can serve on `engine` with one of `nodes` as rank 0."""
     name = engine_name(engine)
-    if not reads_model_files(name):
+    if not reads_model_files(name):  # Such an engine is not limited by the model.
         return ENGINES[name].capabilities
     if name not in ENGINES:
         return _list_plugin_capabilities(card, name, nodes)
     # Image input needs llama.cpp for a GGUF model, and the multimodal extra for any other.
-    reads_images = name == "llamacpp" if card.source == "gguf" else any(map(has_multimodal, nodes))
+    is_gguf = card.source == "gguf"
+    is_llamacpp = name == "llamacpp"
+    reads_images = is_llamacpp if is_gguf else any(map(has_multimodal, nodes))
     supported = filter(card.supports, ENGINES[name].capabilities)
     return tuple(capability for capability in supported if reads_images or capability != "vision")
 

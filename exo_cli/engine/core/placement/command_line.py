@@ -29,12 +29,13 @@ def format_place_command(command: PlaceInstance, name: str | None = None, *, nam
     The line is shown as a hint, so it omits `--force` and a default context. It also omits an engine that every install
     has, unless `names_engine` is set.
     """
-    params = place_params(command) | {"force": None}
+    params = place_params(command) | {"force": None}  # An option that is None is left out.
     if command.is_default_context:
         params["context_tokens"] = None
-    if command.engine == AUTO or not (names_engine or engine_profile(command.engine).is_optional):
+    shows_engine = command.engine != AUTO and (names_engine or engine_profile(command.engine).is_optional)
+    if not shows_engine:
         del params["engine"]
-    if command.layers is not None:
+    if command.layers is not None:  # The layers are given as NODE=COUNT, which already names the nodes.
         layers_by_node = [f"{node}={count}" for node, count in zip(command.nodes, command.layers, strict=True)]
         params |= {"layers": layers_by_node, "nodes": None}
     options = options_of(PlacementOptions)

@@ -36,10 +36,11 @@ def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | 
     memory = RuntimeMemory(card, MTP_CONTEXT_TOKENS, on_cpu=on_cpu)
     layer_specs = memory.layout.specs
     element_bytes = 4 if precision == "float32" else 2
-    n_layer_weights = max(spec.weight_bytes for spec in layer_specs) * 8 / bits_per_weight(card)
-    n_projection_weights = 2 * card.hidden_size**2
+    largest_layer_bits = max(spec.weight_bytes for spec in layer_specs) * 8
+    n_layer_weights = largest_layer_bits / bits_per_weight(card)
+    n_projection_weights = 2 * card.hidden_size**2  # It maps a hidden state and an embedding to one hidden state.
     cache_bytes = max(memory.cache_bytes(spec, MTP_CONTEXT_TOKENS + CACHE_GROWTH_TOKENS) for spec in layer_specs)
-    library_bytes = 0 if card.supports("vision") else LIBRARY_BYTES  # A vision model's estimate already has them.
+    library_bytes = 0 if card.supports("vision") else LIBRARY_BYTES  # For mlx-vlm, which a vision model already counts.
     return int(element_bytes * (n_layer_weights + n_projection_weights)) + cache_bytes + library_bytes
 
 
@@ -57,7 +58,6 @@ def _validate_mtp(target: ModelCard, engine: str) -> str | None:
 
 
 def _validate_draft_model(target: ModelCard, draft: ModelCard, engine: str) -> str | None:
-    """Return why the model or draft head `draft` cannot draft for `target` on an engine, or None."""
     if draft.model_id == target.model_id:
         return f"{target.model_id} cannot be its own draft model"
     if abs(draft.vocab_size - target.vocab_size) > _MAX_VOCABULARY_PADDING:

@@ -86,7 +86,7 @@ class LinkTracker:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every link is measured, has a fault or has failed its latest test."""
+        """Whether every link has a fault, failed its latest test, was found blocked twice in a row, or is measured."""
         return all(
             link.fault or link.has_failed or link.blocked_tests > 1 or not link.needs_measurement
             for link in self._links.values()
@@ -99,24 +99,26 @@ class LinkTracker:
 
     def take_due(self, state: State, now: float) -> list[TrackedLink]:
         """Sync the tracked links with the state, and return those to measure now. Each is due again after `record`."""
-        own_node = state.nodes.get(self._node_id)
-        addresses = {endpoint.address for endpoint in own_node.facts.endpoints} if own_node else set[str]()
-        if addresses != self._own_addresses:  # the routes may have changed too
-            self._links = {}
-            self._own_addresses = addresses
-        previous_links = self._links
-        self._links = {}
-        for key in self._list_targets(state):
-            sink, _incarnation, address = key
-            self._links[key] = previous_links.get(key) or TrackedLink(sink, address)
+        self._sync_links(state)
         self._retest_stalled_rings(state, now)
 
         # Skip faulty links: the test would fail, or use up all the bandwidth of a slow link.
         unmeasured = (link for link in self._links.values() if link.needs_measurement and link.fault is None)
         due = [link for link in unmeasured if link.next_test_at <= now]
         for link in due:
-            link.next_test_at = float("inf")
+            link.next_test_at = float("inf")  # This marks the test as running.
         return due
+
+    def _sync_links(self, state: State) -> None:
+        """Track exactly the current targets. If this node's addresses change, so may its routes: forget all results."""
+        own_node = state.nodes.get(self._node_id)
+        addresses = {endpoint.address for endpoint in own_node.facts.endpoints} if own_node else set[str]()
+        reusable_links = self._links if addresses == self._own_addresses else {}
+        self._own_addresses = addresses
+        self._links = {}
+        for key in self._list_targets(state):
+            sink, _incarnation, address = key
+            self._links[key] = reusable_links.get(key) or TrackedLink(sink, address)
 
     def set_faults(self, faults: Mapping[tuple[str, str], LinkFault]) -> None:
         """Apply the faults that `LinkHealth` has found, by (sink, address). A link that recovers is measured again."""
@@ -139,20 +141,21 @@ class LinkTracker:
     def _retest_stalled_rings(self, state: State, now: float) -> None:
         """Remeasure the links to the next rank, once per attempt, if a ring does not connect: a firewall may be new."""
         previous_since = self._connecting_since
-        self._connecting_since = {}
+        self._connecting_since = {}  # Rebuilding it forgets the runners that are no longer connecting.
         for instance in state.instances.values():
             shard = instance.shard_on_node(self._node_id)
             runner = state.runners.get(shard.runner_id) if shard else None
             if shard is None or runner is None or runner.status.type != "RunnerConnecting":
                 continue
-            key = (shard.runner_id, runner.attempt)
+            attempt = (shard.runner_id, runner.attempt)
             next_node_id = instance.node_ids[(shard.rank + 1) % shard.world_size]
-            since = previous_since.get(key, now)
+            since = previous_since.get(attempt, now)
+            self._connecting_since[attempt] = since
             if now - since >= STALLED_RING_SECONDS:
-                since = float("inf")  # This attempt never counts as stalled again.
+                self._connecting_since[attempt] = float("inf")  # This attempt never counts as stalled again.
                 for link in self._links.values():
-                    link.needs_measurement |= link.sink == next_node_id
-            self._connecting_since[key] = since
+                    leads_to_next_rank = link.sink == next_node_id
+                    link.needs_measurement |= leads_to_next_rank
 
     def _list_targets(self, state: State) -> Iterator[tuple[str, int, str]]:
         """Yield the (sink, its incarnation, address) of each link to measure."""
@@ -164,27 +167,25 @@ class LinkTracker:
                     yield sink, node.incarnation, endpoint.address
 
     def record(self, link: TrackedLink, result: Measurement | ProbeStatus, now: float) -> None:
-        """Apply a test's result to a link, and schedule its next test.
-
-        A test without a measurement is retried with a backoff. A blocked ring port counts only once two tests in a row
-        have found it, and is then retested periodically.
-        """
+        """Apply a test's result to a link, and schedule its next test."""
         edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
         link.has_failed = result in {ProbeStatus.FAILED, ProbeStatus.WRONG_PEER}
-        if isinstance(result, ProbeStatus):
+        if isinstance(result, ProbeStatus):  # Nothing was measured, so retry with a backoff.
             if result in {ProbeStatus.OK, ProbeStatus.WRONG_PEER}:  # These tell whether the address reaches the peer.
                 link.edge = edge.model_copy(update={"is_broken": result is ProbeStatus.WRONG_PEER})
             link.next_test_at = now + link.backoff_seconds
             link.backoff_seconds = min(MAX_BACKOFF_SECONDS, 2 * link.backoff_seconds)
             return
-        link.blocked_tests = link.blocked_tests + 1 if result.blocked_port else 0
-        if link.blocked_tests == 1:  # packet loss can fail one test
+
+        is_blocked = bool(result.blocked_port)
+        link.blocked_tests = link.blocked_tests + 1 if is_blocked else 0
+        if link.blocked_tests == 1:  # Packet loss can fail one test, so confirm a blocked ring port at once.
             link.next_test_at = now
             return
         link.edge = edge.model_copy(update=asdict(result))
-        link.needs_measurement = bool(result.blocked_port)
+        link.needs_measurement = is_blocked  # A blocked port is retested until it opens.
         link.backoff_seconds = MIN_BACKOFF_SECONDS
-        link.next_test_at = now + (BLOCKED_RETEST_SECONDS if result.blocked_port else MIN_BACKOFF_SECONDS)
+        link.next_test_at = now + (BLOCKED_RETEST_SECONDS if is_blocked else MIN_BACKOFF_SECONDS)
 
     def pending_report(self, state: State) -> ReportLinks | None:
         """Return a report if the logged edges differ materially from the probes, as after a rollback, or else None."""
@@ -204,34 +205,39 @@ class LinkTracker:
 
 
 def _update_rate_from_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
-    """Update a link's speed from real traffic, and schedule measurements until a lowered speed has recovered."""
     previous_saturated_rate = link.saturated_rate
     link.saturated_rate = traffic.bytes_per_second if traffic.is_saturated else None
     if link.edge is None or link.edge.bytes_per_second is None:
         return
     old_rate = link.edge.bytes_per_second
+    _schedule_recovery_test(link, old_rate, traffic, now)
 
-    # While the speed is below its former value, measure it at doubling intervals, but not under saturating traffic.
-    has_recovered = old_rate * _MATERIAL_RATIO >= link.former_rate
-    if has_recovered or link.remeasure_seconds > _MAX_REMEASURE_SECONDS:
+    # Any traffic can raise the speed, but it takes two saturated intervals in a row to lower it.
+    if traffic.is_saturated and previous_saturated_rate:
+        new_rate = max(traffic.bytes_per_second, previous_saturated_rate)
+    else:
+        new_rate = max(traffic.bytes_per_second, old_rate)
+    is_material = max(new_rate, old_rate) > min(new_rate, old_rate) * _MATERIAL_RATIO
+    if is_material and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:
+        link.edge = link.edge.model_copy(update={"bytes_per_second": new_rate})
+        link.rate_changed_at = now
+        link.former_rate = max(link.former_rate, old_rate)
+        link.remeasure_at = now + link.remeasure_seconds
+
+
+def _schedule_recovery_test(link: TrackedLink, rate: int, traffic: Traffic, now: float) -> None:
+    """While a link's `rate` is well below its former one, have the link measured at doubling intervals."""
+    has_recovered = rate * _MATERIAL_RATIO >= link.former_rate
+    should_give_up = link.remeasure_seconds > _MAX_REMEASURE_SECONDS
+    if has_recovered or should_give_up:
         link.former_rate = 0
         link.remeasure_at = float("inf")
         link.remeasure_seconds = _MIN_REMEASURE_SECONDS
-    elif traffic.is_saturated:
+    elif traffic.is_saturated:  # This traffic already shows the link's speed, so postpone the test.
         link.remeasure_at = now + link.remeasure_seconds
     elif now >= link.remeasure_at:
         link.needs_measurement = True
         link.remeasure_seconds *= 2
-        link.remeasure_at = now + link.remeasure_seconds
-
-    # Any traffic can raise the speed, but it takes two saturated intervals in a row to lower it.
-    min_rate = previous_saturated_rate if previous_saturated_rate and traffic.is_saturated else old_rate
-    rate = max(traffic.bytes_per_second, min_rate)
-    is_material = max(rate, old_rate) > min(rate, old_rate) * _MATERIAL_RATIO
-    if is_material and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:
-        link.edge = link.edge.model_copy(update={"bytes_per_second": rate})
-        link.rate_changed_at = now
-        link.former_rate = max(link.former_rate, old_rate)
         link.remeasure_at = now + link.remeasure_seconds
 
 
@@ -244,19 +250,28 @@ def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
         if remote is None:
             continue
         logged = state.edges.get(edge_key(reported.source, reported.sink, reported.address))
-        is_measured = reported.rtt_seconds is not None
-        if logged is None and not (is_measured or reported.is_broken or reported.impairment):
+        has_findings = reported.rtt_seconds is not None or reported.is_broken or reported.impairment
+        if logged is None and not has_findings:
             continue  # Nothing is known yet, and such an edge would rank below every measured link.
-
-        edge = logged if logged and not is_measured else reported  # keep the last measurement
-        local = (entry for entry in state.nodes[edge.source].facts.endpoints if entry.interface == edge.interface)
-        is_preferred = any(entry.is_preferred for entry in (remote, *local))
-        health = {"is_broken": reported.is_broken, "impairment": reported.impairment}
-        rate = reported.bytes_per_second or edge.bytes_per_second
-        edge = edge.model_copy(update={**health, "bytes_per_second": rate, "is_preferred": is_preferred})
+        edge = _merge_edge(state, logged, reported, is_sink_preferred=remote.is_preferred)
         if logged is None or _is_material_change(logged, edge):
             events.append(TopologyEdgeCreated(edge=edge))
     return tuple(events)
+
+
+def _merge_edge(state: State, logged: Edge | None, reported: Edge, *, is_sink_preferred: bool) -> Edge:
+    """Return the latest measurement with the reported health. An edge is preferred if either of its ends is."""
+    is_measured = reported.rtt_seconds is not None
+    edge = logged if logged and not is_measured else reported
+    source_endpoints = state.nodes[edge.source].facts.endpoints
+    is_source_preferred = any(entry.is_preferred for entry in source_endpoints if entry.interface == edge.interface)
+    updates = {
+        "is_broken": reported.is_broken,
+        "impairment": reported.impairment,
+        "bytes_per_second": reported.bytes_per_second or edge.bytes_per_second,
+        "is_preferred": is_sink_preferred or is_source_preferred,
+    }
+    return edge.model_copy(update=updates)
 
 
 def stale_edge_events(state: State, report: ReportNode) -> list[Event]:
@@ -267,7 +282,6 @@ def stale_edge_events(state: State, report: ReportNode) -> list[Event]:
 
 
 def _is_material_change(old: Edge, new: Edge) -> bool:
-    """Return whether an edge's health or route changed, or its speed or round trip by more than noise."""
     low_rate, high_rate = sorted(edge.bytes_per_second or 0 for edge in (old, new))
     low_rtt, high_rtt = sorted(edge.rtt_seconds or 0.0 for edge in (old, new))
     return (

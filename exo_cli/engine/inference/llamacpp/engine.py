@@ -55,8 +55,8 @@ from exo_cli.engine.system.private_network import SharedNetwork
 from exo_cli.engine.system.software.llama_server import find_llama_server
 
 _READ_BYTES = 16 << 20
-_POLL_SECONDS_RANGE = (0.01, 0.08)
-"""Minimum and maximum poll interval, which bounds admission latency. Backing off leaves the CPU to long steps."""
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.08
+"""The poll interval bounds admission latency. Backing off leaves the CPU to long steps."""
 
 
 class LlamaCppEngine:
@@ -81,7 +81,7 @@ class LlamaCppEngine:
         self._prefill_gate = PrefillGate()
         self._outputs: queue.SimpleQueue[tuple[str, EngineOutput]] = queue.SimpleQueue()
         self._running: dict[str, Request] = {}
-        self._poll_seconds = _POLL_SECONDS_RANGE[0]
+        self._poll_seconds = _MIN_POLL_SECONDS
 
     @property
     def max_concurrent_requests(self) -> int:
@@ -101,7 +101,8 @@ class LlamaCppEngine:
         if instance.model_card.gguf_layout is not None:
             return count_cache_bytes(instance, self._config.shard, plan)
         # A card from before format 5 has no layout.
-        float16_bytes = instance.model_card.kv_bytes(plan.cache_tokens, len(self._config.shard.layers), 2)
+        n_layers = len(self._config.shard.layers)
+        float16_bytes = instance.model_card.kv_bytes(plan.cache_tokens, n_layers, bytes_per_number=2)
         if not instance.kv_bits:
             return float16_bytes
         # A block of 32 values has a 16-bit scale, so a value takes kv_bits + 1/2 bits instead of 16.
@@ -142,7 +143,7 @@ class LlamaCppEngine:
         metadata = TokenizerMetadata(model_path)
         files = [*headers, *self._list_companion_files(model_path)]
         card = config.instance.model_card
-        if card.gguf_layout is None:
+        if card.gguf_layout is None:  # A card from before format 5 has no layout.
             card = with_gguf_layout(card, list(headers.values()))
         model_bytes = sum(file.stat().st_size for file in files)
 
@@ -169,7 +170,9 @@ class LlamaCppEngine:
             self._backend = ProgramBackend(settings, metadata, program, self._report_loss, network)
         else:
             self._backend = WheelBackend(settings, metadata)
-        remote_bytes = sum(count_weight_bytes(card, remote.layers) for remote in config.instance.shards[1:])
+
+        other_shards = config.instance.shards[1:]  # This is rank 0, whose server sends them their weights.
+        remote_bytes = sum(count_weight_bytes(card, other.layers) for other in other_shards)
         self._start_server(self._backend, rpc_clients, remote_bytes, on_progress, cancelled)
         self._slots = create_slot_pool(self._backend, config, card, files)
 
@@ -217,9 +220,11 @@ class LlamaCppEngine:
         try:
             backend.start(poll)
         except BaseException as error:
-            with closing(self):
+            try:
                 if isinstance(error, EngineError):
                     defer_to_rank(clients, error, cancelled)  # If another rank's device failed, that rank reports it.
+            finally:
+                self.close()
             raise
         for client in clients:
             client.finish_load()
@@ -249,7 +254,6 @@ class LlamaCppEngine:
         run_request(self, MINIMAL_CHAT, cancelled)
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
-        """Answer a tokenizer query at once, or start the thread that runs a chat request."""
         if not isinstance(params, ChatParams):
             raise EngineError(
                 f"the llamacpp engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
@@ -258,28 +262,26 @@ class LlamaCppEngine:
         if backend is None or slots is None:
             raise EngineError("no model is loaded", "not_ready")
         if params.tokenizer_query is not None:
-            tokenizer = ServerTokenizer(backend, raw=bool(params.raw))
-            try:
-                outputs = answer_tokenizer_query(params, backend.metadata, self._context_tokens, tokenizer)
-            except ConnectionError as error:
-                raise backend.explain(error) from error
-            for output in outputs:
-                self._outputs.put((task_id, output))
+            self._answer_tokenizer_query(backend, task_id, params)
             return
         has_projector = backend.settings.projector_path is not None
         request = Request(
             task_id, params, cancelled, self._context_tokens, backend.metadata, has_projector=has_projector
         )
         self._running[task_id] = request
-        self._poll_seconds = _POLL_SECONDS_RANGE[0]
-        prefill = Prefill(
-            params.client_id, backend.settings.logical_batch_tokens, cancelled, may_pause=not params.benchmark
-        )
-        can_be_chunked = slots.allows_chunks and not params.benchmark and not params.images
-        prefill.is_chunked = can_be_chunked and backend.settings.has_slow_batches
-        threading.Thread(
-            target=self._run_request, args=(backend, slots, task_id, request, prefill), daemon=True
-        ).start()
+        self._poll_seconds = _MIN_POLL_SECONDS
+        prefill = _create_prefill(backend, slots, params, cancelled)
+        thread_args = (backend, slots, task_id, request, prefill)
+        threading.Thread(target=self._run_request, args=thread_args, daemon=True).start()
+
+    def _answer_tokenizer_query(self, backend: Backend, task_id: str, params: ChatParams) -> None:
+        tokenizer = ServerTokenizer(backend, raw=bool(params.raw))
+        try:
+            outputs = answer_tokenizer_query(params, backend.metadata, self._context_tokens, tokenizer)
+        except ConnectionError as error:
+            raise backend.explain(error) from error
+        for output in outputs:
+            self._outputs.put((task_id, output))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Yield the queued outputs. If there are none, wait briefly, and back off for the next call."""
@@ -287,14 +289,11 @@ class LlamaCppEngine:
         try:
             task_id, output = self._outputs.get(timeout=self._poll_seconds)
         except queue.Empty:
-            self._poll_seconds = min(2 * self._poll_seconds, _POLL_SECONDS_RANGE[1])
-            # When a split is stopping, end its requests here: the server cannot while it waits for a lost rank.
-            while self._tunnels and self._running and self._config.resources.is_interrupted():
-                task_id, _ = self._running.popitem()
-                yield task_id, GenerationResult("cancelled")
+            self._poll_seconds = min(2 * self._poll_seconds, _MAX_POLL_SECONDS)
+            yield from self._cancel_requests_of_stopping_split()
             return
-        self._poll_seconds = _POLL_SECONDS_RANGE[0]
-        with suppress(queue.Empty):
+        self._poll_seconds = _MIN_POLL_SECONDS
+        with suppress(queue.Empty):  # Yield that output and then the others, until the queue is empty.
             while True:
                 if isinstance(output, GroupLostError):
                     raise output
@@ -302,6 +301,12 @@ class LlamaCppEngine:
                     self._running.pop(task_id, None)
                 yield task_id, output
                 task_id, output = self._outputs.get_nowait()
+
+    def _cancel_requests_of_stopping_split(self) -> Iterator[tuple[str, EngineOutput]]:
+        """End the requests of a split model that was told to stop. The server cannot while it waits for a lost rank."""
+        while self._tunnels and self._running and self._config.resources.is_interrupted():
+            task_id, _ = self._running.popitem()
+            yield task_id, GenerationResult("cancelled")
 
     def skip(self) -> None:
         """Do nothing: other ranks do not wait for a task."""
@@ -319,22 +324,9 @@ class LlamaCppEngine:
         self._open_resources.close()
 
     def _run_request(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> None:
-        """Replay any interrupted response, generate the rest in a leased slot, and queue the outputs or the error."""
-        queue_seconds = 0.0
+        """Run a request on its own thread, and queue its final outputs or its error."""
         try:
-            try:
-                if request.counts_only:
-                    request.count_prompt(backend)
-                for replayed in request.replay():
-                    self._outputs.put((task_id, replayed))
-                if not request.is_finished:
-                    with closing(SlotLease(slots, request.create_claim(backend), prefill.cancelled)) as lease:
-                        self._generate(backend, task_id, request, lease, prefill)
-                    queue_seconds = lease.queue_seconds
-            except ConnectionError as error:
-                raise backend.explain(error) from error
-            finally:
-                self._prefill_gate.leave(prefill)
+            queue_seconds = self._respond(backend, slots, task_id, request, prefill)
             for output in request.finish():
                 if isinstance(output, GenerationResult):
                     self._outputs.put((task_id, replace(output, queue_seconds=queue_seconds)))
@@ -343,10 +335,29 @@ class LlamaCppEngine:
         except Exception as error:
             self._outputs.put((task_id, error))
 
+    def _respond(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> float:
+        """Replay any interrupted response, and generate the rest in a leased slot. Return the seconds spent queued."""
+        try:
+            if request.counts_only:
+                request.count_prompt(backend)
+            for replayed in request.replay():
+                self._outputs.put((task_id, replayed))
+            if request.is_finished:
+                return 0.0
+            claim = request.create_claim(backend)
+            with closing(SlotLease(slots, claim, prefill.cancelled)) as lease:
+                self._generate(backend, task_id, request, lease, prefill)
+            return lease.queue_seconds
+        except ConnectionError as error:
+            raise backend.explain(error) from error
+        finally:
+            self._prefill_gate.leave(prefill)
+
     def _generate(self, backend: Backend, task_id: str, request: Request, lease: SlotLease, prefill: Prefill) -> None:
         """Generate the response, starting a new completion whenever the grammar that the server enforces changes."""
 
         def on_chunk(chunk: Chunk) -> bool:
+            """Queue a chunk's outputs, and return whether this completion should stop."""
             try:
                 for output in request.process_chunk(chunk):
                     self._outputs.put((task_id, output))
@@ -359,10 +370,20 @@ class LlamaCppEngine:
             try:
                 Completion(backend, lease, self._prefill_gate, prefill, payload, on_chunk).run(request.resumed_output)
             except (EngineError, ImportError):
-                if not request.drop_constraint():  # Go on if the request can do without its grammar.
+                can_continue_without_grammar = request.drop_constraint()
+                if not can_continue_without_grammar:
                     raise
             if not request.must_resume:
                 return
+
+
+def _create_prefill(backend: Backend, slots: SlotPool, params: ChatParams, cancelled: Cancelled) -> Prefill:
+    """Decide how a request's prefill gives way to other clients. That of a benchmark runs uninterrupted."""
+    settings = backend.settings
+    prefill = Prefill(params.client_id, settings.logical_batch_tokens, cancelled, may_pause=not params.benchmark)
+    can_be_chunked = slots.allows_chunks and not params.benchmark and not params.images
+    prefill.is_chunked = can_be_chunked and settings.has_slow_batches  # The server holds no batch between chunks.
+    return prefill
 
 
 def _find_program() -> Path | None:

@@ -100,8 +100,8 @@ class RequestRouter:
         Raises:
             ExoError: no instance can become ready.
         """
-        last_message = ""
-        awaited_id = placement_id = ""  # Of the instance that the request last waited for.
+        last_text = ""
+        awaited_id = awaited_placement_id = ""  # Of the instance that the request last waited for.
         requirements = _Requirements(model, context_tokens)
         if preset:
             requirements = _Requirements(preset.served_model, context_tokens or preset.context_tokens)
@@ -109,7 +109,7 @@ class RequestRouter:
             state = self._node.state
             instances, pending = _find_candidates(state, request, requirements)
             ready = [instance for instance in instances if is_serving(state, instance)]
-            if model is None:
+            if model is None:  # The request uses the default model, which must be unambiguous.
                 pending_instances = [item.instance for item in pending]
                 _require_single_model((ready or instances) + pending_instances, request.capability)
             if ready:
@@ -118,32 +118,25 @@ class RequestRouter:
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)
             starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
-            if not instances and awaited_id and is_deleted_by_user(state, awaited_id, placement_id):
+            if not instances and awaited_id and is_deleted_by_user(state, awaited_id, awaited_placement_id):
                 raise instance_deleted_error(awaited_id)  # do not undo a user's deletion by placing it again
             if deadline is not None:
                 deadline.observe(state, starting)
-            if starting:
-                awaited_id = starting[0].instance_id
-                placement_id = starting[0].placement_id
-                _, progress = instance_status(state, starting[0])
+            if starting or pending:
+                awaited, progress = _choose_instance_to_await(state, starting, pending)
+                awaited_id, awaited_placement_id = awaited.instance_id, awaited.placement_id
                 text = f"waiting for {awaited_id}: {progress}"
-            elif pending:
-                awaited = _choose_pending_to_await(state, pending)
-                awaited_id = awaited.instance.instance_id
-                placement_id = awaited.instance.placement_id
-                text = f"waiting for {awaited_id}: {describe_pending(state, awaited)}"
             else:
                 error = self._no_instance_error(model, instances, request)
-                placement = await self._place_on_demand(error, model, request.capability, auto_place, deadline)
-                if isinstance(placement, dict):
-                    awaited_id = placement["instance_id"]
-                    placement_id = ""
+                outcome = await self._place_on_demand(error, model, request.capability, auto_place, deadline)
+                if isinstance(outcome, dict):  # An instance was placed, which the next lookup will find.
+                    awaited_id, awaited_placement_id = outcome["instance_id"], ""
                     self._require_capability(awaited_id, request.capability)
-                    requirements = _update_requirements(requirements, placement, auto_place, preset)
+                    requirements = _update_requirements(requirements, outcome, auto_place, preset)
                     continue
-                text = placement  # Nothing was placed yet, and this is the reason.
-            if text != last_message:
-                last_message = text
+                text = outcome  # Nothing can be placed yet, and this is the reason.
+            if text != last_text:
+                last_text = text
                 await emit({"type": "waiting", "text": text, "instance_id": awaited_id})
             await self._node.wait_changed(1.0)
 
@@ -174,7 +167,6 @@ class RequestRouter:
         return node.routing_table.track_request(task_id, route.instance.instance_id, route.routing, node.now().at)
 
     def next_larger_context(self, current: Instance) -> int | None:
-        """Return the next larger context size among ready instances of the same model, or None."""
         state = self._node.state
         replicas = [
             instance
@@ -196,25 +188,22 @@ class RequestRouter:
 
         Raises `routing_error` if automatic placement is off or would not help.
         """
-        if routing_error.code not in {"no_instance", "no_image_engine"} or model is None or options is None:
+        is_model_missing = routing_error.code in {"no_instance", "no_image_engine"}
+        if not is_model_missing or model is None or options is None:
             raise routing_error
         params: rpc.PlaceParams = {
             **options,
             "model": model,
             "evict": True,
-            "again": True,
+            "again": True,  # Inherit the keep-alive of the model's last instance.
             "retry_hashing": True,
             "capability": capability,
         }
         try:
-            # If the context is only a minimum, choose a longer one where possible: other clients share the instance.
-            is_minimum = params.pop("context_is_minimum", False)
-            min_tokens = params.pop("context_tokens", None) if is_minimum else None
-            if min_tokens:
-                resolved = await PlacementResolver(self._node).resolve(params)
-                request = PlacementRequest.for_command(resolved.command)
-                params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
-            return (await self._commands.place(params, None))["item"]
+            if params.pop("context_is_minimum", False):
+                await self._enlarge_context(params)
+            reply = await self._commands.place(params, None)
+            return reply["item"]
         except UnavailableError as error:  # "hashing" means that the model is still being hashed or checked.
             if error.code != "hashing":
                 raise
@@ -228,8 +217,14 @@ class RequestRouter:
             names = ", ".join(map(str, cast("list[object]", in_use)))
             return f"{model} is queued: waiting for {names} to become idle"
 
+    async def _enlarge_context(self, params: rpc.PlaceParams) -> None:
+        """Replace the minimum context in `params` with a longer one if possible: other clients share the instance."""
+        if min_tokens := params.pop("context_tokens", None):
+            resolved = await PlacementResolver(self._node).resolve(params)
+            request = PlacementRequest.for_command(resolved.command)
+            params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
+
     def _require_capability(self, instance_id: str, capability: Capability) -> None:
-        """Raise UsageError if an instance was placed on a node that cannot serve the request."""
         state = self._node.state
         instance = state.instances.get(instance_id)
         if instance is None:
@@ -244,7 +239,6 @@ class RequestRouter:
             return self._not_ready_error(instances[0])
         state = self._node.state
         capability = request.capability
-        name = model or EXAMPLE_MODELS[capability]
         if (error := no_master_error(self._node)) is not None:
             return error
         if isinstance(request, ImageParams):
@@ -258,11 +252,7 @@ class RequestRouter:
             capabilities = instance_capabilities(state, placed)
             if capability not in capabilities:
                 return missing_capability_error(placed.model_card, placed.engine, capabilities, capability)
-        purpose = f" for {CAPABILITY_LABELS[capability]}" if state.instances or capability != "completion" else ""
-        message = f"no instance of {model!a}" if model else f"no model is placed{purpose}"
-        is_ollama_tag = ":" in name and "/" not in name
-        hint = f"exo models search {shlex.join(name.split(':'))}" if is_ollama_tag else f"exo place {quote(name)}"
-        return NotFoundError(message, hint, code="no_instance")
+        return _not_placed_error(state, model, capability)
 
     def _not_ready_error(self, instance: Instance) -> BadStateError:
         item = instance_item(self._node.state, instance)
@@ -284,7 +274,6 @@ class RequestRouter:
         return NotFoundError("no image engine on this cluster", hint, code="no_image_engine")
 
     def _suspects(self) -> set[str]:
-        """Return the IDs of the peers that the failure detector suspects."""
         node = self._node
         now = trio.current_time()
         return {key for key in node.state.nodes if key != node.node_id and node.replica.membership.is_suspect(key, now)}
@@ -323,7 +312,7 @@ def _find_candidates(
 
     def can_serve(instance: Instance) -> bool:
         if requirements.model is None and instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
-            return False
+            return False  # A model of `exo doctor --self-test` is never the default.
         is_capable = request.capability in instance_capabilities(state, instance)
         return is_capable and serves_model(instance, requirements.model, requirements.context_tokens)
 
@@ -339,24 +328,43 @@ def _update_requirements(
     context_tokens = options.get("context_tokens") if options else None
     if context_tokens:  # The instance has less if the requested minimum exceeds the model's maximum.
         context_tokens = min(context_tokens, placed["context_tokens"])
-    if preset:
+    if preset:  # The requirements already have the preset's model, and any minimum context that it sets.
         return _Requirements(requirements.model, context_tokens or requirements.context_tokens)
     return _Requirements(placed["model"], context_tokens)
 
 
-def _choose_pending_to_await(state: State, pending: Sequence[PendingPlacement]) -> PendingPlacement:
-    """Return the first placement that should serve soon (paused or being rescheduled), or raise UnavailableError."""
+def _choose_instance_to_await(
+    state: State, starting: Sequence[Instance], pending: Sequence[PendingPlacement]
+) -> tuple[Instance, str]:
+    """Return an instance that should serve soon, and its progress. Raises UnavailableError if there is none."""
+    if starting:
+        _, progress = instance_status(state, starting[0])
+        return starting[0], progress
     for placement in pending:
-        if placement.holds_requests:
-            return placement
-    instance = pending[0].instance
-    is_deferred = pending[0].reason is PendingReason.DOWNLOAD_DEFERRED
+        if placement.holds_requests:  # It is paused or being rescheduled.
+            return placement.instance, describe_pending(state, placement)
+    stuck = pending[0]
+    instance_id = stuck.instance.instance_id
+    is_deferred = stuck.reason is PendingReason.DOWNLOAD_DEFERRED
     raise UnavailableError(
-        f"{instance.served_card.model_id} is pending: {describe_pending(state, pending[0])}",
-        Hint(f"exo runners restart {instance.instance_id}", "to download now") if is_deferred else "exo status",
-        Hint(f"exo delete {instance.instance_id}", "to place it differently"),
+        f"{stuck.instance.served_card.model_id} is pending: {describe_pending(state, stuck)}",
+        Hint(f"exo runners restart {instance_id}", "to download now") if is_deferred else "exo status",
+        Hint(f"exo delete {instance_id}", "to place it differently"),
         code="placement_pending",
     )
+
+
+def _not_placed_error(state: State, model: str | None, capability: Capability) -> NotFoundError:
+    if model:
+        message = f"no instance of {model!a}"
+    elif capability == "completion" and not state.instances:
+        message = "no model is placed"
+    else:
+        message = f"no model is placed for {CAPABILITY_LABELS[capability]}"
+    name = model or EXAMPLE_MODELS[capability]
+    is_ollama_tag = ":" in name and "/" not in name  # Such as llama3:8b.
+    hint = f"exo models search {shlex.join(name.split(':'))}" if is_ollama_tag else f"exo place {quote(name)}"
+    return NotFoundError(message, hint, code="no_instance")
 
 
 def instance_deleted_error(instance_id: str) -> BadStateError:

@@ -31,22 +31,25 @@ def check_config_and_tokenizer(name: str, folder: Path, *, trusts_code: bool) ->
     try:
         if is_diffusion_folder(folder):
             read_diffusion_config(folder)
-            folder = folder / TOKENIZER_FOLDER
-            trusts_code = False
+            _check_tokenizer(folder / TOKENIZER_FOLDER, trusts_code=False)
         else:
             read_json(folder / CONFIG)
-
-        # A plain tokenizer.json can be loaded here. Remote code or any other format needs a runner process.
-        has_code = (folder / TOKENIZER).is_file() and "auto_map" in read_json(folder / TOKENIZER)
-        if has_code or not (folder / "tokenizer.json").is_file():
-            flags = [TRUST_REMOTE_CODE_FLAG] if trusts_code else []
-            run_check("--check-tokenizer", folder, *flags)
-        else:
-            _load_tokenizer_json(folder / "tokenizer.json")
+            _check_tokenizer(folder, trusts_code=trusts_code)
     except (ValueError, BadDataError) as error:
         reason = " ".join(str(error).split())[:300]
         message = f"{name} cannot be loaded, so its weights were not downloaded: {reason}"
         raise BadDataError(message, Hint("exo models search", "find another upload"), details=PERMANENT) from None
+
+
+def _check_tokenizer(folder: Path, *, trusts_code: bool) -> None:
+    """Load a plain tokenizer.json in this process. Remote code or any other format needs a runner process."""
+    tokenizer_config = folder / TOKENIZER
+    has_remote_code = tokenizer_config.is_file() and "auto_map" in read_json(tokenizer_config)
+    if has_remote_code or not (folder / "tokenizer.json").is_file():
+        flags = [TRUST_REMOTE_CODE_FLAG] if trusts_code else []
+        run_check("--check-tokenizer", folder, *flags)
+    else:
+        _load_tokenizer_json(folder / "tokenizer.json")
 
 
 def _load_tokenizer_json(file: Path) -> None:

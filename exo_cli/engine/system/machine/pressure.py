@@ -105,14 +105,18 @@ def describe_oom_kill(samples: Iterable[Mapping[str, int]], root: Path = ROOT) -
     scopes_with_kills = [scope for scope, count in earliest_counts.items() if _read_oom_kills(scope, root) > count]
     if not scopes_with_kills:
         return None
-    cgroups = [Path(scope) for scope in scopes_with_kills if scope != MACHINE]
-    # cgroup v1 counts a kill only in the victim's own cgroup, although the limit may be an ancestor's.
-    directories = {directory for cgroup in cgroups for directory in (cgroup, *cgroup.parents)}
-    limit_files = (directory / name for directory in directories for name in ("memory.max", "memory.limit_in_bytes"))
-    tightest_limit = min(filter(None, map(read_int, limit_files)), default=_NO_LIMIT_BYTES)
+    tightest_limit = _read_tightest_limit([Path(scope) for scope in scopes_with_kills if scope != MACHINE])
     if tightest_limit >= _NO_LIMIT_BYTES:
         return "out of memory"
     return f"out of memory under a cgroup limit of {format_bytes(tightest_limit)}"
+
+
+def _read_tightest_limit(cgroups: Iterable[Path]) -> int:
+    # cgroup v1 counts a kill only in the victim's own cgroup, although the limit may be an ancestor's.
+    directories = {directory for cgroup in cgroups for directory in (cgroup, *cgroup.parents)}
+    limit_files = (directory / name for directory in directories for name in ("memory.max", "memory.limit_in_bytes"))
+    limits = filter(None, map(read_int, limit_files))  # Skip the files that are missing or say "max".
+    return min(limits, default=_NO_LIMIT_BYTES)
 
 
 def _read_oom_kills(scope: str, root: Path) -> int:

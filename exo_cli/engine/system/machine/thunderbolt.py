@@ -62,23 +62,27 @@ def detect_rdma(*, has_jaccl: bool, address: str = "", run: Callable[[str], str]
     `has_jaccl` says whether MLX has jaccl, its RDMA backend. `address` is the node's advertised address.
     """
     os_version = platform.mac_ver()[0]
-    version_numbers = tuple(map(int, re.findall("[0-9]+", os_version)))
-    is_ipv6 = address.startswith("[")
+    if problem := _find_host_problem(os_version, address, run, has_jaccl=has_jaccl):
+        return RdmaStatus(os_version, problems=(problem,))
+    results = list(_check_cables(run))
+    if not results:
+        results.append(Diagnostic("no Thunderbolt cable leads to another Mac", _LIST_PORTS))
+    ports = tuple(result for result in results if isinstance(result, RdmaPort))
+    problems = tuple(result for result in results if isinstance(result, Diagnostic))
+    return RdmaStatus(os_version, ports, problems)
+
+
+def _find_host_problem(version: str, address: str, run: Callable[[str], str], *, has_jaccl: bool) -> Diagnostic | None:
+    version_numbers = tuple(map(int, re.findall("[0-9]+", version)))
     if version_numbers < MIN_MACOS:
-        problem = Diagnostic("RDMA requires macOS 26.2 or newer")
-    elif "enabled" not in run("rdma_ctl status").lower():
-        problem = Diagnostic("RDMA is disabled", Hint("rdma_ctl enable", "in macOS Recovery"))
-    elif not has_jaccl:
-        problem = Diagnostic("MLX lacks the jaccl backend; reinstall exo on this version of macOS")
-    elif is_ipv6:
-        problem = Diagnostic("the RDMA coordinator requires an IPv4 address; set one with --advertise")
-    elif results := list(_check_cables(run)):
-        ports = tuple(result for result in results if isinstance(result, RdmaPort))
-        problems = tuple(result for result in results if isinstance(result, Diagnostic))
-        return RdmaStatus(os_version, ports, problems)
-    else:
-        problem = Diagnostic("no Thunderbolt cable leads to another Mac", _LIST_PORTS)
-    return RdmaStatus(os_version, problems=(problem,))
+        return Diagnostic("RDMA requires macOS 26.2 or newer")
+    if "enabled" not in run("rdma_ctl status").lower():
+        return Diagnostic("RDMA is disabled", Hint("rdma_ctl enable", "in macOS Recovery"))
+    if not has_jaccl:
+        return Diagnostic("MLX lacks the jaccl backend; reinstall exo on this version of macOS")
+    if address.startswith("["):  # An IPv6 address.
+        return Diagnostic("the RDMA coordinator requires an IPv4 address; set one with --advertise")
+    return None
 
 
 def _check_cables(run: Callable[[str], str]) -> Iterator[RdmaPort | Diagnostic]:
@@ -122,7 +126,8 @@ def _parse_cables(report: str) -> Iterator[_Cable]:
             case {"domain_uuid_key": str(uuid), "receptacle_1_tag": dict(tag), "_items": list(items)}:
                 peer_uuids = (item.get("domain_uuid_key") for item in items if isinstance(item, dict))
                 if peer_uuid := next(filter(None, peer_uuids), None):
-                    speeds = map(int, re.findall(r"\d+", str(tag.get("current_speed_key"))))
+                    speed_text = str(tag.get("current_speed_key"))  # Such as "80 Gb/s".
+                    speeds = map(int, re.findall(r"\d+", speed_text))
                     receptacle = str(tag.get("receptacle_id_key"))
                     yield _Cable(receptacle, uuid, str(peer_uuid), gigabits=max(speeds, default=None))
             case _:

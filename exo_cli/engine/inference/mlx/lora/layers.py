@@ -37,7 +37,8 @@ def attach_update(module: Any, update: LowRankUpdate) -> None:
     module.lora = update
     forward = _select_forward(type(module))
     if forward is _experts_forward and hasattr(module, "cpu_matmul"):
-        vars(module)["lora_matmuls"] = [module.cpu_matmul.with_weight(factor) for factor in (update.a, update.b)]
+        matmuls = [module.cpu_matmul.with_weight(factor) for factor in (update.a, update.b)]
+        vars(module)["lora_matmuls"] = matmuls  # With a plain assignment, MLX would take the list for parameters.
         forward = _experts_forward_on_kernels
     patches.override_method(module, "__call__", forward)
 
@@ -72,7 +73,6 @@ def _row_parallel_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.
 def _experts_forward(
     self: Any, inner: patches.Method, x: mx.array, indices: mx.array, sorted_indices: bool = False
 ) -> mx.array:
-    """Run the experts that `indices` selects, and add each one's update."""
     hidden = mx.gather_mm(x.astype(mx.float32), self.lora.a.swapaxes(-1, -2), rhs_indices=indices)
     delta = mx.gather_mm(hidden, self.lora.b.swapaxes(-1, -2), rhs_indices=indices)
     return _add(inner(x, indices, sorted_indices=sorted_indices), delta)

@@ -41,11 +41,11 @@ def set_node(node: Any, path: Path, value: object) -> Any:
         return value
     key = path[0]
     rest = path[1:]
-    if isinstance(key, int) and not isinstance(node, dict):
+    if isinstance(key, int) and not isinstance(node, dict):  # The node is a list, a tuple, or None for a new tuple.
         items: list[Any] = node if isinstance(node, list) else list(node or ())
         items += [None] * (key + 1 - len(items))  # Pad up to `key`.
         items[key] = set_node(items[key], rest, value)
-        return node if items is node else tuple(items)
+        return items if isinstance(node, list) else tuple(items)
     fields = node if isinstance(node, dict) else vars(node)
     fields[key] = set_node(fields.get(key), rest, value)
     return node

@@ -45,22 +45,28 @@ def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], 
     """Compile a kernel that takes `n_pointers` pointers and `n_integers` integers; `emit_body` generates its IR.
 
     The IR function has an extra first argument, a scratch buffer, which is null in direct calls from Python.
-    Cached code is looked up first by the identity of `emit_body`, which spares generating the IR, and then by the IR.
     """
-    arg_counts = {"kernel": 1 + n_pointers + n_integers, "trampoline": 2}
-    generator_key = identify_generator(n_pointers, n_integers, emit_body)
-    generator_entry = ObjectCacheEntry(generator_key, *_describe_target()) if generator_key else None
-    code = generator_entry.follow() if generator_entry else None
-    if code is None:
-        source = _generate_source(n_pointers, n_integers, emit_body)
-        native_kernel, native_trampoline = compile_functions(source, **arg_counts)
-        if generator_entry and is_build_installed():
-            generator_entry.point_to(ObjectCacheEntry(source, *_describe_target()))
-    else:
-        native_kernel, native_trampoline = _link(code, arg_counts)
+    native_kernel, native_trampoline = _load_or_compile_kernel(n_pointers, n_integers, emit_body)
     kernel: Any = partial(native_kernel, None)
     kernel.trampoline_address = ctypes.cast(native_trampoline, ctypes.c_void_p).value
     return kernel  # type: ignore[no-any-return]
+
+
+def _load_or_compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], None]) -> list[Any]:
+    """Return the native kernel and its trampoline."""
+    arg_counts = {"kernel": 1 + n_pointers + n_integers, "trampoline": 2}
+    # Code is cached by its IR. Generating the IR is slow, so the identity of `emit_body` is an alias for that entry.
+    alias_key = identify_generator(n_pointers, n_integers, emit_body)
+    alias = ObjectCacheEntry(alias_key, *_describe_target()) if alias_key else None
+    cached_code = alias.follow() if alias else None
+    if cached_code is not None:
+        return _link(cached_code, arg_counts)
+
+    source = _generate_source(n_pointers, n_integers, emit_body)
+    functions = compile_functions(source, **arg_counts)
+    if alias and is_build_installed():  # If exo was upgraded on disk, this IR may come from newer code than the key.
+        alias.point_to(ObjectCacheEntry(source, *_describe_target()))
+    return functions
 
 
 def _generate_source(n_pointers: int, n_integers: int, emit_body: Callable[[Any], None]) -> str:
@@ -134,7 +140,6 @@ def check_jit() -> None:
 
 
 def _describe_cpu() -> tuple[str, str]:
-    """Return LLVM's name and feature string for this CPU."""
     features = llvm.get_host_cpu_features()
     features.update(dict.fromkeys(host_features(), True))
     return llvm.get_host_cpu_name(), features.flatten()
@@ -149,8 +154,9 @@ def _describe_target() -> tuple[str, ...]:
 def _link(code: bytes, arg_counts: Mapping[str, int]) -> list[Any]:
     """Load object code into this process, and return the functions that `arg_counts` names."""
     llvm.add_symbol(saturation.SYMBOL, ctypes.addressof(saturation.has_saturated))
-    if b"cblas_sgemm" in code:
-        llvm.add_symbol("cblas_sgemm", ctypes.cast(find_blas_function("cblas_sgemm") or 0, ctypes.c_void_p).value)
+    if b"cblas_sgemm" in code:  # Look for a BLAS library only if the code calls it.
+        sgemm = find_blas_function("cblas_sgemm")
+        llvm.add_symbol("cblas_sgemm", ctypes.cast(sgemm or 0, ctypes.c_void_p).value)
     # The engine only links. One that compiled would keep the IR and its own code generator, nearly 1 MB per kernel.
     engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), _create_machine(*_describe_cpu()))
     engine.add_object_file(llvm.ObjectFileRef.from_data(code))
@@ -218,7 +224,7 @@ class WeightDecoder:
     """Emits IR that loads stored weights and converts them to float32, eight at a time."""
 
     def __init__(self, builder: Any, weight_format: WeightFormat, matrix: Any, scales: Any, biases: Any) -> None:
-        """Bind to an IR builder. `matrix`, `scales` and `biases` are IR pointers."""
+        """`matrix`, `scales` and `biases` are IR pointers."""
         self._builder = builder
         self._format = weight_format
         self._matrix = matrix
@@ -227,19 +233,21 @@ class WeightDecoder:
 
     def load_scaling(self, group: Any) -> Any:
         """Load a quantization group's scale (and bias, if affine) for `load_weights`. Return None if unquantized."""
+        builder = self._builder
         if not self._format.bits:
             return None
         if self._format.mode == "affine":
-            return [
-                broadcast_lane(self._builder, self.load_floats(pointer, group, 1))
-                for pointer in (self._scales, self._biases)
-            ]
-        scale_pointer = self._builder.gep(self._scales, [group], source_etype=BYTE)
-        scale = self._builder.zext(self._builder.load(scale_pointer, typ=ir.VectorType(BYTE, 1)), ir.VectorType(INT, 1))
+            scale = broadcast_lane(builder, self.load_floats(self._scales, group, count=1))
+            bias = broadcast_lane(builder, self.load_floats(self._biases, group, count=1))
+            return [scale, bias]
+        # The other modes store a scale in one byte: an FP8 value for nvfp4, and a bare exponent for the MX types.
+        scale_pointer = builder.gep(self._scales, [group], source_etype=BYTE)
+        scale_byte = builder.load(scale_pointer, typ=ir.VectorType(BYTE, 1))
+        encoded = builder.zext(scale_byte, ir.VectorType(INT, 1))
         if self._format.mode == "nvfp4":
-            return broadcast_lane(self._builder, self._decode_fp8(scale))
-        exponent = self._builder.shl(scale, ir.Constant(scale.type, [_MANTISSA_BITS]))  # An MX scale has no mantissa.
-        return broadcast_lane(self._builder, self._builder.bitcast(exponent, ir.VectorType(FLOAT, 1)))
+            return broadcast_lane(builder, self._decode_fp8(encoded))
+        float_bits = builder.shl(encoded, ir.Constant(encoded.type, [_MANTISSA_BITS]))
+        return broadcast_lane(builder, builder.bitcast(float_bits, ir.VectorType(FLOAT, 1)))
 
     def load_weights(self, offset: Any, scaling: Any) -> Any:
         """Load and dequantize eight weights at `offset`, which must be a multiple of eight."""
@@ -254,7 +262,6 @@ class WeightDecoder:
         return self._builder.fmul(decoded, scaling)
 
     def prefetch_weights(self, offset: Any) -> None:
-        """Prefetch the weights that follow those at `offset`."""
         builder = self._builder
         if self._format.bits:
             pointer = self._quantized_pointer(offset)
@@ -290,12 +297,14 @@ class WeightDecoder:
         """Unpack eight sub-byte weights by broadcasting their word, then shifting and masking each lane."""
         builder = self._builder
         bits = self._format.bits
-        word_type = INT if bits <= INT.width // LANES else LONG
-        word = builder.load(self._quantized_pointer(offset), typ=ir.IntType(LANES * bits), align=1)
+        packed_bits = LANES * bits
+        word_type = INT if packed_bits <= INT.width else LONG
+        word = builder.load(self._quantized_pointer(offset), typ=ir.IntType(packed_bits), align=1)
         if word.type != word_type:
             word = builder.zext(word, word_type)
         vector_type = ir.VectorType(word_type, LANES)
-        values = builder.lshr(splat(builder, word), ir.Constant(vector_type, [lane * bits for lane in range(LANES)]))
+        shifts = ir.Constant(vector_type, [lane * bits for lane in range(LANES)])
+        values = builder.lshr(splat(builder, word), shifts)
         values = builder.and_(values, constant_vector((1 << bits) - 1, vector_type))
         return values if word_type == INT else builder.trunc(values, INT_VECTOR)
 
@@ -303,9 +312,10 @@ class WeightDecoder:
         """Convert FP8 (E4M3) values to float32: move their fields into place, then correct the exponent's bias."""
         builder = self._builder
         int_type = encoded.type
-        magnitude = builder.and_(encoded, constant_vector(0x7F, int_type))
+        magnitude = builder.and_(encoded, constant_vector(0x7F, int_type))  # 4 exponent bits and 3 mantissa bits.
         magnitude = builder.shl(magnitude, constant_vector(_MANTISSA_BITS - 3, int_type))
-        sign = builder.shl(builder.and_(encoded, constant_vector(0x80, int_type)), constant_vector(24, int_type))
+        sign = builder.and_(encoded, constant_vector(0x80, int_type))
+        sign = builder.shl(sign, constant_vector(31 - 7, int_type))  # From bit 7 to bit 31.
         float_type = ir.VectorType(FLOAT, int_type.count)
         with_fp8_bias = builder.bitcast(builder.or_(magnitude, sign), float_type)
         return builder.fmul(with_fp8_bias, constant_vector(2.0**_FP8_BIAS_OFFSET, float_type))
@@ -337,10 +347,11 @@ def extend_float16(builder: Any, values: Any) -> Any:
     short_type, int_type, float_type = (ir.VectorType(each, lanes) if lanes else each for each in (SHORT, INT, FLOAT))
     if converts_float16():
         return builder.fpext(values, float_type)
-    # Move the sign, exponent and mantissa into place, then correct the exponent's bias.
-    bits = builder.shl(builder.sext(builder.bitcast(values, short_type), int_type), int_type(_MANTISSA_BITS - 10))
-    with_float16_bias = builder.bitcast(builder.and_(bits, int_type(0x8FFFE000)), float_type)
-    return builder.fmul(with_float16_bias, float_type(2.0 ** (127 - 15)))
+    bits = builder.sext(builder.bitcast(values, short_type), int_type)  # This fills the upper bits with the sign.
+    bits = builder.shl(bits, int_type(_MANTISSA_BITS - 10))  # Align float16's 10-bit mantissa with that of float32.
+    bits = builder.and_(bits, int_type(0x8FFFE000))  # Clear the copies of the sign in the exponent's top 3 bits.
+    with_float16_bias = builder.bitcast(bits, float_type)
+    return builder.fmul(with_float16_bias, float_type(2.0 ** (127 - 15)))  # Change the exponent's bias from 15 to 127.
 
 
 def flag_saturation(builder: Any, values: Any, clamped: Any) -> None:
@@ -394,6 +405,7 @@ def exp2(builder: Any, exponents: Any) -> Any:
     polynomial = constant_vector(_EXP2_COEFFICIENTS[-1], float_type)
     for coefficient in reversed(_EXP2_COEFFICIENTS[:-1]):
         polynomial = multiply_add(builder, polynomial, fraction, constant_vector(coefficient, float_type))
+    # The low bits of `shifted` hold the integer. Add the exponent's bias, and move them into the exponent field.
     biased = builder.add(builder.bitcast(shifted, int_type), constant_vector(127, int_type))
     integer_power = builder.bitcast(builder.shl(biased, constant_vector(_MANTISSA_BITS, int_type)), float_type)
     return builder.fmul(polynomial, integer_power)

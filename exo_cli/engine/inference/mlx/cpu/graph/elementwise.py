@@ -79,8 +79,9 @@ class Elementwise(RangeOperation):
         arrays = [*inputs, *outputs]
         if not self._shape:  # A scalar becomes a row of one element.
             arrays = [array[None] for array in arrays]
+        # A kernel works on rows of [depth, width]. The last axis is the width, and any other reduced axis the depth.
         reduces_width = self._axis == len(self._shape) - 1
-        layout = row_layout(arrays, None if reduces_width else self._axis)
+        layout = row_layout(arrays, depth_axis=None if reduces_width else self._axis)
         kernel, layout = _select_kernel(self._formula, self._reduction, tuple(layout), reduces_width=reduces_width)
         return [plan_rows(kernel, arrays, layout, split)]
 
@@ -105,13 +106,14 @@ def _select_kernel(
 
     The kernel is vectorized if each array's rows are either contiguous or one repeated element (stride 0).
     """
-    joined = list(layout) if reduces_width else join_short_rows(layout)
+    joined = list(layout) if reduces_width else join_short_rows(layout)  # Joining would merge separate totals.
     shape, *array_strides = joined
-    column_strides = [axes[-1] for axes in array_strides]
+    width = shape[-1]
+    column_strides = [strides[-1] for strides in array_strides]  # One for each input, then the output's.
     output_index = len(column_strides) - 1
     dense_strides = {output_index: formula.dtype.size, **_dense_strides(formula)}
-    is_vectorized = shape[-1] > 1 and all(stride in (0, dense_strides[i]) for i, stride in enumerate(column_strides))
-    repeats = tuple(is_vectorized and stride == 0 for stride in column_strides)
+    is_vectorized = width > 1 and all(stride in (0, dense_strides[i]) for i, stride in enumerate(column_strides))
+    repeats = tuple(is_vectorized and stride == 0 for stride in column_strides)  # These arrays need a broadcast.
     lanes = vector_lanes() if is_vectorized else 1
     return _compile(formula, reduction, repeats, lanes, reduces_width=reduces_width), joined
 
@@ -139,38 +141,70 @@ def _compile(
     """
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], depth: Value, width: Value) -> None:
-        def evaluate(column: Value, depth_index: Value, n_lanes: int) -> Value:
-            pointers = [row.at(column) + row.depth_stride * depth_index for row in rows]
-            return _emit_formula(emitter, formula, pointers, repeats, n_lanes)
-
-        def emit_map(column: Value, n_lanes: int) -> None:
-            store(rows[-1].at(column), formula.dtype, evaluate(column, column.like(0), n_lanes))
-
+        row_emitter = _RowEmitter(emitter, formula, repeats, lanes, rows, depth, width)
         if reduction is None:
-            return emit_columns(emitter, width, lanes, emit_map)
-        combine = FUNCTIONS[reduction]
-        identity = REDUCTION_IDENTITIES[reduction]
-        # One total is for whole vectors, and one for the remaining elements.
-        totals = {n_lanes: Variable(emitter.constant([identity] * n_lanes)) for n_lanes in (lanes, 1)}
-
-        def accumulate(column: Value, n_lanes: int, depth_index: Value | None = None) -> None:
-            if depth_index is None:
-                depth_index = column.like(0)
-            totals[n_lanes].value = combine(totals[n_lanes].value, evaluate(column, depth_index, n_lanes))
-
-        def emit_column_totals(column: Value, n_lanes: int) -> None:
-            totals[n_lanes].value = emitter.constant([identity] * n_lanes)
-            with emitter.loop(depth) as depth_index:
-                accumulate(column, n_lanes, depth_index)
-            store(rows[-1].at(column), formula.dtype, totals[n_lanes].value)
-
-        emit_columns(emitter, width, lanes, accumulate if reduces_width else emit_column_totals)
-        if reduces_width:
-            total = totals[lanes].value.reduce(combine).broadcast(1)
-            store(rows[-1].start, formula.dtype, combine(total, totals[1].value) if lanes > 1 else total)
-        return None
+            row_emitter.emit_map()
+        elif reduces_width:
+            row_emitter.emit_width_reduction(reduction)
+        else:
+            row_emitter.emit_depth_reduction(reduction)
 
     return compile_rows(len(repeats), emit_row)
+
+
+class _RowEmitter(NamedTuple):
+    """Emits a formula over one row [depth, width]. `rows` has each input's part of it, and then the output's."""
+
+    emitter: Emitter
+    formula: _Formula
+    repeats: tuple[bool, ...]
+    lanes: int
+    rows: Sequence[Row]
+    depth: Value
+    width: Value
+
+    def emit_map(self) -> None:
+        def emit_column(column: Value, n_lanes: int) -> None:
+            target = self.rows[-1].at(column)
+            store(target, self.formula.dtype, self._evaluate(column, n_lanes, depth_index=column.like(0)))
+
+        emit_columns(self.emitter, self.width, self.lanes, emit_column)
+
+    def emit_width_reduction(self, reduction: str) -> None:
+        combine = FUNCTIONS[reduction]
+        totals = self._create_totals(reduction)
+
+        def accumulate(column: Value, n_lanes: int) -> None:
+            total = totals[n_lanes]
+            total.value = combine(total.value, self._evaluate(column, n_lanes, depth_index=column.like(0)))
+
+        emit_columns(self.emitter, self.width, self.lanes, accumulate)
+        row_total = totals[self.lanes].value.reduce(combine).broadcast(1)
+        if self.lanes > 1:  # Include the elements after the last whole vector.
+            row_total = combine(row_total, totals[1].value)
+        store(self.rows[-1].start, self.formula.dtype, row_total)
+
+    def emit_depth_reduction(self, reduction: str) -> None:
+        combine = FUNCTIONS[reduction]
+        totals = self._create_totals(reduction)
+
+        def emit_column(column: Value, n_lanes: int) -> None:
+            total = totals[n_lanes]
+            total.value = self.emitter.constant([REDUCTION_IDENTITIES[reduction]] * n_lanes)
+            with self.emitter.loop(self.depth) as depth_index:
+                total.value = combine(total.value, self._evaluate(column, n_lanes, depth_index))
+            store(self.rows[-1].at(column), self.formula.dtype, total.value)
+
+        emit_columns(self.emitter, self.width, self.lanes, emit_column)
+
+    def _create_totals(self, reduction: str) -> dict[int, Variable]:
+        """Return accumulators by number of lanes: one for whole vectors, and one for the remaining elements."""
+        identity = REDUCTION_IDENTITIES[reduction]
+        return {n_lanes: Variable(self.emitter.constant([identity] * n_lanes)) for n_lanes in (self.lanes, 1)}
+
+    def _evaluate(self, column: Value, n_lanes: int, depth_index: Value) -> Value:
+        pointers = [row.at(column) + row.depth_stride * depth_index for row in self.rows]
+        return _emit_formula(self.emitter, self.formula, pointers, self.repeats, n_lanes)
 
 
 def _emit_formula(
@@ -180,19 +214,20 @@ def _emit_formula(
 
     def read(leaf: _Formula, displacement: Value | int = 0) -> Value:
         pointer = pointers[int(leaf.name)] + displacement
-        if repeats[int(leaf.name)]:
+        if repeats[int(leaf.name)]:  # Broadcast its one element.
             return load(pointer, leaf.dtype, 1).shuffle([0] * lanes)
         return load(pointer, leaf.dtype, lanes)
 
     @cache
     def emit(node: _Formula) -> Value:
-        if isinstance(node.name, int):
+        if isinstance(node.name, int):  # An input.
             return read(node)
         if not node.operands:  # A literal.
             return emitter.constant([float(node.name)] * lanes)
         if node.name == "Take":
             source, displacements = node.operands
-            return read(source, load(pointers[int(displacements.name)], mx.int64, 0))
+            displacement = load(pointers[int(displacements.name)], mx.int64, lanes=0)  # A scalar, for all lanes.
+            return read(source, displacement)
         return round_to(FUNCTIONS[node.name](*map(emit, node.operands)), node.dtype)
 
     return emit(formula)

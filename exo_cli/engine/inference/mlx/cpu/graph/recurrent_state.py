@@ -49,9 +49,9 @@ class StateBuffers:
         self._arrays: list[mx.array | None] = []
         for leaf in leaves:  # One at a time, which bounds the memory in use.
             old_states = get_states(leaf)
-            first_spec = len(self._arrays)
+            remaining_specs = specs[len(self._arrays) :]  # `specs` lists the states of all caches, one after another.
             mx.eval(old_states)
-            copies = [_copy(state, spec) for state, spec in zip(old_states, specs[first_spec:], strict=False)]
+            copies = [_copy(state, spec) for state, spec in zip(old_states, remaining_specs, strict=False)]
             set_states(leaf, copies)
             leaf.cache = _WatchedStates(leaf.cache, self)
             self.is_padded |= leaf.left_padding is not None or leaf.lengths is not None
@@ -61,6 +61,7 @@ class StateBuffers:
     @classmethod
     def find(cls, leaves: Sequence[Any]) -> "StateBuffers | None":
         """Return the caches' writable buffers, or None if they have none, share them, or have had a state replaced."""
+        # A cache that has buffers keeps its states in a `_WatchedStates`, whose `owner` is the same for all caches.
         owner: StateBuffers | None = getattr(leaves[0].cache, "owner", None) if leaves else None
         if owner is None or not owner.is_private:
             return None
@@ -78,12 +79,12 @@ class _WatchedStates(list[Any]):
         self._buffers = tuple(states)
 
     def __deepcopy__(self, _memo: object) -> list[Any]:
-        """Return a plain list of the states. Those that programs may still overwrite are copied in memory."""
-        if self.owner.is_padded:  # The copy of the cache shares the padding, which is not in this list.
+        """Return a plain list of the states, which later updates in place do not affect."""
+        if self.owner.is_padded:  # The cache's copy will share its padding arrays, so programs must stop writing.
             self.owner.is_private = False
-        if self._is_writable():
-            return [state if state is None else from_numpy(numpy_view(state), state.dtype) for state in self]
-        return [state if state is None else mx.array(state) for state in self]
+        if self._is_writable():  # Programs may overwrite these buffers, so copy their memory.
+            return [None if state is None else from_numpy(numpy_view(state), state.dtype) for state in self]
+        return [None if state is None else mx.array(state) for state in self]
 
     def overwrite(self, states: list[Any]) -> list[Any]:
         """Copy `states` into this list's buffers and return it. If that is not possible, return `states`."""

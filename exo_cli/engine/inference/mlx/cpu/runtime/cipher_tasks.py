@@ -34,6 +34,7 @@ def _compile(*, seals: bool) -> TaskFunction:
     It takes the status, context, nonce, source, target, plaintext size and `_TASK_FUNCTIONS`. The authentication tag
     follows the ciphertext.
     """
+    # Encryption gets the tag after the final step. Decryption sets it before that step, which verifies it.
     tag_command = _EVP_CTRL_GCM_GET_TAG if seals else _EVP_CTRL_GCM_SET_TAG
     transfer_tag = f"%tag_ok = call i32 %control(ptr %context, i32 {tag_command}, i32 {TAG_BYTES}, ptr %tag)"
     names = "status", "context", "nonce", "source", "target", "size", "init", "update", "final", "control"
@@ -76,7 +77,9 @@ class NativeCipher:
         self._functions = [ctypes.cast(library[name], ctypes.c_void_p).value or 0 for name in _TASK_FUNCTIONS]
         context = ctypes.c_void_p(self._context)
         algorithm = ctypes.c_void_p(library.EVP_aes_256_gcm())
-        if not self._context or library.EVP_CipherInit_ex(context, algorithm, None, cipher.key.key, None, seals) != 1:
+        engine = nonce = None  # Use OpenSSL's default engine. Each task sets its own nonce.
+        key = cipher.key.key
+        if not self._context or library.EVP_CipherInit_ex(context, algorithm, engine, key, nonce, seals) != 1:
             raise OSError("OpenSSL cannot set up AES-256-GCM")
 
     def plan(self, status: Array, source: Array, target: Array, size_bytes: int) -> Array:
