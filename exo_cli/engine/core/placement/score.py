@@ -240,7 +240,7 @@ def reads_gguf_natively(plan: Plan) -> bool:
 
 def _select_fast_links(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the splits whose slowest link is not far slower than the best split's. Prefill depends on that link."""
-    if len(candidates[0].plan.shards) == 1:  # At this point of `choose_best`, all plans have the same node count.
+    if any(len(candidate.plan.shards) == 1 for candidate in candidates):  # A single node has no link to compare.
         return list(candidates)
     bottlenecks = list[float]()
     for candidate in candidates:
