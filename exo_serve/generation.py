@@ -130,11 +130,11 @@ class Generation:
     async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
         """Run one choice's RPC, and send its deltas and then its result. Status events only update the wait reason."""
         client_params = {"client": CLIENT_NAME} if self.request.is_inference else {}
-        request = self.request.method(**{**client_params, **self.request.choices[choice]})
-        async with self._node.stream(request) as events:
+        params = {**client_params, **self.request.choices[choice]}
+        async with self._node.stream(self.request.method(**params)) as events:
             async for event in events:
                 self._last_event_at = trio.current_time()
-                if event.get("type") == "waiting":
+                if event.get("type") == "waiting":  # Blank out control characters, so that the reason is one line.
                     self._wait_reason = "".join(char if char.isprintable() else " " for char in event["text"])
                     continue
                 self._wait_reason = ""
@@ -147,7 +147,7 @@ class Generation:
                 except trio.WouldBlock:
                     await send.send(ChoiceDelta(choice, event))
             result = ChoiceResult(choice, events.result["item"])
-            if self.request.choices[choice].get("count_only"):  # The token limit was 0, so report it as reached.
+            if params.get("count_only"):  # The token limit was 0, so report it as reached.
                 result.item["finish_reason"] = "length"
             self.results.append(result)
             await send.send(result)

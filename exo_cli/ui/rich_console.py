@@ -54,7 +54,8 @@ class RichConsole(Console):
         """Convert a line to a string, with escape codes for its styles if color is on."""
         if self.color_system is None:
             return line.plain
-        segments = Text().append_text(line).render(self)  # turns the line's base style into a span
+        # `render` ignores the base style of a line without spans. Appending the line turns that style into a span.
+        segments = Text().append_text(line).render(self)
         if self.no_color:  # bold and reverse video remain
             segments = Segment.remove_color(segments)
         return "".join(

@@ -31,13 +31,12 @@ def render_table(console: RichConsole, table: Table, *, headers: bool = True) ->
     """
     widths = _measure_columns(table, headers=headers)
     layout = _ColumnLayout(table, widths, console.width)
-    if headers and table.rows and not layout.fits_by_wrapping():
-        field_lists = [_render_fields(console, table, row, list(widths)) for row in table.rows]
+    if headers and table.rows and not layout.fits_by_wrapping():  # Field lists use the headers as labels.
+        field_lists = [_render_fields(console, table, row, columns=list(widths)) for row in table.rows]
         return [[], *field_lists]  # There are no header lines.
     lines_by_row = _render_grid(console, table, layout, headers=headers)
-    _header_lines, *body = lines_by_row
-    for row_lines, row in zip(body, table.rows, strict=True):
-        row_lines.extend(_render_notes(console, table, row, layout.notes))
+    for row_number, row in enumerate(table.rows, 1):  # Entry 0 is the header.
+        lines_by_row[row_number].extend(_render_notes(console, table, row, layout.notes))
     return lines_by_row
 
 
@@ -84,10 +83,11 @@ class _ColumnLayout:
             overflow = self._measure_overflow()
             if overflow <= 0 or not self._table.headers[column]:  # A note needs the header as its label.
                 break
-            if self._table.roles[column] is Role.MESSAGE and self.widths[column] - overflow >= _MIN_MESSAGE_WIDTH:
+            may_wrap = self._table.roles[column] is Role.MESSAGE
+            if may_wrap and self.widths[column] - overflow >= _MIN_MESSAGE_WIDTH:
                 self.widths[column] -= overflow
             else:
-                self.notes.insert(0, column)
+                self.notes.insert(0, column)  # The loop runs from right to left.
                 del self.widths[column]
 
     def _drop_optional_columns(self) -> None:
@@ -116,7 +116,8 @@ def _render_grid(console: RichConsole, table: Table, layout: _ColumnLayout, *, h
         grid.add_row(*(_style_cell(table, row, column) for column in columns), style=Style(meta={"row": row_number}))
     lines_by_row: list[list[Text]] = [[] for _ in range(len(table.rows) + 1)]
     for line in console.render_lines(grid, pad=False):
-        row_number = next((segment.style.meta.get("row", -1) for segment in line if segment.style), -1)
+        tags = (segment.style.meta.get("row", -1) for segment in line if segment.style)
+        row_number = next(tags, -1)  # An untagged line goes to the last row.
         lines_by_row[row_number].append(join_segments(line))
     return lines_by_row
 

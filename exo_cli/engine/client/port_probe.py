@@ -9,7 +9,7 @@ from typing import TypedDict
 from exo_cli import __version__
 from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.core.scheduler.link_diagnosis import PathDiagnosis
+from exo_cli.engine.core.scheduler.link_diagnosis import PathDiagnosis, PathSample
 from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.net.addresses import (
     CONTROL_PORT_OFFSET,
@@ -71,16 +71,7 @@ def probe_packets(address: str) -> PortProbe | None:
     if host == "localhost" or is_local_ip(host):
         return None
     diagnosis = PathDiagnosis(address)
-    last_sample = None
-    diagnosis.suspect(time.monotonic())  # This makes a thorough probe due at once.
-    for _ in range(_MAX_PATH_PROBES):
-        if diagnosis.is_settled:  # It has reached a verdict.
-            break
-        probe = diagnosis.take_due(contact_at=float("-inf"), now=time.monotonic())
-        if probe is None:
-            break
-        last_sample = probe_path(host, port + probe.port_offset, probe.handshakes)
-        diagnosis.record(probe, last_sample, time.monotonic())
+    last_sample = _probe_until_settled(diagnosis, host, port)
     if last_sample is None or last_sample.error:
         return None
     if diagnosis.fault:
@@ -97,6 +88,21 @@ def probe_packets(address: str) -> PortProbe | None:
         "round_trip_ms": None,
         "detail": detail,
     }
+
+
+def _probe_until_settled(diagnosis: PathDiagnosis, host: str, port: int) -> PathSample | None:
+    """Send the probes that `diagnosis` wants right away, until it reaches a verdict. Return the last sample."""
+    sample = None
+    diagnosis.suspect(time.monotonic())  # This makes a thorough probe due at once.
+    for _ in range(_MAX_PATH_PROBES):
+        if diagnosis.is_settled:
+            break
+        probe = diagnosis.take_due(contact_at=float("-inf"), now=time.monotonic())  # A command hears no heartbeats.
+        if probe is None:
+            break
+        sample = probe_path(host, port + probe.port_offset, probe.handshakes)
+        diagnosis.record(probe, sample, time.monotonic())
+    return sample
 
 
 def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
@@ -124,7 +130,7 @@ def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
         cluster = request(empty_poll).cluster
         offer = request(messages.LinkProbe(bandwidth_host=host), cluster).body
         if isinstance(offer, messages.BandwidthTestOffer):
-            status, _, seconds = _probe_tcp(host, offer.port, 0)
+            status, _, seconds = _probe_tcp(host, offer.port, port_offset=0)
             is_open = status == PORT_HEALTHY
             result["port"] = offer.port
             result["status"] = PORT_HEALTHY if is_open else "blocked"

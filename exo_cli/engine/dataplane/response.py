@@ -104,20 +104,16 @@ class ResponseTracker:
         if isinstance(chunk, TokenChunk):
             return self._add_text(chunk, now)
         if isinstance(chunk, ProgressChunk):
-            if isinstance(chunk.progress, PrefillProgress) and not self._tokens:
+            if isinstance(chunk.progress, PrefillProgress) and not self._tokens:  # Later prefills only redo work.
                 self._n_prefilled = max(self._n_prefilled, chunk.progress.prefilled_tokens)
             return chunk  # Not output: the request can still start again elsewhere.
         if isinstance(chunk, PromptChunk):
-            if self._prompt_usage is not None:
-                return None  # An earlier attempt has reported the prompt.
-            self._prompt_usage = chunk.usage
-            is_requested = isinstance(self.request, ChatParams) and self.request.report_prompt
-            return chunk if is_requested else None
+            return self._add_prompt_usage(chunk)
         if isinstance(chunk, CallChunk):
             self._first_call_id = self._first_call_id or chunk.call.id
             undelivered = self._strip_delivered("call", chunk.call.model_dump_json())
             if not undelivered:
-                return None
+                return None  # An earlier attempt has delivered this call.
         self.has_output = True
         return chunk
 
@@ -128,9 +124,10 @@ class ResponseTracker:
         """
         if not self._is_resumed or frame.reason not in {"stop", "length"}:
             return frame
-        is_replay_short = any(delivered.read(1) for delivered in self._delivered.values())
-        if is_replay_short:
+        has_unreplayed_output = any(delivered.read(1) for delivered in self._delivered.values())
+        if has_unreplayed_output:
             raise _divergence_error()
+        # The output counts come from the last attempt, the prompt counts from the first, and the times from this node.
         output_counts = frame.usage.model_dump(
             include={"tokens", "reasoning_tokens", "draft_tokens", "accepted_draft_tokens", "call_issues"}
         )
@@ -142,6 +139,14 @@ class ResponseTracker:
         }
         usage = copy_with(self._prompt_usage or frame.usage, totals)
         return copy_with(frame, {"usage": usage})
+
+    def _add_prompt_usage(self, chunk: PromptChunk) -> PromptChunk | None:
+        """Keep the first attempt's prompt usage, and return its chunk only if the client asked for it."""
+        if self._prompt_usage is not None:
+            return None
+        self._prompt_usage = chunk.usage
+        is_requested = isinstance(self.request, ChatParams) and self.request.report_prompt
+        return chunk if is_requested else None
 
     def _add_text(self, chunk: TokenChunk, now: float) -> TokenChunk | None:
         """Add a chunk's tokens to the checkpoint, and return the part of it that is new to the client, if any."""

@@ -169,7 +169,8 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     impaired_links = {
         (condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS
     }
-    problems = [*map(_condition_item, conditions), *_node_problems(node, link, nodes, impaired_links)]
+    problems = [*map(_condition_item, conditions), *_local_problems(node, link)]
+    problems += _lost_member_problems(node, nodes, impaired_links)
     problems += _instance_problems(state, instances)
     problems += _server_problems(node)
     heartbeats = node.replica.membership.peers
@@ -230,13 +231,8 @@ def _condition_item(condition: Condition) -> rpc.Fault:
     return {**item, "peer_id": condition.peer_id} if condition.peer_id else item
 
 
-def _node_problems(
-    node: RpcContext, link: rpc.MasterLink, nodes: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
-) -> Iterator[rpc.Fault]:
-    """Yield this node's problems with the quorum, the master and discovery, then one for each unresponsive member.
-
-    `impaired_links` holds the (source, destination) node IDs of the links that are already reported as faults.
-    """
+def _local_problems(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]:
+    """Yield the first reason why this node cannot take part in the cluster, then any problem with discovery."""
     if (quorum_error := no_quorum_error(node)) is not None:
         yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
@@ -249,6 +245,12 @@ def _node_problems(
         yield _problem_item(node.node_id, "has lost contact with the master")
     if isolation := node.discovery.isolation_problem():
         yield _problem_item(node.node_id, isolation)
+
+
+def _lost_member_problems(
+    node: RpcContext, nodes: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
+) -> Iterator[rpc.Fault]:
+    """Yield a fault for each unresponsive member but clients. `impaired_links` holds (source, destination) node IDs."""
     for member in nodes:
         if member["client"]:
             continue
@@ -275,32 +277,28 @@ def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
 
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
-    """Yield a fault for each instance that is not ready, with a remedy if a runner failed.
-
-    An instance that has no error, is not pending and has no blocked port is marked as `starting`.
-    """
+    """Yield a fault for each instance that is not ready, with a remedy if a runner failed."""
     for instance in instances:
         status = instance["status"]
         progress = instance["progress"] or ""
         if status == "ready":
             continue
         summary = progress if progress.startswith(status) else f"{status}: {progress}"
-        verb = "has" if status == "failed" else "is"
-        message = f"({instance['model']}) {verb} {summary}"
-        item = _problem_item(instance["instance_id"], message, fatal=status == "failed")
+        has_failed = status == "failed"
+        verb = "has" if has_failed else "is"
+        item = _problem_item(instance["instance_id"], f"({instance['model']}) {verb} {summary}", fatal=has_failed)
 
-        placed = state.instances.get(item["id"])
-        hints = list_failure_hints(state, placed, is_retried=not item["fatal"]) if placed else None
-        if placed and hints:
+        placed = state.instances.get(instance["instance_id"])  # None if the placement is pending.
+        if placed and (hints := list_failure_hints(state, placed, is_retried=not has_failed)):
             item["host"] = find_failure(state, placed).host
             item["remedy"], advice = split_hint(hints[0])
             if advice:
                 item["advice"] = advice
 
-        has_trouble = item["fatal"] or instance["error"] or instance["pending_reason"]
+        has_trouble = has_failed or instance["error"] or instance["pending_reason"]
         if has_trouble or (placed and find_blocked_hop(state, placed)):
             yield item
-        else:
+        else:  # Nothing is in its way, so it only needs time.
             yield {**item, "starting": True}
 
 

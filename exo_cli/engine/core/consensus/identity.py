@@ -36,9 +36,8 @@ class IdentityGuard:
     """
 
     def __init__(self, context: ReplicaContext) -> None:
-        """Start with no conflict. `_duplicate_address` tracks the last peer that presented this node's ID."""
         self.started_at = 0.0
-        self._duplicate_address = ""
+        self._hello_sender_address = ""  # of the last `Hello` that had this node's own ID
         self._context = context
         self._rejected_since: float | None = None
         self._last_grace_request_id = 0
@@ -57,7 +56,7 @@ class IdentityGuard:
         source = request.envelope.source
         hint = Hint.advice("give the copy a fresh EXO_HOME, or delete its node-id file")
         if source == context.node_id:
-            self._duplicate_address = hello.address
+            self._hello_sender_address = hello.address
             details: dict[str, object] = {"address": context.address, "uptime_seconds": now.seconds - self.started_at}
             reason = f"node id {source} is in use at {context.address}"
             return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details=details)
@@ -74,44 +73,39 @@ class IdentityGuard:
     ) -> None:
         """Handle a `duplicate_id` rejection: stop if this node is a recently started copy, else only journal it."""
         context = self._context
-        duplicate_address = str(rejection.details.get("address"))
-        if duplicate_address in context.former_addresses:
+        id_holder_address = str(rejection.details.get("address"))  # where the peer at `address` sees this ID in use
+        if id_holder_address in context.former_addresses:
             return  # the peer has not noticed this node's address change yet
-        if duplicate_address == context.address:
+        if id_holder_address == context.address:
             context.follower.link.contacted.add(address)  # this node has dialed itself; do not probe it again
             context.follower.record_peer_error(address, "this is the node's own address", effects)
             return
         context.follower.record_peer_error(address, rejection.reason, effects)
         if self._rejected_since is None:
             self._rejected_since = now.seconds
-
-        is_from_duplicate = response.envelope is not None and response.envelope.source == context.node_id
         uptime = now.seconds - self.started_at
-        is_after_grace = (
-            now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
-            and response.request_id > self._last_grace_request_id
-        )
-        # The duplicate itself reports its uptime. A third node's rejection counts only if it outlasts the grace period.
-        is_copy = self._started_later(rejection, uptime) if is_from_duplicate else is_after_grace
+        is_from_duplicate = response.envelope is not None and response.envelope.source == context.node_id
+        if is_from_duplicate:
+            is_copy = self._started_later(rejection, uptime)
+        else:  # A third node may just not have noticed a restart, so its rejections must outlast the grace period.
+            is_grace_over = now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
+            is_copy = is_grace_over and response.request_id > self._last_grace_request_id
         if is_copy and uptime < STARTUP_WINDOW_SECONDS:
             effects.stop = StopNode(
                 f"{rejection.reason}: this data directory is a copy of that node's", _DUPLICATE_HINT
             )
 
     def _started_later(self, rejection: ErrorResponse, uptime: float) -> bool:
-        """Return whether this node started after the duplicate that sent `rejection`.
-
-        If the uptimes are about equal, the node that sent `Hello` (this one) counts as later. If each sent the other a
-        `Hello`, the one with the greater address does.
-        """
+        """Return whether this node started after the duplicate that answered its `Hello` with `rejection`."""
         peer_uptime = rejection.details.get("uptime_seconds")
-        duplicate_address = rejection.details.get("address")
+        peer_address = rejection.details.get("address")
         if not isinstance(peer_uptime, int | float):
             return False
         is_tie = abs(peer_uptime - uptime) <= UPTIME_TOLERANCE_SECONDS
-        have_both_sent_hello = duplicate_address == self._duplicate_address
-        if is_tie and have_both_sent_hello:
-            return self._context.address > str(duplicate_address)
+        has_peer_sent_hello = peer_address == self._hello_sender_address
+        if is_tie and has_peer_sent_hello:  # Both nodes run this check, so the addresses pick one of them.
+            return self._context.address > str(peer_address)
+        # Otherwise the sender of the `Hello`, this node, counts as later unless it is clearly older.
         return uptime < peer_uptime + UPTIME_TOLERANCE_SECONDS
 
     def stop_if_superseded(self, effects: Effects) -> None:
@@ -139,17 +133,18 @@ class IdentityGuard:
         self.clear_rejection()
         context = self._context
         link = self._context.follower.link
-        if welcome.cluster_id == context.cluster_id and welcome.master != context.node_id:
-            effects.messages.append(Subscribe(welcome.master_address, "gossip"))  # its heartbeats settle who leads
+        is_same_cluster = welcome.cluster_id == context.cluster_id
+        if is_same_cluster and welcome.master != context.node_id:  # a rival master, whose heartbeats settle who leads
+            effects.messages.append(Subscribe(welcome.master_address, "gossip"))
             return
         link.contacted.add(address)  # stop probing this address
-        if welcome.cluster_id == context.cluster_id:
+        if is_same_cluster:  # the peer follows this node
             link.peer_errors.pop(address, None)
-            return  # the peer follows this node
-        will_peer_merge = not welcome.stays
-        is_reused_address = address in context.follower.lost_addresses  # by a node of an unrelated cluster
-        if context.is_master and (will_peer_merge or is_reused_address):
             return
+        will_peer_merge = not welcome.stays  # into this cluster
+        is_reused_address = address in context.follower.lost_addresses  # a stranger has a lost member's address
+        if context.is_master and (will_peer_merge or is_reused_address):
+            return  # the operator has nothing to fix
         reason = (
             f"it follows node {welcome.master} in cluster {welcome.cluster_id}, but this node is in a different cluster"
         )
@@ -229,14 +224,13 @@ class ClusterMerger:
         """Return whether this follower may join the cluster in `welcome`. A cluster in use is left only for a seed."""
         context = self._context
         own_cluster_id = context.state.cluster_id
+        if own_cluster_id == "":  # this node has no cluster to leave
+            return True
+        if welcome.cluster_id in {own_cluster_id, context.cluster_id}:  # its own cluster, or the one it is joining
+            return True
         # Once this node has joined the seed's cluster, a different cluster at that address is unrelated.
         is_join_requested = address in self.seeds and own_cluster_id != self._joined_seed_cluster_id
-        return (
-            own_cluster_id == ""
-            or welcome.cluster_id in {own_cluster_id, context.cluster_id}
-            or is_join_requested
-            or self.can_merge_with(address)
-        )
+        return is_join_requested or self.can_merge_with(address)
 
     def record_seed_cluster(self, welcome: Welcome, address: str) -> None:
         if address in self.seeds:
@@ -248,21 +242,26 @@ class ClusterMerger:
         self._transitions.step_down("", now, effects)
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Remember whether this cluster has had other members or is the seed's, and abandon a merge that times out."""
-        context = self._context
-        link = self._context.follower.link
-        if len(context.state.nodes) > 1:
-            self._multi_node_cluster_id = context.state.cluster_id
-            if context.is_member and self._multi_node_cluster_id == self._seed_cluster_id:
+        self._remember_shared_cluster()
+        if self._merge_started_at is not None and now.seconds - self._merge_started_at >= MERGE_TIMEOUT_SECONDS:
+            self._merge_started_at = None
+            self._abandon_merge(now, effects)
+
+    def _remember_shared_cluster(self) -> None:
+        """Record that this cluster has other members, if so, and whether it is the one that a seed led this node to."""
+        state = self._context.state
+        if len(state.nodes) > 1:
+            self._multi_node_cluster_id = state.cluster_id
+            if self._context.is_member and state.cluster_id == self._seed_cluster_id:
                 self._joined_seed_cluster_id = self._seed_cluster_id
 
-        if self._merge_started_at is None or now.seconds - self._merge_started_at < MERGE_TIMEOUT_SECONDS:
-            return
-        self._merge_started_at = None
+    def _abandon_merge(self, now: Now, effects: Effects) -> None:
+        """Drop the link to the cluster that this node failed to join, and resume as master of its own."""
+        context = self._context
+        link = context.follower.link
         if context.is_master or link.cluster_id in {"", context.state.cluster_id}:
             return  # no join of another cluster is pending
-        # Drop the link to the other cluster, and resume as master of this one.
         effects.journal.append(JournalEntry("goes on", {"why": f"cluster {link.cluster_id} cannot be joined"}))
         effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
-        context.follower.step_down({}, context.state.index + 1)
+        context.follower.step_down(peers={}, next_index=context.state.index + 1)
         self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)

@@ -56,7 +56,6 @@ from exo_cli.engine.core.tasks import get_task_runner_id
 
 # A corrupt log may contain any index, but traces store 64-bit integers.
 _INDEX_MAX = (1 << 64) - 1
-_EMPTY_TRACE = array("Q")
 MAX_TRACE_EVENTS = 128
 MAX_REMOVED_TRACES = 1000
 # A late report can revive these entities, so their removal index is recorded.
@@ -80,11 +79,11 @@ class EventTraces:
         """Append a record index to an entity's trace. An entity that was removed continues its former trace."""
         trace = self._active.get(key)
         if trace is None:
-            trace = self._removed.pop(key, _EMPTY_TRACE) or array("Q")
+            trace = self._removed.pop(key) if key in self._removed else array("Q")
             self._active[key] = trace
         try:
             trace.append(index)
-        except OverflowError:
+        except OverflowError:  # The log is corrupt.
             trace.append(_INDEX_MAX)
         if len(trace) > MAX_TRACE_EVENTS:  # Drop the second quarter, which keeps the earliest and the latest events.
             del trace[MAX_TRACE_EVENTS // 4 : MAX_TRACE_EVENTS // 2]
@@ -111,14 +110,14 @@ class EventTraces:
             if (trace := self._active.pop(key, None)) is not None:
                 self._removed[key] = trace
                 if len(self._removed) > MAX_REMOVED_TRACES:
-                    del self._removed[next(iter(self._removed))]
+                    del self._removed[next(iter(self._removed))]  # Evict the oldest.
         subject = keys[0]
         entity_type, _ = subject
         if entity_type in _REVIVABLE_ENTITY_TYPES:
             self._removal_indexes.pop(subject, None)  # Reinserting it makes it the newest entry.
             self._removal_indexes[subject] = index
             if len(self._removal_indexes) > MAX_REMOVED_TRACES:
-                del self._removal_indexes[next(iter(self._removal_indexes))]
+                del self._removal_indexes[next(iter(self._removal_indexes))]  # Evict the oldest.
 
     def get_removal_index(self, key: Key) -> int | None:
         """Return the index at which a runner or node was last removed, if it is still retained."""
@@ -292,17 +291,19 @@ class InvariantChecker:
     def install_snapshot(self, state: State) -> None:
         """Continue from a snapshot: resolve the violations that it no longer has, and open those that are new."""
         self._reverse_index = ReverseIndex(state)
-        self._is_clock_set = False
+        self._is_clock_set = False  # The next timestamp restarts all deadlines.
         self._failure_streaks.install_snapshot(state)
         snapshot_violations = scan_violations(state)
         for key, violation in list(self._violations.items()):
             if key not in snapshot_violations:
                 self._resolve_violation(violation, state.index)
+        new_violations = sorted(snapshot_violations - self._violations.keys())
         for rule in CONVERGENCE_RULES:
-            for kind, entity_id in sorted(snapshot_violations):
-                if kind == rule.kind and (kind, entity_id) not in self._violations:
-                    self._violations[kind, entity_id] = _Violation(rule, entity_id, state.index, None)
-        for node_id in sorted(self._unjoined_nodes - state.nodes.keys()):
+            for kind, entity_id in new_violations:
+                if kind == rule.kind:
+                    self._violations[kind, entity_id] = _Violation(rule, entity_id, state.index, event=None)
+        departed_ghost_nodes = self._unjoined_nodes - state.nodes.keys()
+        for node_id in sorted(departed_ghost_nodes):
             self._resolve_ghost_node(node_id, state.index)
 
     @property
@@ -318,8 +319,7 @@ class InvariantChecker:
         event_type = type(event)
         hooks = _EVENT_HOOKS[event_type]
         if at is not None:
-            has_new_clock = not self._is_clock_set or event_type is TermStarted
-            if has_new_clock:
+            if event_type is TermStarted or not self._is_clock_set:  # A new master or snapshot brings a new clock.
                 self._reset_deadlines(at)
             elif self._deadline_queue:
                 self.advance_time(state, at)
@@ -356,11 +356,12 @@ class InvariantChecker:
         for rule, ids in affected_ids:
             for entity_id in ids:
                 violation = self._violations.get((rule.kind, entity_id)) if self._violations else None
-                if rule.holds(state, entity_id):
-                    if violation is not None:
-                        self._resolve_violation(violation, index)
-                elif violation is None:
+                holds = rule.holds(state, entity_id)
+                if holds and violation is not None:
+                    self._resolve_violation(violation, index)
+                elif not holds and violation is None:
                     self._open_violation(state, _Violation(rule, entity_id, index, event), event, at)
+        # Skip logs without timestamps: they are upstream exo's, which have no join event.
         if at is not None and isinstance(event, MembershipEvent):
             self._check_membership(state, event, index)
         if removed:
@@ -423,10 +424,11 @@ class InvariantChecker:
     def _recheck_stale_runner(self, state: State, event: RunnerStatusUpdated) -> None:
         """In an untimed log, report a runner without an instance or node, unless it is now shutting down."""
         violation = self._violations.get((_STALE_RUNNER, event.runner_id))
-        if violation is not None and not violation.reported and event.runner_id in state.runners:
-            violation.resolving = isinstance(event.runner_status, RunnerShuttingDown)
-            if not violation.resolving:
-                self._report_violation(state, violation)
+        if violation is None or violation.reported or event.runner_id not in state.runners:
+            return
+        violation.resolving = isinstance(event.runner_status, RunnerShuttingDown)
+        if not violation.resolving:
+            self._report_violation(state, violation)
 
     def _reset_deadlines(self, at: datetime) -> None:
         """Restart all deadlines for a new master, which has its own clock and has had no time to reconcile."""
@@ -436,15 +438,14 @@ class InvariantChecker:
             violation.deadline = at + CONVERGENCE_TIMEOUT
 
     def _check_membership(self, state: State, event: MembershipEvent, index: int) -> None:
-        """Report a "ghost" node, which entered the state through facts without a join. A join or timeout resolves it.
-
-        Not used for upstream exo logs, which have no join event and introduce every node through its facts.
-        """
+        """Report a "ghost" node, which entered the state through its facts without a join."""
         node_id = event.node_id
-        if not isinstance(event, NodeGatheredInfo):
+        if not isinstance(event, NodeGatheredInfo):  # A join or a timeout resolves the finding.
             if node_id in self._unjoined_nodes:
                 self._resolve_ghost_node(node_id, index)
-        elif state.nodes[node_id].since_index == index:  # This event created the node's entry.
+            return
+        has_created_node = state.nodes[node_id].since_index == index
+        if has_created_node:
             self._unjoined_nodes.add(node_id)
             context = ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
             diagnostic = Diagnostic(explain_ghost_node_facts(context), RESTART_NODE_REMEDY)

@@ -51,14 +51,18 @@ def _shorten_for_slack(plan: Plan) -> int:
     longest = plan.context_tokens
     if longest >= min(AGENT_CONTEXT_TOKENS, problem.card.context_length):
         return longest
+
+    def usable_bytes_less_slack(node_id: str) -> int:
+        memory = problem.memory[node_id]
+        return memory.usable_bytes - memory.free_bytes // _SLACK_DIVISOR
+
     proposer = create_proposer(problem)
     layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards], plan.shares)
     shortest = longest - longest // _MAX_CUT_DIVISOR
     lengths = range(longest, shortest - 1, -CONTEXT_STEP)
     for context_tokens in lengths:
         shards = proposer.build(layout, context_tokens).shards
-        budgets = [(shard.memory_bytes, problem.memory[shard.node_id]) for shard in shards]
-        if all(size <= memory.usable_bytes - memory.free_bytes // _SLACK_DIVISOR for size, memory in budgets):
+        if all(shard.memory_bytes <= usable_bytes_less_slack(shard.node_id) for shard in shards):
             return context_tokens
     return lengths[-1]
 
@@ -70,10 +74,12 @@ def extend_context(plan: Plan) -> Plan:
     Beyond that, the instance must also keep its nodes, and leave half of each memory pool to other models and requests.
     """
     max_tokens = plan.problem.card.context_length
-    can_grow = plan.context_tokens == CONTEXT_DEFAULT and plan.context_tokens < max_tokens
-    if plan.problem.command.context_tokens or plan.missing_bytes or not can_grow:
+    if plan.problem.command.context_tokens or plan.missing_bytes:
         return plan
-    agent_plan = _find_longest(plan, min(max_tokens, AGENT_CONTEXT_TOKENS), lambda longer: _is_as_good(longer, plan))
+    if plan.context_tokens != CONTEXT_DEFAULT or plan.context_tokens >= max_tokens:
+        return plan  # Memory or the model's limit has already capped the context.
+    agent_tokens = min(max_tokens, AGENT_CONTEXT_TOKENS)
+    agent_plan = _find_longest(plan, agent_tokens, accepts=lambda longer: _is_as_good(longer, plan))
     if agent_plan.context_tokens < AGENT_CONTEXT_TOKENS:
         return agent_plan
 
@@ -92,13 +98,14 @@ def _find_longest(plan: Plan, max_tokens: int, accepts: Callable[[Plan], bool]) 
         longer = _replan(plan, min(context_tokens, max_tokens))
         return longer if longer and accepts(longer) else None
 
+    # The last length may overshoot, and `try_length` clamps it to `max_tokens`.
     lengths = range(plan.context_tokens + _STEP_TOKENS, max_tokens + _STEP_TOKENS, _STEP_TOKENS)
-    if lengths and (longest := try_length(lengths[-1])):
+    if lengths and (longest := try_length(lengths[-1])):  # No search is needed if the maximum is accepted.
         return longest
-    n_accepted = bisect_left(lengths, True, key=lambda length: try_length(length) is None)
-    if n_accepted == 0:
+    first_rejected = bisect_left(lengths, True, key=lambda length: try_length(length) is None)
+    if first_rejected == 0:
         return plan
-    return try_length(lengths[n_accepted - 1]) or plan
+    return try_length(lengths[first_rejected - 1]) or plan
 
 
 def _is_as_good(longer: Plan, plan: Plan) -> bool:
@@ -108,8 +115,9 @@ def _is_as_good(longer: Plan, plan: Plan) -> bool:
     """
     if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
         return False
-    may_be_slower = not plan.problem.is_auto or {*longer.node_ids} == {*plan.node_ids}
-    return may_be_slower or longer.token_seconds <= AUTO_TOLERANCE * plan.token_seconds
+    if plan.problem.is_auto and {*longer.node_ids} != {*plan.node_ids}:
+        return longer.token_seconds <= AUTO_TOLERANCE * plan.token_seconds
+    return True
 
 
 def _summarize_layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]]]:

@@ -89,12 +89,14 @@ def classify_sample(sample: PathSample, min_rtt_seconds: float) -> LinkFault | N
     is_congested = sample.rtt_seconds > min_rtt_seconds + _QUEUE_SECONDS
     traffic_rate = sample.traffic_bytes_per_second
     if sample.lost >= _LOSSY_HANDSHAKES and not is_congested:
-        detail = f"{sample.lost / sample.handshakes:.0%} of round trips failed"
-        return LinkFault(ConditionKind.LINK_LOSSY, detail) if traffic_rate < _BUSY_BYTES_PER_SECOND else None
+        if traffic_rate >= _BUSY_BYTES_PER_SECOND:  # The traffic itself may have caused the loss.
+            return None
+        return LinkFault(ConditionKind.LINK_LOSSY, f"{sample.lost / sample.handshakes:.0%} of round trips failed")
     is_small_delivered = sample.small_seconds < inf
     if is_small_delivered and not sample.is_delivered and not is_congested:
         detail = f"small packets arrive, but TCP segments of {sample.segment_bytes} bytes do not"
         return LinkFault(ConditionKind.LINK_MTU, detail)
+    # Only a thorough probe measures speed. A lost segment says nothing about speed, unless a queue explains it.
     if sample.is_thorough and (is_congested or sample.is_delivered):
         rate = max(sample.bytes_per_second or 1, traffic_rate)  # Other traffic also proves that much capacity.
         if rate < SLOW_BYTES_PER_SECOND:
@@ -158,14 +160,15 @@ class PathDiagnosis:
         return PathProbe(self.address, self._port_offset, handshakes, contact_at)
 
     def recheck(self) -> None:
-        """Make a probe due now, unless one is in flight. Start with the heartbeat port, unless another is failing."""
+        """Make a probe due now, unless one is in flight."""
         self.is_settled = False
-        if not self._is_probe_in_flight:
-            self._next_probe_at = -inf
-            if self.is_connectable:
-                self._port_offset = _PUBLISH_PORT
-            if self.fault is not None and not self.fault.is_fatal:
-                self._is_thorough_due = True
+        if self._is_probe_in_flight:
+            return
+        self._next_probe_at = -inf
+        if self.is_connectable:  # Start with the heartbeat port, unless another one is failing.
+            self._port_offset = _PUBLISH_PORT
+        if self.fault is not None and not self.fault.is_fatal:  # Only a thorough probe can refute loss or low speed.
+            self._is_thorough_due = True
 
     def suspect(self, now: float, max_backoff_seconds: float = _LOSS_BACKOFF_SECONDS) -> None:
         """Make a thorough probe of a healthy path due, subject to a backoff that keeps a jittery link cheap."""
@@ -183,6 +186,7 @@ class PathDiagnosis:
 
     def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
         """Update the fault from a probe's `sample` (None if it could not be sent), and schedule the next probe."""
+        # Assume a routine probe comes next. `_schedule_next_probe` overrides both fields if there is more to find out.
         self._next_probe_at = now + CHECK_SECONDS
         self.is_settled = True
         self.is_testable = sample is not None
@@ -194,26 +198,29 @@ class PathDiagnosis:
             self._last_thorough_at = now
         if self.is_connectable:  # A firewall may close only one port, so stay on one that fails.
             self._port_offset = (probe.port_offset + 1) % _N_PORTS
-        if sample.lost < sample.handshakes:
+        if sample.lost < sample.handshakes:  # At least one handshake was timed.
             self._min_rtt_seconds = min(self._min_rtt_seconds, sample.rtt_seconds)
         if sample.is_delivered and sample.segment_bytes > _ETHERNET_BYTES:
             self._next_probe_at += CHECK_SECONDS / 2  # jumbo frames cost more
         symptom = classify_sample(sample, self._min_rtt_seconds)
-        self._update_fault(probe, sample, symptom, now)
+        self._end_fault_if_refuted(sample)
+        is_borderline_loss = self._symptom is ConditionKind.LINK_LOSSY and sample.lost == _LOSSY_HANDSHAKES - 1
+        if not is_borderline_loss:  # Loss just under the threshold neither confirms nor resets the symptom.
+            self._count_symptom(probe, symptom.kind if symptom else None, now)
+            if symptom is not None and self._confirmations >= _CONFIRMATIONS:
+                self._begin_fault(probe, symptom)
         self._schedule_next_probe(probe, sample, now)
 
-    def _update_fault(self, probe: PathProbe, sample: PathSample, symptom: LinkFault | None, now: float) -> None:
-        """End the current fault after enough samples refute it, and begin one after enough show the same symptom."""
-        if self.fault is not None:
-            self._refutations = self._refutations + 1 if _refutes(sample, self.fault.kind) else 0
-            if self._refutations >= _REFUTATIONS:
-                self.fault = None
-                self._refutations = 0
+    def _end_fault_if_refuted(self, sample: PathSample) -> None:
+        if self.fault is None:
+            return
+        self._refutations = self._refutations + 1 if _refutes(sample, self.fault.kind) else 0
+        if self._refutations >= _REFUTATIONS:
+            self.fault = None
+            self._refutations = 0
 
-        # Count the consecutive samples with this symptom.
-        kind = symptom.kind if symptom else None
-        if self._symptom is ConditionKind.LINK_LOSSY and sample.lost == _LOSSY_HANDSHAKES - 1:
-            return  # Loss just under the threshold neither confirms nor refutes the symptom.
+    def _count_symptom(self, probe: PathProbe, kind: ConditionKind | None, now: float) -> None:
+        """Count the consecutive samples with one symptom, and note the peer's first sign of life since it began."""
         if kind != self._symptom:
             self._symptom = kind
             self._symptom_since = now
@@ -222,38 +229,43 @@ class PathDiagnosis:
         self._confirmations += 1
         if probe.contact_at > self._symptom_since:
             self._first_contact_at = min(self._first_contact_at, probe.contact_at)
-        if symptom is None or self._confirmations < _CONFIRMATIONS or (self.fault and self.fault.kind is kind):
-            return
 
+    def _begin_fault(self, probe: PathProbe, symptom: LinkFault) -> None:
+        """Make a confirmed symptom the path's fault, unless it already has one of that kind."""
+        if self.fault and self.fault.kind is symptom.kind:
+            return
         # A dead node is not a firewall: the peer must have kept running while the probes failed.
         has_peer_kept_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
-        may_be_dead = kind is ConditionKind.LINK_REFUSED and not has_peer_kept_running
+        may_be_dead = symptom.kind is ConditionKind.LINK_REFUSED and not has_peer_kept_running
         self.fault = None if may_be_dead else symptom
         self._refutations = 0
         self._backoff_seconds = 0.0
 
     def _schedule_next_probe(self, probe: PathProbe, sample: PathSample, now: float) -> None:
-        """Choose when the next probe is sent and whether it is thorough.
-
-        A new symptom is confirmed promptly, and a known fault is rechecked. On a healthy path, loss or delay asks for a
-        thorough probe, whose backoff grows while such probes find nothing and shrinks while the path is calm.
-        """
+        """Choose when the next probe is sent and whether it is thorough."""
         fault = self.fault
         delay_seconds = max(sample.small_seconds, sample.segment_seconds) - self._min_rtt_seconds
-        is_delayed = sample.lost > 0 or delay_seconds > _DELAY_SECONDS
         has_new_symptom = self._symptom is not None and (fault is None or fault.kind is not self._symptom)
         if has_new_symptom:
-            if self.is_connectable:
-                self._next_probe_at = now
-                self._is_thorough_due = True
-                self.is_settled = False
-            elif now - probe.contact_at < CHECK_SECONDS:
-                # The peer is alive but accepts no connection. One thorough probe tells a firewall from heavy loss.
-                self._next_probe_at = now + 0.5
-                self._is_thorough_due = self._confirmations == 1
+            self._schedule_confirmation(probe, now)
         elif fault is not None:
-            self._schedule_fault_check(fault, now, is_delayed=is_delayed)
-        elif sample.is_thorough:
+            self._schedule_fault_check(fault, now, is_delayed=sample.lost > 0 or delay_seconds > _DELAY_SECONDS)
+        else:
+            self._watch_healthy_path(sample, delay_seconds, now)
+
+    def _schedule_confirmation(self, probe: PathProbe, now: float) -> None:
+        """Probe again promptly to confirm a new symptom, unless the peer seems to be down."""
+        if self.is_connectable:
+            self._next_probe_at = now
+            self._is_thorough_due = True
+            self.is_settled = False
+        elif now - probe.contact_at < CHECK_SECONDS:  # The peer is alive but accepts no connection.
+            self._next_probe_at = now + 0.5
+            self._is_thorough_due = self._confirmations == 1  # One thorough probe tells a firewall from heavy loss.
+
+    def _watch_healthy_path(self, sample: PathSample, delay_seconds: float, now: float) -> None:
+        """Ask for a thorough probe after loss or delay, and adapt the backoff between such probes."""
+        if sample.is_thorough:
             # It found nothing. Back off, except on a busy link: probes cost little there, and a fault may follow.
             factor = 2 if sample.traffic_bytes_per_second < SLOW_BYTES_PER_SECOND else 1
             backoff_seconds = max(_MIN_BACKOFF_SECONDS, factor * self._backoff_seconds)
@@ -261,11 +273,11 @@ class PathDiagnosis:
             self._calm_probes = 0
         elif sample.lost:
             self.suspect(now)
-        elif is_delayed:
+        elif delay_seconds > _DELAY_SECONDS:
             self._calm_probes = 0
             may_be_retransmit = delay_seconds > _RETRANSMIT_SECONDS
             self.suspect(now, _DELAY_BACKOFF_SECONDS if may_be_retransmit else _JITTER_BACKOFF_SECONDS)
-        else:
+        else:  # While the path stays calm, the backoff shrinks.
             self._calm_probes += 1
             if self._calm_probes >= _CALM_PROBES:
                 self._backoff_seconds /= 2
@@ -281,5 +293,5 @@ class PathDiagnosis:
             self._is_thorough_due = now >= self._last_thorough_at + wait_seconds
             if self._is_thorough_due:
                 self._next_probe_at = now
-        else:
+        else:  # A routine probe shows whether a fatal fault is gone. Loss and speed need a thorough one.
             self._is_thorough_due = not fault.is_fatal

@@ -48,8 +48,9 @@ def summarize_traffic(old: Mapping[int, TcpCounters], new: Mapping[int, TcpCount
     )
     busy_seconds = min(seconds, max(backlogged_seconds, default=0.0))
     is_saturated = busy_seconds >= _MIN_BUSY_SHARE * seconds
+    sending_seconds = busy_seconds if is_saturated else seconds  # A saturated link's speed excludes its idle time.
     return Traffic(
-        bytes_per_second=round(acked_bytes / (busy_seconds if is_saturated else seconds)),
+        bytes_per_second=round(acked_bytes / sending_seconds),
         is_saturated=is_saturated,
         is_retransmitting=retransmits >= max(_MIN_RETRANSMITS, _RETRANSMIT_SHARE * segments),
     )

@@ -62,12 +62,17 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
     if len(instances) != 1:  # The placement has ended, or is already being moved.
         return ()
     [instance] = instances
-    if instance.placement is None:  # An instance from a format 1 log gets a placement.
-        replaced = state.instances.get(instance.replaces or "", instance)
-        placement = Placement(placement_id=replaced.placement_id, min_nodes=len(instance.shards))
-        return (PlacementAdopted(instance_id=instance.instance_id, placement=placement),)
+    if instance.placement is None:  # Logs of format 1 have no placements.
+        return (_adopt_placement(state, instance),)
     plan = _plan_move(state, instance, allow_download=command.allow_download)
     return _move_events(state, instance, plan, command_id) if plan else ()
+
+
+def _adopt_placement(state: State, instance: Instance) -> PlacementAdopted:
+    """Give an instance its first placement, with the placement ID of the instance that it replaces, if any."""
+    replaced = state.instances.get(instance.replaces or "")
+    placement = Placement(placement_id=(replaced or instance).placement_id, min_nodes=len(instance.shards))
+    return PlacementAdopted(instance_id=instance.instance_id, placement=placement)
 
 
 def _recovery_events(state: State, instance: Instance, recovery: Recovery, command_id: str) -> tuple[Event, ...]:
@@ -89,7 +94,8 @@ def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Pla
         plan = plan_rescheduling(vacated_state, instance, allow_download=allow_download)
         return plan if isinstance(plan, Plan) else None
 
-    if _must_leave_broken_link(instance, {*find_broken_links(state, state.nodes)}):
+    broken_links = {*find_broken_links(state, state.nodes)}
+    if _must_leave_broken_link(instance, broken_links):
         return replan(allow_download=allow_download)
     if _has_lost_device(state, instance):
         return replan(allow_download=False)
@@ -97,36 +103,36 @@ def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Pla
         plan = replan(allow_download=True)
         if plan and not plan.shards_without_disk:
             return plan
-    return _plan_fail_back(vacated_state, instance) if _is_stuck_downloading(state, instance) else None
+    if _is_stuck_downloading(state, instance):
+        return _plan_fail_back(vacated_state, instance)
+    return None
 
 
 def _reconcile_pending(
     state: State, pending: PendingPlacement, command: ReconcilePlacement, command_id: str
 ) -> tuple[Event, ...]:
-    """Resume a pending placement's paused instance, else replace it, else log any new reason that it is blocked.
-
-    An instance that served through a partition first gets time for its nodes to rejoin. A `--no-reschedule` placement
-    that cannot resume is deleted.
-    """
+    """Resume a pending placement's paused instance, else replace it, else log any new reason that it is blocked."""
     lost = follow_hosts(state, pending)
     has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
     has_same_node_ids = lost is pending.instance  # No host has rejoined under a new node ID.
     if has_all_nodes and has_same_node_ids and _can_resume(state, pending):
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
-    if pending.reason is PendingReason.REJOINING and not (has_all_nodes or command.is_rejoin_overdue):
-        return ()
-    if not _get_placement(lost).reschedule:
+    is_awaiting_rejoin = pending.reason is PendingReason.REJOINING and not has_all_nodes
+    if is_awaiting_rejoin and not command.is_rejoin_overdue:
+        return ()  # The instance served through a partition, so its nodes get time to rejoin.
+    if not _get_placement(lost).reschedule:  # `--no-reschedule` forbids a replacement.
         return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
 
+    # A pause ends when its time is up, or when all nodes are back and the instance still could not resume.
     ends_pause = pending.is_paused and (has_all_nodes or command.is_pause_over)
-    may_shorten = ends_pause or not pending.is_paused  # A paused instance may yet resume with its full context.
-    plan = _plan_to_fit(state, lost, allow_download=command.allow_download, may_shorten=may_shorten)
+    stays_paused = pending.is_paused and not ends_pause  # It may then yet resume with its full context.
+    plan = _plan_to_fit(state, lost, allow_download=command.allow_download, may_shorten=not stays_paused)
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(lost, plan, command_id))
-    is_unchanged = (plan.reason, plan.missing_bytes) == (pending.reason, pending.missing_bytes)
-    if is_unchanged and not ends_pause:
-        return ()
-    return (copy_with(plan, {"ends_pause": ends_pause}),)
+    has_new_obstacle = (plan.reason, plan.missing_bytes) != (pending.reason, pending.missing_bytes)
+    if has_new_obstacle or ends_pause:
+        return (copy_with(plan, {"ends_pause": ends_pause}),)
+    return ()
 
 
 def _can_resume(state: State, pending: PendingPlacement) -> bool:
@@ -163,7 +169,8 @@ def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) ->
     if not broken or instance.placement is None or not instance.placement.reschedule:
         return False
     rank_0, *others = instance.node_ids
-    ring_links = [] if instance.transport == "rdma" or instance.uses_rpc else ring_hops(instance.node_ids)
+    has_tcp_ring = instance.transport != "rdma" and not instance.uses_rpc
+    ring_links = ring_hops(instance.node_ids) if has_tcp_ring else []
     task_links = [(rank_0, other) for other in others]  # Rank 0 sends each task to every other rank.
     return not broken.isdisjoint([*ring_links, *task_links])
 
@@ -181,7 +188,8 @@ def _has_lost_device(state: State, instance: Instance) -> bool:
             offered: set[tuple[str, str | None]] = {(device.device_id, None) for device in devices if device.runs_mlx}
         else:
             offered = {(device.device_id, device.llamacpp_name) for device in devices}
-        if any((device.device_id, device.llamacpp_name) not in offered for device in shard.devices):
+        needed = {(device.device_id, device.llamacpp_name) for device in shard.devices}
+        if needed - offered:
             return not is_serving(state, instance)
     return False
 
@@ -194,14 +202,12 @@ def _is_out_of_disk(state: State, instance: Instance) -> bool:
 
 
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
-    """Return whether an instance that left its original nodes waits for a failing or large download.
-
-    A large download does not count if the placement has failed plans: the model has then failed on its former nodes.
-    """
+    """Return whether an instance that left its original nodes waits for a failing or large download."""
     original = instance.placement.original_shards if instance.placement else None
     has_moved = original is not None and {shard.node_id for shard in original} != set(instance.node_ids)
     if not has_moved or is_serving(state, instance):
         return False
+    # With failed plans, the model has failed on its former nodes, so a download of any size is worth the wait.
     max_remaining_bytes = inf if instance.failed_plans else LARGE_DOWNLOAD_BYTES
     for component in instance.components:
         for shard in component.shards:
@@ -242,10 +248,9 @@ def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) 
 def _plan_to_fit(state: State, lost: Instance, *, allow_download: bool, may_shorten: bool) -> Plan | PlacementBlocked:
     """Plan a replacement with the placement's full context, or return what blocks it.
 
-    If memory is short, exo chose the context and `may_shorten` is set, bisect for the longest context that fits. While
-    a node is absent, at least half of the context must fit, because a serving instance does not grow again.
+    If memory is short, exo chose the context and `may_shorten` is set, use the longest context that fits.
     """
-    default_tokens = _get_placement(lost).default_context_tokens
+    default_tokens = _get_placement(lost).default_context_tokens  # It is set only if exo chose the context.
 
     def plan_with(context_tokens: int) -> Plan | PlacementBlocked:
         resized = copy_with(lost, {"context_tokens": context_tokens})
@@ -255,17 +260,24 @@ def _plan_to_fit(state: State, lost: Instance, *, allow_download: bool, may_shor
         return isinstance(plan, PlacementBlocked) and plan.reason is PendingReason.INSUFFICIENT_MEMORY
 
     plan = plan_with(default_tokens or lost.context_tokens)
-    if not default_tokens or not may_shorten or not is_short_of_memory(plan):
-        return plan
+    if default_tokens and may_shorten and is_short_of_memory(plan):
+        lengths = _list_shorter_contexts(state, lost, default_tokens)
+        if lengths:
+            first_too_long = bisect_left(lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
+            if first_too_long == 0:  # None fits. The shortest tells how much memory is missing.
+                return plan_with(lengths[0])
+            return plan_with(lengths[first_too_long - 1])
+    return plan
 
-    has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
-    min_tokens = 0 if has_all_nodes else min(default_tokens // 2, lost.context_tokens)
-    min_tokens = max(min_tokens, _get_placement(lost).min_context_tokens)
-    lengths = sorted({max(length, min_tokens) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
-    if not lengths:
-        return plan
-    n_fitting = bisect_left(lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
-    return plan_with(lengths[max(0, n_fitting - 1)])  # If none fits, the shortest tells what is missing.
+
+def _list_shorter_contexts(state: State, lost: Instance, default_tokens: int) -> list[int]:
+    """List the context lengths that a replacement may fall back to, shortest first."""
+    min_tokens = _get_placement(lost).min_context_tokens
+    has_absent_node = any(node_id not in state.nodes for node_id in lost.node_ids)
+    if has_absent_node:  # Keep half of the context, because a serving instance does not grow when the node returns.
+        half_tokens = min(default_tokens // 2, lost.context_tokens)
+        min_tokens = max(half_tokens, min_tokens)
+    return sorted({max(length, min_tokens) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
 
 
 def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
@@ -274,16 +286,17 @@ def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]
     if not placement.reschedule:  # `--no-reschedule` allows only the same nodes.
         other_node_ids = state.nodes.keys() - {*failed.node_ids}
         avoided = {*avoided, *other_node_ids}
-    state = replace(state, cordons=dict.fromkeys(avoided, Cordon()) | state.cordons)
+    cordons = dict.fromkeys(avoided, Cordon()) | state.cordons  # Planning skips cordoned nodes.
+    cordoned_state = replace(state, cordons=cordons)
 
     def plan_with(context_tokens: int | None) -> Plan | None:
-        plan = _plan_replacement(state, copy_with(failed, {"context_tokens": context_tokens}))
+        plan = _plan_replacement(cordoned_state, copy_with(failed, {"context_tokens": context_tokens}))
         return default_context_plan(plan) if plan is not None and not plan.missing_bytes else None
 
-    if not placement.default_context_tokens:
+    if not placement.default_context_tokens:  # The context was given explicitly, so keep it.
         return plan_with(failed.context_tokens)
     # exo chose the context, so choose it again as `exo place` would, between the placement's minimum and its original.
-    if (plan := plan_with(None)) is None:
+    if (plan := plan_with(context_tokens=None)) is None:
         return None
     context_tokens = max(placement.min_context_tokens, min(plan.context_tokens, placement.default_context_tokens))
     return plan if context_tokens == plan.context_tokens else plan_with(context_tokens)
@@ -311,13 +324,15 @@ def _plan_replacement(state: State, lost: Instance) -> Plan | None:
     """Return the best plan within a placement's constraints, even if it lacks memory, or None if there is none."""
     placement = _get_placement(lost)
     original_shards = placement.original_shards or lost.shards
-    # `--layers` allows only the original layout. `--force` keeps that layout if it overcommits its nodes.
-    if placement.layers is not None or placement.force:
+    if placement.layers is not None:  # `--layers` allows only the original layout.
         plan = _plan_same_layout(state, lost, original_shards)
-        if isinstance(plan, Plan) and (placement.layers is not None or plan.missing_bytes):
+        return plan if isinstance(plan, Plan) else None
+    if placement.force:  # `--force` keeps the original layout if that overcommits its nodes.
+        plan = _plan_same_layout(state, lost, original_shards)
+        if isinstance(plan, Plan) and plan.missing_bytes:
             return plan
     allowed_ids = tuple(node_id for node_id in placement.nodes if node_id in state.nodes)
-    if placement.layers is not None or (placement.nodes and not allowed_ids):
+    if placement.nodes and not allowed_ids:  # It is restricted to nodes that have all left.
         return None
     command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes, "nodes": allowed_ids})
     plan = choose_plan(state, command, _build_former_scope(lost))
@@ -348,7 +363,10 @@ def _plan_same_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> 
 
 
 class RescheduleTracker:
-    """Schedules reconciliation on the master. Its timers are not replicated, so a failover restarts them."""
+    """Schedules reconciliation on the master. Its timers are not replicated, so a failover restarts them.
+
+    Each pass rebuilds the tables, so that they keep only the conditions that still hold.
+    """
 
     def __init__(self) -> None:
         """Track since when each instance has needed other nodes, and the inputs for which a command had no effect."""
@@ -366,8 +384,9 @@ class RescheduleTracker:
         for command in self._list_candidates(state, now):
             reachable_state = with_reachable_nodes(state, is_reachable)
             inputs = (state.term, state.index, tuple(reachable_state.nodes))
-            # Skip the dry run if it had no effect for the same log position and reachable nodes.
-            if previous_noops.get(command) != inputs and decide_reconcile(reachable_state, command, "dry-run"):
+            is_known_noop = previous_noops.get(command) == inputs  # The same inputs need no second dry run.
+            events = () if is_known_noop else decide_reconcile(reachable_state, command, "dry-run")
+            if events:
                 yield command
             else:
                 self._noop_inputs[command] = inputs
@@ -397,8 +416,12 @@ class RescheduleTracker:
             or _has_lost_device(state, instance)
         ]
         commands += self._list_recoveries(state, now)
+        commands += self._list_on_broken_links(state, now)
+        commands += self._list_pending(state, now)
+        return commands
 
-        # Each timer table is rebuilt, so that it keeps only the conditions that still hold.
+    def _list_on_broken_links(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
+        """Yield a command for each instance that must leave a broken link, and track since when it has had to."""
         broken_links = {*find_broken_links(state, state.nodes)}
         previous_broken_since = self._broken_since
         self._broken_since = {}
@@ -407,8 +430,10 @@ class RescheduleTracker:
                 since = previous_broken_since.get(instance_id, now)
                 self._broken_since[instance_id] = since
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
-                commands.append(ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download))
+                yield ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download)
 
+    def _list_pending(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
+        """Yield a command for each pending placement, which says which of its timeouts have passed."""
         previous_pending_since = self._pending_since
         self._pending_since = {}
         for placement_id, pending in state.pending_placements.items():
@@ -417,13 +442,10 @@ class RescheduleTracker:
             since = previous_pending_since.get(key, now)
             self._pending_since[key] = since
             pending_seconds = now - since
-            commands.append(
-                ReconcilePlacement(
-                    placement_id=placement_id,
-                    allow_download=pending_seconds >= DOWNLOAD_GRACE_SECONDS,
-                    is_expired=keep_alive_seconds is not None and pending_seconds >= keep_alive_seconds,
-                    is_rejoin_overdue=pending_seconds >= REJOIN_SECONDS,
-                    is_pause_over=pending_seconds >= PAUSE_SECONDS,
-                )
+            yield ReconcilePlacement(
+                placement_id=placement_id,
+                allow_download=pending_seconds >= DOWNLOAD_GRACE_SECONDS,
+                is_expired=keep_alive_seconds is not None and pending_seconds >= keep_alive_seconds,
+                is_rejoin_overdue=pending_seconds >= REJOIN_SECONDS,
+                is_pause_over=pending_seconds >= PAUSE_SECONDS,
             )
-        return commands

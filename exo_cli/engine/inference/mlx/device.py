@@ -98,7 +98,9 @@ def available_bytes() -> int:
 
     if os.environ.get(MAX_MEMORY_ENV):  # On a node with a memory cap, a runner must stay within its reservation.
         return 0
-    free_bytes = int(mx.device_info().get("free_memory", memory_bytes()[1])) + mx.get_cache_memory()
+    device_info = mx.device_info()
+    _, free_ram_bytes = memory_bytes()
+    free_bytes = int(device_info.get("free_memory", free_ram_bytes)) + mx.get_cache_memory()  # MLX reuses its cache.
     if limit_bytes := working_set_bytes():
         return max(0, min(free_bytes, limit_bytes - mx.get_active_memory()))
     return free_bytes

@@ -52,7 +52,7 @@ def stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
 
     They are either fused over all experts (`gate_up_proj`, `down_proj`) or stored separately for each expert.
     """
-    switch_paths = {
+    switch_path_by_layer = {
         parse_layer_index(path): path for path, module in modules.items() if type(module).__name__ == "SwitchGLU"
     }
     unstacked = defaultdict[str, dict[int, mx.array]](dict)
@@ -60,13 +60,14 @@ def stack_experts(weights: Weights, modules: dict[str, Any]) -> None:
         match = _EXPERT_TENSOR.fullmatch(name)
         if match is None:
             continue
-        switch_path = switch_paths.get(parse_layer_index(name))
+        switch_path = switch_path_by_layer.get(parse_layer_index(name))
         if switch_path is None:
             continue
         value = weights.pop(name)
+        # A name ends in either `experts.{expert}.{parameter}` or `experts.{fused_name}`.
         _, expert, parameter, fused_name = match.groups()
         n_experts = modules[switch_path].down_proj.weight.shape[0]
-        if fused_name == "gate_up_proj":
+        if fused_name == "gate_up_proj":  # [E, 2 * intermediate, D], with the gate in the first half.
             half = value.shape[1] // 2
             weights[f"{switch_path}.gate_proj.weight"] = mx.contiguous(value[:n_experts, :half])
             weights[f"{switch_path}.up_proj.weight"] = mx.contiguous(value[:n_experts, half:])

@@ -67,9 +67,11 @@ def _tighten_schema(schema: Any) -> Any:
         return schema
     tightened = {name: _tighten_keyword(name, value) for name, value in schema.items()}
     format_name = schema.get("format")
-    if isinstance(format_name, str) and format_name not in _STANDARD_FORMATS:
+    if not isinstance(format_name, str):
+        return tightened
+    if format_name not in _STANDARD_FORMATS:
         del tightened["format"]
-    pattern = _FORMAT_PATTERNS.get(str(format_name))
+    pattern = _FORMAT_PATTERNS.get(format_name)
     all_of = tightened.get("allOf", [])
     if pattern and isinstance(all_of, list):  # llguidance rejects an allOf that is not a list.
         tightened["allOf"] = [*all_of, {"pattern": pattern}]
@@ -128,7 +130,7 @@ def export_vocabulary(tokenizer: Any, eos_token_id: int) -> ByteLevelVocabulary 
         if token_id in added:
             prefix = _SPECIAL_TOKEN_PREFIX if token_id in special_ids else b""
             tokens[token_id] = prefix + text.encode()
-        else:
+        else:  # Byte-level BPE spells each byte as a printable character. Map it back; Latin-1 keeps the values.
             tokens[token_id] = text.translate(UNICODE_TO_BYTE).encode("latin-1")
     return ByteLevelVocabulary(
         tokens, sorted(special_ids), eos_token_id, lambda text: tokenizer.encode(text, add_special_tokens=False).ids
@@ -262,7 +264,7 @@ class Grammar:
         self, matcher: "LLMatcher", output_tokens: Sequence[int], spellings: Mapping[int, list[int]] | None = None
     ) -> None:
         """`spellings` maps special tokens to the ordinary tokens of their text, and allows them wherever those are."""
-        self._text_tokens = spellings or {}
+        self._spellings = spellings or {}
         self._matcher = matcher
         self._output_tokens = output_tokens
         self._num_consumed = len(output_tokens)
@@ -289,30 +291,29 @@ class Grammar:
 
         self._consume_new_tokens()
         if not (mask_bytes := _compute_token_mask(self._matcher)):
-            raise self._matcher_error()
+            raise _enforcement_error(self._matcher)
         mask = bytearray(mask_bytes)
-        for special_token, text_tokens in self._text_tokens.items():  # Allow a special token wherever its text is.
+        for special_token, text_tokens in self._spellings.items():  # Allow a special token wherever its text is.
             is_text_allowed = self._matcher.validate_tokens(text_tokens) == len(text_tokens)
             mask[special_token] |= is_text_allowed
         allowed = mx.array(cast("Any", memoryview(mask)))[: logits.shape[-1]]  # the stub omits buffers
-        padding = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)
+        padding = mx.zeros(logits.shape[-1] - allowed.size, allowed.dtype)  # Mask IDs beyond the tokenizer's.
         return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEG_INF)
 
     def _consume_new_tokens(self) -> None:
         """Advance the matcher over the new output. A special token that was allowed only as text is fed as text."""
         tokens = list(self._output_tokens[self._num_consumed :])
-        if self._text_tokens.keys().isdisjoint(tokens):
+        if self._spellings.keys().isdisjoint(tokens):
             self._matcher.consume_tokens(tokens)
         else:
             for token in tokens:
-                stands_for_text = token in self._text_tokens and not self._matcher.validate_tokens([token])
-                self._matcher.consume_tokens(self._text_tokens[token] if stands_for_text else [token])
+                if token in self._spellings and self._matcher.validate_tokens([token]) == 0:
+                    self._matcher.consume_tokens(self._spellings[token])  # The grammar rejects the token itself.
+                else:
+                    self._matcher.consume_tokens([token])
         self._num_consumed = len(self._output_tokens)
         if self._matcher.is_error():
-            raise self._matcher_error()
-
-    def _matcher_error(self) -> EngineError:
-        return EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(self._matcher)}")
+            raise _enforcement_error(self._matcher)
 
 
 class GrammarCompiler:
@@ -341,11 +342,10 @@ class GrammarCompiler:
         spellings = {}
         markers = constraint.markers if isinstance(constraint, Step) else ()
         for marker in markers:
-            match self._tokenizer.tokenize_str(marker, parse_special=True):
-                case [token] if self._tokenizer.is_special_token(token) and token not in self._eos_token_ids:
-                    spellings[token] = self._tokenizer.greedy_tokenize(marker)
-                case _:
-                    pass
+            tokens = self._tokenizer.tokenize_str(marker, parse_special=True)
+            is_special_token = len(tokens) == 1 and self._tokenizer.is_special_token(tokens[0])
+            if is_special_token and tokens[0] not in self._eos_token_ids:
+                spellings[tokens[0]] = self._tokenizer.greedy_tokenize(marker)
         return Grammar(self.create_matcher(constraint), output_tokens, spellings)
 
     @convert_panics()
@@ -354,7 +354,7 @@ class GrammarCompiler:
         matcher = self.compile(constraint).deep_copy()
         prefix = constraint.prefix if isinstance(constraint, Step) else ""
         if prefix and not matcher.consume_tokens(self._tokenizer.greedy_tokenize(prefix)):
-            raise EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(matcher)}")
+            raise _enforcement_error(matcher)
         return matcher
 
     @convert_panics()
@@ -432,18 +432,19 @@ class TokenChecker:
     def compute_mask(self) -> bytearray:
         """Return one byte per token, which is 0 if it is disallowed. No token stands for the end of the output."""
         if not (mask := _compute_token_mask(self._matcher)):
-            raise EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(self._matcher)}")
+            raise _enforcement_error(self._matcher)
         return bytearray(mask[: self._tokenizer.eos_token])
 
     @convert_panics()
     def _accept(self, tokens: list[int]) -> bool:
         """Consume `tokens` if they have text and the grammar allows all of them, and return whether they were."""
-        is_empty = not self._tokenizer.decode_bytes(tokens)
-        is_valid = not is_empty and self._matcher.validate_tokens(tokens) == len(tokens)
-        has_failed = is_valid and not self._matcher.consume_tokens(tokens)
-        if has_failed or self._matcher.is_error():
-            raise EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(self._matcher)}")
-        return is_valid
+        has_text = bool(self._tokenizer.decode_bytes(tokens))
+        is_allowed = has_text and self._matcher.validate_tokens(tokens) == len(tokens)
+        if is_allowed and not self._matcher.consume_tokens(tokens):
+            raise _enforcement_error(self._matcher)
+        if self._matcher.is_error():
+            raise _enforcement_error(self._matcher)
+        return is_allowed
 
 
 class TokenCheckerFactory:
@@ -533,8 +534,9 @@ def to_llamacpp_grammar(constraint: Constraint, special_token_ids: Mapping[str, 
         reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
         raise EngineError(f"{reason}, the limit of the llamacpp engine", "unsupported")
     # llama.cpp's version allows unbounded whitespace unless the separators are fixed.
-    whitespace = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-    options = {name: value for name, value in _COMPILE_OPTIONS.items() if name != "whitespace_pattern"} | whitespace
+    options: dict[str, object] = dict(_COMPILE_OPTIONS)
+    options |= {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+    del options["whitespace_pattern"]
     return _to_lark(choice, special_token_ids, options)
 
 
@@ -569,48 +571,64 @@ def _join_literals(part: Part | Step) -> str:
 def _to_lark(constraint: Choice | Step, special_token_ids: Mapping[str, int], options: Mapping[str, object]) -> str:
     """Write a constraint in llguidance's Lark syntax."""
     text = _join_literals(constraint)
-    token_ids = {token: token_id for token, token_id in special_token_ids.items() if token and token in text}
-    longest_first = sorted(token_ids, key=len, reverse=True)
-    any_token = "|".join(map(re.escape, longest_first)) or "(?!)"
-    special_pattern = re.compile(f"({any_token})")
-    terminal_names = dict[str, str]()  # by the terminal's definition
-    if isinstance(constraint, Step):  # Masking the rest of `\u00e9` would force another character.
-        options = {**options, "json_allow_general_unicode_escapes": True}
+    used_token_ids = {token: token_id for token, token_id in special_token_ids.items() if token and token in text}
+    if isinstance(constraint, Choice):
+        writer = _LarkWriter(used_token_ids, options)
+        return f"{_LARK_HEADER}\nstart: {writer.write_part(constraint)}"
+    # Allow escapes such as `\u00e9`, because masking the rest of one would force another character.
+    writer = _LarkWriter(used_token_ids, {**options, "json_allow_general_unicode_escapes": True})
+    start_rule = f"start: {writer.write_sequence(constraint.parts)} /(?s:.+)/?"  # Any text may follow a step.
+    terminals = [f"{name}: {definition}" for definition, name in writer.terminal_names.items()]
+    return "\n".join([_LARK_HEADER, start_rule, r"WS: /[ \t\n]{1,20}/", *terminals])
 
-    def write_text(text: str) -> str:
-        """Write a literal whose `GAP`s allow whitespace, as one named terminal since the lexer does not backtrack."""
-        pieces = [json.dumps(piece, ensure_ascii=False) if piece else "" for piece in re.split(f"{GAP}+", text)]
-        if len(pieces) == 1 or not any(pieces):  # It has no gap, or nothing but a gap.
-            return " WS? ".join(pieces)
-        return terminal_names.setdefault(" WS? ".join(pieces), f"T{len(terminal_names)}")
 
-    def write_part(part: Part) -> str:
+class _LarkWriter:
+    """Writes the parts of a constraint as Lark expressions, and collects the terminals that they refer to."""
+
+    def __init__(self, special_token_ids: Mapping[str, int], json_options: Mapping[str, object]) -> None:
+        self._special_token_ids = special_token_ids
+        self._json_options = json_options
+        longest_first = sorted(special_token_ids, key=len, reverse=True)
+        any_token = "|".join(map(re.escape, longest_first)) or "(?!)"  # `(?!)` never matches.
+        self._special_pattern = re.compile(f"({any_token})")
+        self.terminal_names = dict[str, str]()  # by the terminal's definition
+
+    def write_sequence(self, parts: Sequence[Part]) -> str:
+        return " ".join(
+            self._write_literal(part) if isinstance(part, str) else f"({self.write_part(part)})" for part in parts
+        )
+
+    def write_part(self, part: Part) -> str:
         match part:
             case str():
-                lexemes = []
-                for piece in filter(None, special_pattern.split(part)):
-                    lexeme = write_text(piece)
-                    if piece in token_ids:  # A Lark string never matches a special token, so accept its ID as well.
-                        lexeme = f"({lexeme} | <[{token_ids[piece]}]>)"
-                    lexemes.append(lexeme)
-                return " ".join(lexemes) or '""'
+                return self._write_literal(part)
             case Choice():
-                alternatives = list(map(write_part, part.literals))
+                alternatives = list(map(self._write_literal, part.literals))
                 if part.schema is not None:
-                    schema = {**_load_schema(part.schema), "x-guidance": options}
+                    schema = {**_load_schema(part.schema), "x-guidance": self._json_options}
                     alternatives.append(f"%json {json.dumps(schema)}")
                 return " | ".join(alternatives)
             case OneOf():
-                return " | ".join(map(write_sequence, part.branches))
+                return " | ".join(map(self.write_sequence, part.branches))
 
-    def write_sequence(parts: Sequence[Part]) -> str:
-        return " ".join(write_part(part) if isinstance(part, str) else f"({write_part(part)})" for part in parts)
+    def _write_literal(self, literal: str) -> str:
+        """Split a literal into special tokens and the text between them, and write each piece."""
+        lexemes = []
+        for piece in filter(None, self._special_pattern.split(literal)):
+            lexeme = self._write_text(piece)
+            if piece in self._special_token_ids:  # A Lark string never matches a special token, so accept its ID too.
+                lexeme = f"({lexeme} | <[{self._special_token_ids[piece]}]>)"
+            lexemes.append(lexeme)
+        return " ".join(lexemes) or '""'
 
-    if isinstance(constraint, Choice):
-        return f"{_LARK_HEADER}\nstart: {write_part(constraint)}"
-    # Any text may follow a step's sequence.
-    rules = [f"start: {write_sequence(constraint.parts)} /(?s:.+)/?", r"WS: /[ \t\n]{1,20}/"]
-    return "\n".join([_LARK_HEADER, *rules, *(f"{name}: {body}" for body, name in terminal_names.items())])
+    def _write_text(self, text: str) -> str:
+        """Write text as quoted strings, with optional whitespace (`WS?`) at each `GAP`."""
+        strings = [json.dumps(piece, ensure_ascii=False) if piece else "" for piece in re.split(f"{GAP}+", text)]
+        expression = " WS? ".join(strings)
+        if len(strings) == 1 or not any(strings):  # It has no gap, or nothing but a gap.
+            return expression
+        # The lexer does not backtrack, so text with gaps must be one named terminal.
+        return self.terminal_names.setdefault(expression, f"T{len(self.terminal_names)}")
 
 
 def sum_array_bounds(schema: object) -> float:
@@ -626,6 +644,10 @@ def sum_array_bounds(schema: object) -> float:
 
 def _schema_error(reason: str) -> EngineError:
     return EngineError(f"invalid or unsupported JSON schema: {' '.join(reason.split())}", "bad_request")
+
+
+def _enforcement_error(matcher: "LLMatcher") -> EngineError:
+    return EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(matcher)}")
 
 
 def _compute_token_mask(matcher: "LLMatcher") -> bytes:

@@ -51,7 +51,7 @@ class PresetHandlers:
             source = await resolve_model_source(self._node, params.get("from") or "")
             parent = await find_preset(self._node, source)
             needs_mlx_format = "adapter" in settings or settings.get("draft") == "mtp"
-            if not needs_mlx_format:
+            if not needs_mlx_format:  # A catalog name may then stand for the model's GGUF file.
                 source, _ = await resolve_catalog_name(self._node, source)
             card = await store.resolve(source)
         # Store the name the cluster uses, so that the preset means the same model on another machine.
@@ -61,11 +61,7 @@ class PresetHandlers:
             model = source
         else:
             model = card.path or card.model_id
-        try:
-            requested = Preset.model_validate({"name": name, "model": model, **settings})
-        except ValidationError as error:
-            field = error.errors()[0]["loc"][0]
-            raise UsageError(format_validation_error(error), _HELP, details={"field": field}) from None
+        requested = _validate_preset({"name": name, "model": model, **settings})
         if parent:
             requested = _merge_with_parent(requested, parent)
         preset = await self._check_options(requested, card)
@@ -124,6 +120,15 @@ def _preset_settings(params: Mapping[str, object]) -> JsonObject:
     if isinstance(system, str):
         settings["system"] = system.strip()  # As --system-file does, which can then read it back unchanged.
     return settings
+
+
+def _validate_preset(fields: Mapping[str, object]) -> Preset:
+    """Build a preset, or raise a UsageError that names the first invalid field."""
+    try:
+        return Preset.model_validate(fields)
+    except ValidationError as error:
+        field = error.errors()[0]["loc"][0]
+        raise UsageError(format_validation_error(error), _HELP, details={"field": field}) from None
 
 
 def _merge_with_parent(preset: Preset, parent: Preset) -> Preset:

@@ -47,18 +47,19 @@ class DiffusionPipeline:
         self._vlm_module = import_mlx_vlm(f"models.{card.family}.pipeline")
         if card.family == FLUX2:
             variant = flux2_variant(card.model_id, read_diffusion_config(folder))
-            pipeline = self._vlm_module.Flux2ImageEdit(variant=variant, model_path=folder)
+            pipeline = self._vlm_module.Flux2ImageEdit(variant=variant, model_path=folder)  # It also generates.
             pipeline.transformer = self._vlm_module.load_transformer(folder, variant)
             pipeline.vae = self._vlm_module.load_vae(folder, include_encoder=True)
-            model_classes = models.Flux2ImageGenerationModel, models.Flux2ImageEditModel
+            generator_class, editor_class = models.Flux2ImageGenerationModel, models.Flux2ImageEditModel
         else:
             pipeline = self._vlm_module.ZImagePipeline(folder, evict_text_encoder=False)
             pipeline.transformer = self._vlm_module.load_transformer(folder)
             pipeline.vae = self._vlm_module.load_vae(folder)
-            model_classes = models.ZImageGenerationModel, models.ZImageEditModel
+            generator_class, editor_class = models.ZImageGenerationModel, models.ZImageEditModel
         self._pipeline = pipeline
         self._components = (pipeline.text_encoder, pipeline.transformer, pipeline.vae)
-        self._generator, self._editor = (cls(pipeline=pipeline, model_id=card.model_id) for cls in model_classes)
+        self._generator = generator_class(pipeline=pipeline, model_id=card.model_id)
+        self._editor = editor_class(pipeline=pipeline, model_id=card.model_id)
 
     def weights(self) -> list[mx.array]:
         return list(dict(tree_flatten([component.parameters() for component in self._components])).values())
@@ -136,7 +137,7 @@ def flux2_variant(model_id: str, config: Mapping[str, object]) -> Any:
     name = model_id.rpartition("/")[2].lower()
     get_variant = import_mlx_vlm("models.flux2.config").get_variant
     size = "9b" if component_config(config, "transformer").get("num_layers") == KLEIN_9B_LAYERS else "4b"
-    is_distilled = config.get("is_distilled", "base" not in name)
+    is_distilled = config.get("is_distilled", "base" not in name)  # Only the "base" models are not distilled.
     variant = get_variant(f"flux2-klein-{size}" if is_distilled else f"flux2-klein-base-{size}")
     has_kv_cache = "9b-kv" in name or config.get("_class_name") == "Flux2KleinKVPipeline"
     return replace(variant, uses_reference_kv_cache=has_kv_cache)

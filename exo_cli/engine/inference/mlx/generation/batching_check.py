@@ -23,10 +23,10 @@ def can_batch(runner: ModelRunner, is_supported: bool | None) -> bool:
         names = {type(leaf).__name__ for leaf in iter_leaf_caches(runner.kv_caches.new_cache())}
         report_fallback(FallbackKind.BATCHING, f"its caches cannot be merged ({', '.join(sorted(names))})")
         return False
-    if is_supported is False:
-        report_fallback(FallbackKind.BATCHING, "mlx-lm computes batches of this architecture wrongly")
     if is_supported is None:
         return decodes_batches_correctly(runner)
+    if not is_supported:
+        report_fallback(FallbackKind.BATCHING, "mlx-lm computes batches of this architecture wrongly")
     return is_supported
 
 
@@ -50,14 +50,17 @@ def decodes_batches_correctly(runner: ModelRunner) -> bool:
 
 def _decode_step(runner: ModelRunner, lengths: tuple[int, ...]) -> mx.array:
     """Prefill one prompt of each length, decode them together and take the batch apart. Return logits [B, V]."""
-    cache_id = 1
+    prompt_cache_id = 1
+    no_cache_id = 0
     batch = 0
     for length in lengths:
-        runner.fork(cache_id, 0, 0)  # An empty cache.
-        runner.prefill(cache_id, mx.arange(length, 2 * length)[None], False)
-        runner.add_to_batch(cache_id, 1, batch)
-    logits = runner.decode(mx.array(lengths)[:, None], batch)()
+        runner.fork(prompt_cache_id, source=no_cache_id, length=0)  # Start with an empty cache.
+        prompt = mx.arange(length, 2 * length)[None]  # Arbitrary tokens that differ between the rows.
+        runner.prefill(prompt_cache_id, prompt, return_logits=False)
+        runner.add_to_batch(prompt_cache_id, 1, batch)  # The cache has one row.
+    next_tokens = mx.array(lengths)[:, None]
+    logits = runner.decode(next_tokens, batch)()
     mx.eval(logits)
     for _ in lengths:
-        runner.remove_from_batch(0, 0, batch)  # Discard the first row.
+        runner.remove_from_batch(0, no_cache_id, batch)  # Discard the first row.
     return logits

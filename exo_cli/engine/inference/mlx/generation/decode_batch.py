@@ -102,7 +102,7 @@ class DecodeBatch:
         """Add prefilled requests that share a cache ID, with their first tokens. No step may be in flight."""
         self._batch_runner.add(requests[0].cache_id, len(requests))
         for request in requests:
-            request.cache_id = 0
+            request.cache_id = 0  # Its cache is now a row of the batch.
         self.requests += requests
         self._sampled = sampled if self._sampled is None else concat_samples(self._sampled, sampled)
 
@@ -112,8 +112,9 @@ class DecodeBatch:
             # Start the next step before waiting for the tokens, so that the device does not idle during the output.
             if self._in_flight:
                 self._sample_step()
-            # Skip the step only if every row's pending token is its last. An emitted row has no pending token.
-            if self._num_emitted > 0 or not all(request.is_last_step for request in self.requests):
+            # No step is needed if every row still has a token to emit, and that token reaches its limit.
+            are_all_finishing = self._num_emitted == 0 and all(request.is_last_step for request in self.requests)
+            if not are_all_finishing:
                 self._start_step()
             yield from self.emit_tokens()
             return
@@ -140,7 +141,7 @@ class DecodeBatch:
         tokens = [request.output_tokens[-1], *draft] if is_first else draft
         self._start_forward(mx.array([tokens]), len(draft))
         self.unverified += draft
-        if is_first:
+        if is_first:  # The emitted token is final. Draft tokens count only once they are accepted.
             request.num_computed_tokens += 1
         request.draft_tokens += len(draft)
 
@@ -154,16 +155,18 @@ class DecodeBatch:
         # A GPU samples all positions at once, to synchronize only once. A CPU samples each one as it is reached.
         samples = _sample_window(request, logits, self.unverified) if device.on_gpu() else []
         for index in range(len(logits)):
-            if samples and not request.has_grammar:
+            if samples and not request.has_grammar:  # An emitted token may start a grammar, which `samples` ignored.
                 self._sampled = samples[index]
             else:
                 self._sampled = sample_batch(self.requests, logits[index : index + 1])
             self._num_emitted = 0
-            is_accepted = self._sampled[0].tolist() == self.unverified[:1]  # False after the end of the draft.
+            next_draft = self.unverified[:1]  # It is empty after the end of the draft, and then matches nothing.
+            is_accepted = self._sampled[0].tolist() == next_draft
             if is_accepted:
                 request.accepted_draft_tokens += 1
             yield from self.emit_tokens()
-            if not is_accepted or not self.requests:
+            has_finished = not self.requests  # `emit_tokens` removes a finished request.
+            if has_finished or not is_accepted:
                 self._discard_unverified()
                 return
             del self.unverified[0]
@@ -177,9 +180,9 @@ class DecodeBatch:
         # Index Python lists: any operation on the arrays, even a reshape, would queue behind the next step.
         tokens, normalizers = (cast("list[Any]", part.tolist()) for part in self._sampled)
         finished_rows = []
-        for index, request in enumerate(self.requests[self._num_emitted :], self._num_emitted):
+        for index, request in enumerate(self.requests[self._num_emitted :], start=self._num_emitted):
             try:
-                if not math.isfinite(normalizers[index][0]):
+                if not math.isfinite(normalizers[index][0]):  # Sampling failed, or the logits were invalid.
                     raise request.error or EngineError(NON_FINITE_LOGITS)
                 for output in request.append_token(tokens[index]):
                     yield request.task_id, output
@@ -230,7 +233,7 @@ class DecodeBatch:
         self._batch_runner.remove(index, request.cache_id)
         if index < self._num_emitted:
             self._num_emitted -= 1
-        if self.requests and self._sampled is not None:
+        if self.requests and self._sampled is not None:  # Cut the row out of the tokens, normalizers and logits.
             self._sampled = self._sampled[0][remaining_rows], self._sampled[1][remaining_rows]
             self._in_flight = deque(_select_rows(future, remaining_rows) for future in self._in_flight)
         else:
@@ -263,7 +266,8 @@ class DecodeBatch:
         # After an image, a row's RoPE position may differ from its cache offset.
         if any(request.rope_position != request.num_computed_tokens for request in self.requests):
             rope_positions = mx.array([[[each.rope_position + n_unverified]] for each in self.requests], mx.float32)
-        self._in_flight.append(self._batch_runner.decode(tokens, n_unverified + n_drafted, rope_positions))
+        n_tentative = n_unverified + n_drafted  # A rejected draft token may discard any of these positions.
+        self._in_flight.append(self._batch_runner.decode(tokens, n_tentative, rope_positions))
 
 
 def _select_rows(future: LogitsFuture, rows: mx.array) -> LogitsFuture:

@@ -58,26 +58,29 @@ class DraftModel:
         """
         cached_tokens = self._cached_tokens
         self._cached_tokens = []  # An error below leaves the cache unusable.
+        # The last token is always fed again, because the draft starts from its logits.
         reusable_length = min(common_prefix_length(cached_tokens, tokens), len(tokens) - 1)
         start = self._rewind(len(cached_tokens), reusable_length)
 
         # Prefill one chunk. It stops at the end of the prompt's last turn, so that a snapshot can be taken there.
         turn_end = prompt_length - MAX_GENERATION_SUFFIX_TOKENS if self._needs_snapshots else 0
-        end = turn_end if start < turn_end else len(tokens)
-        end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, end - start), start)
+        next_stop = turn_end if start < turn_end else len(tokens)
+        chunk_tokens = self._memory.fit_chunk(min(_CHUNK_TOKENS, next_stop - start), position=start)
+        end = start + chunk_tokens
         logits = self._forward(tokens[start:end])
-        if self._needs_snapshots and end in (turn_end, len(tokens)):
+        has_caught_up = end == len(tokens)
+        if self._needs_snapshots and (end == turn_end or has_caught_up):
             # Keep the latest snapshot up to the turn's end, and add one at this position.
             older = [(position, saved) for position, saved in self._snapshots.items() if position <= turn_end]
-            self._snapshots = dict([*older[-1:], (end, copy.deepcopy(select_checkpointed(self._cache)))])
+            self._snapshots = dict(older[-1:]) | {end: copy.deepcopy(select_checkpointed(self._cache))}
 
         draft = list[int]()
-        if end == len(tokens):
+        if has_caught_up:
             draft.append(sample(logits, 0))
             for offset in range(1, length):
                 draft.append(sample(self._forward(draft[-1:]), offset))
         mx.eval(cache_state(self._cache))
-        if not draft:
+        if not has_caught_up:
             release_prefill_buffers()
         self._cached_tokens = tokens[:end] + draft[:-1]  # The last draft token has not been fed to the model.
         return draft
@@ -85,15 +88,16 @@ class DraftModel:
     def _rewind(self, length: int, limit: int) -> int:
         """Shorten the cache from `length` positions to at most `limit`, and return how many are left."""
         self._snapshots = {position: saved for position, saved in self._snapshots.items() if position <= limit}
-        start = limit
+        n_kept = limit
         if self._needs_snapshots and limit < length:  # Untrimmable layers can only return to a snapshot.
-            start = max(self._snapshots, default=0)
-        if not start:
+            n_kept = max(self._snapshots, default=0)
+        if n_kept == 0:
             self._cache = self._model.new_cache()
-        elif start < length:
-            trim_cache(self._cache, length - start)
-            restore_snapshot(select_checkpointed(self._cache), copy.deepcopy(self._snapshots.get(start, [])))
-        return start
+        elif n_kept < length:
+            trim_cache(self._cache, length - n_kept)
+            # Restoring consumes a snapshot, so pass a copy. Without untrimmable layers, both lists are empty.
+            restore_snapshot(select_checkpointed(self._cache), copy.deepcopy(self._snapshots.get(n_kept, [])))
+        return n_kept
 
     def _forward(self, tokens: list[int]) -> mx.array:
         """Return the last position's logits over the target's vocabulary, which may be padded differently."""

@@ -50,12 +50,13 @@ def install_capped_attention(model: Any) -> None:
 
 def _forward_capped(self: Any, _inner: patches.Method, x: mx.array, mask: Any = None, cache: Any = None) -> Any:
     """Replace a soft-capped attention module's `__call__`: project, apply RoPE, attend and project back."""
+    batch_size, length = x.shape[:2]
     queries, keys, values = (
-        projection(x).reshape(*x.shape[:2], -1, self.head_dim).swapaxes(1, 2)
+        projection(x).reshape(batch_size, length, -1, self.head_dim).swapaxes(1, 2)  # [B, heads, L, head_dim]
         for projection in (self.q_proj, self.k_proj, self.v_proj)
     )
     offset = 0 if cache is None else cache.offset
     queries = self.rope(queries, offset=offset)
     keys = self.rope(keys, offset=offset)
     out = attend(queries, keys, values, cache, mask, scale=self.scale, softcap=self.attn_logit_softcapping)
-    return self.o_proj(out.swapaxes(1, 2).reshape(*x.shape[:2], -1))
+    return self.o_proj(out.swapaxes(1, 2).reshape(batch_size, length, -1))

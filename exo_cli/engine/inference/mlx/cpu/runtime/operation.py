@@ -74,9 +74,9 @@ def apply(
     mx.eval(inputs)  # An error during NumPy's implicit evaluation would abort the process.
     arrays = [numpy_view(array) for array in inputs]
     for index, array in enumerate(arrays):
-        has_usable_strides = operation.accepts_strides and array.strides[-1:] == (array.itemsize,)
-        if not has_usable_strides:
-            arrays[index] = np.asarray(array, order="C")
+        if operation.accepts_strides and array.strides[-1:] == (array.itemsize,):
+            continue  # Its last axis is contiguous, which is all that this operation needs.
+        arrays[index] = np.asarray(array, order="C")
     results = [_allocate(*spec) for spec in outputs]
     steps = operation.plan(arrays, results)
     if cache is not None:
@@ -107,4 +107,5 @@ def from_numpy(array: Array, dtype: mx.Dtype) -> mx.array:
 
 def _allocate(shape: Sequence[int], dtype: mx.Dtype) -> Array:
     size = math.prod(shape)
-    return aligned_zeros(-(-size * dtype.size // 4)).view(numpy_dtype(dtype))[:size].reshape(shape)
+    n_floats = (size * dtype.size + 3) // 4  # `aligned_zeros` allocates whole float32 values.
+    return aligned_zeros(n_floats).view(numpy_dtype(dtype))[:size].reshape(shape)

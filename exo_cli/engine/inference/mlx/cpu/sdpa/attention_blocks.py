@@ -46,6 +46,7 @@ _MAX_INT16, MAX_VALUE, _MAX_WEIGHT_SUM = 32000.0, 8000.0, 256000.0
 _TINY = 1e-18
 _LINE_ELEMENTS = 32
 """The float16 values in a cache line."""
+_LINE_WORDS = 16
 _MULTIPLY_PAIRS = {4: "llvm.x86.sse2.pmadd.wd", 8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.512"}
 
 Progress = Callable[[int], None]
@@ -65,7 +66,7 @@ class Scratch:
 
     def allocate(self, words: int) -> Pointer:
         pointer = self._start + self._used_words
-        self._used_words += words + -words % 16
+        self._used_words += math.ceil(words / _LINE_WORDS) * _LINE_WORDS
         if self._used_words > SCRATCH_FLOATS:
             raise ValueError("the attention heads are too wide, or too many share a KV head, for the CPU kernels")
         return pointer
@@ -148,9 +149,10 @@ class BlockEmitter:
 
         def advance(features: int) -> None:
             elements = features * (self._kind.bits or 16) // 16  # A quantized row is counted in 16-bit elements too.
+            # `all_passes` is known only at run time, so emit enough prefetches for its minimum, `passes`.
             for line in range(0, math.ceil(elements / passes), _LINE_ELEMENTS):
                 (start + offset.value + line).prefetch(level=2)
-            offset.value += (all_passes + (elements - 1)) // all_passes
+            offset.value += (all_passes + (elements - 1)) // all_passes  # ceil(elements / all_passes)
 
         return advance
 
@@ -164,45 +166,44 @@ class BlockEmitter:
         (self.key_scales + key).store(self._pack_rows(self.key_rows(key, self.lanes), target, tile, progress))
 
     def _pack_rows(self, parts: RowParts, target: Pointer, tile: int, progress: Progress) -> Value:
-        """Pack `lanes` rows into words at `target`, and return the scale that restores each row.
-
-        For int16 words, a first pass derives the scales from the rows' L2 norms. Otherwise they are 1.
-        """
-        emitter = self._emitter
+        """Pack `lanes` rows into words at `target`, and return the scale that restores each row (1 for float32)."""
         lanes = self.lanes
-        scales = emitter.constant([1.0] * lanes)
-        if self.is_int16:
-            squares = [emitter.accumulator(lanes) for _ in range(lanes)]
-            for rows, _, width in parts:
-                with emitter.loop(width, lanes) as column:
-                    progress(lanes * lanes)
-                    for row, total in zip(rows, squares, strict=True):
-                        features = (row + column).load(lanes)
-                        total.value = features.multiply_add(features, total.value)
-            scales = sum_each([total.value for total in squares]).math("sqrt").at_least(_TINY) * (1 / _MAX_INT16)
+        scales = self._measure_rows(parts, progress) if self.is_int16 else self._emitter.constant([1.0] * lanes)
         inverse_scales = scales.like(1.0) / scales
         for rows, offset, width in parts:
-            with emitter.loop(width, lanes * self.per_word) as column:
+            with self._emitter.loop(width, lanes * self.per_word) as column:
                 progress(lanes * lanes * self.per_word)
                 vectors = []
                 for lane, row in enumerate(rows):
-                    inverse = inverse_scales.shuffle([lane] * lanes)
+                    inverse = inverse_scales.shuffle([lane] * lanes)  # Broadcast this row's factor.
+                    # An int16 word pairs a feature with the one `lanes` further on. float32 uses only the first.
                     vectors.append(self._pack([(row + column, inverse), (row + column + lanes, inverse)]))
                 self._store_words(vectors, target, column + offset, tile)
         return scales
 
-    def _store_words(self, vectors: list[Value], target: Pointer, column: Value, tile: int) -> None:
-        """Store a vector of words from each of `lanes` rows, which start at feature `column`.
+    def _measure_rows(self, parts: RowParts, progress: Progress) -> Value:
+        """Return the scale that rounds each of `lanes` rows to int16, from its L2 norm."""
+        lanes = self.lanes
+        squares = [self._emitter.accumulator(lanes) for _ in range(lanes)]
+        for rows, _, width in parts:
+            with self._emitter.loop(width, lanes) as column:
+                progress(lanes * lanes)
+                for row, total in zip(rows, squares, strict=True):
+                    features = (row + column).load(lanes)
+                    total.value = features.multiply_add(features, total.value)
+        norms = sum_each([total.value for total in squares]).math("sqrt")
+        return norms.at_least(_TINY) * (1 / _MAX_INT16)
 
-        If `tile` is 0, the target is [row, word]. Otherwise it is transposed, to [word, row] with `tile` rows.
-        """
+    def _store_words(self, vectors: list[Value], target: Pointer, column: Value, tile: int) -> None:
+        """Store a vector of words from each of `lanes` rows, which start at feature `column`."""
         word_stride = tile or 1
-        vector_stride = tile or self.key_words
         start = target + column // self.per_word * word_stride
-        if tile:
-            vectors = transpose(vectors)
-        for index, vector in enumerate(vectors):
-            (start + index * vector_stride).store(vector)
+        if tile:  # The target is [word, row], with `tile` rows.
+            for word, vector in enumerate(transpose(vectors)):
+                (start + word * tile).store(vector)
+        else:  # The target is [row, word].
+            for row, vector in enumerate(vectors):
+                (start + row * self.key_words).store(vector)
 
     def measure_values(self, low: Value, high: Value) -> None:
         """Store the scale that rounds each value row to int16, and its inverse, from the row's largest magnitude.
@@ -211,26 +212,29 @@ class BlockEmitter:
         """
         if not self.is_int16:
             return
-        emitter = self._emitter
-        lanes = self.lanes
-        with emitter.loop_between(low, high, lanes) as key:
-            rows = [self.value_row(key + index) for index in range(lanes)]
-            maxima = [Variable(emitter.constant([0] * 2 * lanes, SHORT)) for _ in rows]
-            with emitter.loop(self._kind.value_width, 2 * lanes) as column:
-                for row, maximum in zip(rows, maxima, strict=True):
-                    assert isinstance(row, Pointer)
-                    # Without their sign bits, float16 values are ordered like int16 values.
-                    maximum.value = maximum.value.at_least((row + column).cast("int16").load(2 * lanes) & 0x7FFF)
-
-            def max_int16(left: Value, right: Value) -> Value:
-                return left.view(SHORT, 2 * lanes).at_least(right.view(SHORT, 2 * lanes)).view(INT, lanes)
-
-            # Reduce each row to one word, and then to the larger of that word's two halves.
-            max_pairs = reduce_each([maximum.value.view(INT, lanes) for maximum in maxima], max_int16)
-            max_bits = max_int16(max_pairs, max_pairs >> 16).convert("trunc", SHORT)
-            magnitudes = max_bits.view(IR_TYPES["float16"], lanes).convert("fpext", FLOAT)
+        with self._emitter.loop_between(low, high, self.lanes) as key:
+            rows = [self.value_row(key + index) for index in range(self.lanes)]
+            magnitudes = self._find_max_magnitudes(rows)
             (self.value_scales + key).store(magnitudes.at_least(1e-8) * (1 / MAX_VALUE))
-            (self._value_inverses + key).store(magnitudes.like(1.0) / (self.value_scales + key).load(lanes))
+            (self._value_inverses + key).store(magnitudes.like(1.0) / (self.value_scales + key).load(self.lanes))
+
+    def _find_max_magnitudes(self, rows: Sequence[Row]) -> Value:
+        """Return a float32 vector with the largest absolute value in each of `lanes` float16 rows."""
+        lanes = self.lanes
+        maxima = [Variable(self._emitter.constant([0] * 2 * lanes, SHORT)) for _ in rows]
+        with self._emitter.loop(self._kind.value_width, 2 * lanes) as column:
+            for row, maximum in zip(rows, maxima, strict=True):
+                assert isinstance(row, Pointer)
+                # Without their sign bits, float16 values are ordered like int16 values.
+                maximum.value = maximum.value.at_least((row + column).cast("int16").load(2 * lanes) & 0x7FFF)
+
+        def max_int16(left: Value, right: Value) -> Value:
+            return left.view(SHORT, 2 * lanes).at_least(right.view(SHORT, 2 * lanes)).view(INT, lanes)
+
+        # Reduce each row to one word, and then to the larger of that word's two halves.
+        max_pairs = reduce_each([maximum.value.view(INT, lanes) for maximum in maxima], max_int16)
+        max_bits = max_int16(max_pairs, max_pairs >> 16).convert("trunc", SHORT)
+        return max_bits.view(IR_TYPES["float16"], lanes).convert("fpext", FLOAT)
 
     def pack_values(
         self, low: Value, high: Value, column: Value, target: Pointer, progress: Progress = ignore_progress
@@ -241,7 +245,7 @@ class BlockEmitter:
         """
         with self._emitter.loop_between(low, high, self.per_word) as key:
             progress(self.strip * self.per_word)
-            rows = [
+            rows = [  # The keys that share a word, each with its inverse scale.
                 (self.value_row(key + index) + column, (self._value_inverses + key + index).load())
                 for index in range(self.per_word)
             ]
@@ -250,7 +254,8 @@ class BlockEmitter:
                 for feature in range(0, self.strip, self.lanes)
             ]
             for index, vector in enumerate(vectors):
-                self.locate_values(target, key.like(index * self.lanes), key).store(vector)
+                strip_column = key.like(index * self.lanes)  # A constant of the same type as `key`.
+                self.locate_values(target, strip_column, key).store(vector)
 
     def locate_values(self, values: Pointer, column: Value, key: Value) -> Pointer:
         """Return the address of the packed vector that starts at a feature."""
@@ -286,7 +291,7 @@ class BlockEmitter:
             for scalar, row in zip(scalars, accumulators, strict=True):
                 word = (scalar.cast(dtype) + step * scalar_stride).load().broadcast(lanes)
                 for vector, accumulator in zip(loaded_vectors, row, strict=True):
-                    if self.is_int16:
+                    if self.is_int16:  # pmaddwd multiplies the int16 halves of two words and adds both products.
                         left = vector.view(SHORT, 2 * lanes)
                         right = word.view(SHORT, 2 * lanes)
                         accumulator.value += left.call(_MULTIPLY_PAIRS[lanes], vector_type(INT, lanes), right)
@@ -354,10 +359,10 @@ def find_blocks(first: Value, end: Value, residue: Value, modulus: Value) -> tup
     """
     first_block = first // KEY_BLOCK
     end_block = (end.at_least(0) + (KEY_BLOCK - 1)) // KEY_BLOCK
-    n_skipped = (residue - first_block) & (modulus - 1)
-    block = first_block + n_skipped
-    start = block * KEY_BLOCK
-    count = (end_block - block + modulus - 1).at_least(0) // modulus
+    n_skipped = (residue - first_block) & (modulus - 1)  # The mask is a modulo that is never negative.
+    first_match = first_block + n_skipped
+    start = first_match * KEY_BLOCK
+    count = (end_block - first_match + modulus - 1).at_least(0) // modulus  # The division rounds up.
     return start, count
 
 
