@@ -42,12 +42,7 @@ def run_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> int:
     try:
         if not _is_typer(target):
             return _to_exit_status(int(target(arguments, host) or 0))
-        command = build_plugin_command(target)
-        if plugin.dist == PACKAGE:  # A bundled plugin uses exo's help format.
-            install_help(command, plugin.name)
-        context_args = {"obj": host, "help_option_names": ["-h", "--help"]}
-        with command.make_context(f"exo {plugin.name}", arguments, **context_args) as context:
-            command.invoke(context)
+        _run_typer_app(host, plugin, target, arguments)
     except SystemExit as exit_request:
         if isinstance(exit_request.code, int) or exit_request.code is None:
             return _to_exit_status(exit_request.code or 0)
@@ -58,6 +53,15 @@ def run_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> int:
             raise
         raise plugin_error(plugin, "raised", error) from error
     return 0
+
+
+def _run_typer_app(host: Host, plugin: PluginInfo, app: typer.Typer, arguments: list[str]) -> None:
+    command = build_plugin_command(app)
+    if plugin.dist == PACKAGE:  # A bundled plugin uses exo's help format.
+        install_help(command, plugin.name)
+    context_args = {"obj": host, "help_option_names": ["-h", "--help"]}
+    with command.make_context(f"exo {plugin.name}", arguments, **context_args) as context:
+        command.invoke(context)
 
 
 def _to_exit_status(code: int) -> int:
@@ -137,10 +141,11 @@ def _exec_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> NoRetu
 
     Leading arguments can select a longer name: `exo foo bar` runs `exo-foo-bar` if that exists.
     """
-    # Run a shadowed plugin by its own path, since a lookup by name would find the one that shadows it.
-    match = _find_executable([plugin.name, *arguments]) if plugin.status == ACTIVE else None
-    path, n_consumed = match or (plugin.target, 1)
-    remaining_arguments = arguments[n_consumed - 1 :]  # The count includes the plugin's name.
+    words = [plugin.name, *arguments]
+    # A plugin that is not active is shadowed. Use its own path, since a lookup would find the one that shadows it.
+    match = _find_executable(words) if plugin.status == ACTIVE else None
+    path, n_name_words = match or (plugin.target, 1)
+    remaining_arguments = words[n_name_words:]
 
     environment = dict(os.environ, EXO_PLUGIN_API="1", EXO_BIN=sys.argv[0], EXO_COLOR=host.console.color)
     if host.selected_endpoint is not None:

@@ -34,7 +34,7 @@ def roff_to_markdown(page: str, heading: str = "##") -> str:
         if title == "SYNOPSIS":
             words = [_unescape(" ".join(args)) for _, args in _parse_lines(body)]
             blocks.append(f"```text\n{' '.join(words)}\n```")
-        elif title == "DESCRIPTION":
+        elif title == "DESCRIPTION":  # It gets no heading, so its subsections move up a level.
             blocks.append(_render_markdown_section(body, heading))
         elif title not in {"NAME", "EXIT STATUS", "SEE ALSO"}:
             blocks += [f"{heading} {_unescape(title).capitalize()}", _render_markdown_section(body, heading + "#")]
@@ -72,18 +72,23 @@ def _render_markdown_line(request: str, args: list[str]) -> str:
     """Render a text line or a font macro as Markdown, in which bold and italic text becomes code."""
     if request == "BR" and args[1:] == ["(1)"]:  # A reference such as exo-node(1) becomes the command `exo node`.
         return f"`{_unescape(args[0]).replace('-', ' ')}`"
-    # Rewrite the line with inline font escapes: \fB starts bold, \fI italic, and \fR or \fP ends either.
+    # Rewrite a macro with inline font escapes: \fB starts bold, and \fR returns to roman.
     if request == "BR":  # a bold word, then roman text
         line = rf"\fB{args[0]}\fR{''.join(args[1:])}"
-    elif request:
+    elif request:  # any other font macro
         line = rf"\fB{' '.join(args)}\fR"
     else:
-        # Join an option and its italic value into one span, and drop the section number of a reference.
-        line = args[0].replace(r"\fR \fI", " ").replace(r"\fR(1)", r"\fR")
+        line = args[0].replace(r"\fR \fI", " ")  # Join an option and its italic value into one span.
+        line = line.replace(r"\fR(1)", r"\fR")  # Drop the section number of a reference.
+    return _render_font_escapes(line)
+
+
+def _render_font_escapes(line: str) -> str:
+    r"""Render each span from \fB (bold) or \fI (italic) to \fR or \fP as Markdown code."""
     text = ""
     pieces = re.split(r"\\f[BI](.*?)\\f[RP]", line)  # Roman text alternates with bold or italic text.
     for index, piece in enumerate(pieces):
-        plain = _unescape(piece.replace(r"\~", " "))
+        plain = _unescape(piece.replace(r"\~", " "))  # \~ is a non-breaking space.
         is_emphasized = index % 2 == 1
         if is_emphasized:
             text += f"`{plain}`"

@@ -163,8 +163,9 @@ class SamplingRequest(GenerationRequest):
             max_tokens=max_tokens or None,
         )
         biases = [(int(token), bias) for token, bias in (self.logit_bias or {}).items()]
-        constraints = chat_params(logit_bias=biases or None) | build_schema_params(self.response_format)
-        shared_params = chat_params(model=model, stop=normalize_stops(self.stop)) | constraints | extra_params
+        schema_params = build_schema_params(self.response_format)
+        request_params = chat_params(model=model, stop=normalize_stops(self.stop), logit_bias=biases or None)
+        shared_params = request_params | schema_params | extra_params
         choices = []
         for index in range(self.n):
             if self.seed is None:  # If the model has a default seed, the node adds `choice_index` to it.
@@ -277,23 +278,22 @@ def build_tool_params(
     """
     allowed_tools = [tool for tool in tools if allowed is None or tool["name"] in allowed]
     if hosted and not allowed_tools and mode != "none":
-        reason = (
-            f"this request depends on {hosted[0][:64]!a}, but hosted tools and built-in tool types are not supported"
-        )
-        raise field_error("tools", f"{reason}; define a function that the client runs")
+        reason = "hosted tools and built-in tool types are not supported; define a function that the client runs"
+        raise field_error("tools", f"this request depends on {hosted[0][:64]!a}, but {reason}")
     for tool_type in hosted:
         warn_ignored("tool of type", tool_type)
     is_required = mode == "required"
     if is_required and not allowed_tools:
         raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
-    if is_required and allowed and len(allowed) == 1:
+    if is_required and allowed and len(allowed) == 1:  # The node forces a call to the tool that `tool_choice` names.
         [name] = allowed
-        # `tool_choice` is either a mode or a tool's name, so it cannot select a tool that is named like a mode.
-        if name not in get_args(ToolChoiceMode):
+        is_named_like_mode = name in get_args(ToolChoiceMode)  # The node would mistake such a name for the mode.
+        if not is_named_like_mode:
             return chat_params(tools=tools, tool_choice=name)
-    # The client might still run an excluded tool, so have the node return a call to one as plain text.
-    has_excluded = 0 < len(allowed_tools) < len(tools) and not is_required
-    return chat_params(tools=allowed_tools or None, tool_choice=mode, only_offered_tools=has_excluded or None)
+    # Offer only the allowed tools. The client might still run an excluded one, so a call to it must stay plain text.
+    is_proper_subset = 0 < len(allowed_tools) < len(tools)
+    only_offered_tools = is_proper_subset and not is_required
+    return chat_params(tools=allowed_tools or None, tool_choice=mode, only_offered_tools=only_offered_tools or None)
 
 
 def convert_tool_params(tools: Sequence[AnyTool], choice: ToolChoice | None) -> JsonObject:
@@ -380,10 +380,7 @@ class Message(RequestModel):
 
 
 def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
-    """Convert messages to the node's format.
-
-    A tool result without an ID answers the first unanswered call to its tool, or to any tool if it names none.
-    """
+    """Convert messages to the node's format, pairing each tool result with its call."""
     converted = list[JsonObject]()
     unanswered_calls = dict[str, str]()  # The tool's name, by call ID.
     fallbacks = choose_fallbacks([message.role for message in messages])
@@ -391,8 +388,10 @@ def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
         content = message.to_parts(fallbacks[index])
         if message.role in {"tool", "function"}:
             name = message.tool_name or message.name
-            matching_ids = (call_id for call_id, tool in unanswered_calls.items() if not name or name == tool)
-            result_id = str(message.tool_call_id) or next(matching_ids, "")
+            result_id = str(message.tool_call_id)
+            if not result_id:  # It answers the first unanswered call to its tool, or to any tool if it names none.
+                matching_ids = (call_id for call_id, tool in unanswered_calls.items() if not name or name == tool)
+                result_id = next(matching_ids, "")
             unanswered_calls.pop(result_id, None)
             converted.append(build_tool_result(result_id, content))
         else:
@@ -468,11 +467,15 @@ def build_template_params(
         reasoning = Reasoning(enabled=reasoning)
     effort = reasoning.effort
     variables = drop_none(**(template_kwargs or {}))
-    think = variables.get("thinking", reasoning.enabled)
     if "enable_thinking" in variables:
-        think = variables.pop("enable_thinking")
-    if not isinstance(think, bool):  # Without a switch, the effort decides.
-        think = (effort not in {"none", "minimal"}) if effort else None
+        switch = variables.pop("enable_thinking")
+    else:
+        switch = variables.get("thinking", reasoning.enabled)
+    think: bool | None = None
+    if isinstance(switch, bool):
+        think = switch
+    elif effort:
+        think = effort not in {"none", "minimal"}
     return chat_params(
         think=think,
         reasoning_effort=effort or None,

@@ -60,19 +60,20 @@ class NodeProcess:
             FailedError: the process exited or timed out. The error includes its last lines of output.
         """
         deadline = time.monotonic() + timeout_seconds
-        exit_noticed = False
+        is_in_grace_period = False
         while True:
             exit_code = self._process.poll()
             if (client := _try_connect(endpoint)) is not None:
                 if not match_pid or client.hello.get("pid") == self.pid:
                     return client
                 client.close()
-            if exit_code is not None and not exit_noticed:
-                exit_noticed = True
-                # Stop waiting now, unless another node holds the home's lock: that node is about to respond or exit.
+            if exit_code is not None and not is_in_grace_period:
+                # A conflict means that another node holds the home's lock. That node is about to respond or exit.
                 awaits_other_node = exit_code == ExitCode.CONFLICT and not match_pid
-                grace_seconds = CONFLICT_GRACE_SECONDS if awaits_other_node else 0.0
-                deadline = time.monotonic() + grace_seconds
+                if not awaits_other_node:
+                    break
+                is_in_grace_period = True
+                deadline = time.monotonic() + CONFLICT_GRACE_SECONDS
             if time.monotonic() >= deadline:
                 break
             time.sleep(0.02)
@@ -188,9 +189,9 @@ def _wait_for_peers(client: Client) -> rpc.Node:
 
 @contextmanager
 def _defer_interrupts() -> Iterator[Callable[[], None]]:
-    """Defer SIGINT until the yielded function is called, which raises any pending interrupt. Main thread only."""
-    is_main = threading.current_thread() is threading.main_thread()
-    if not is_main or signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    """Defer SIGINT until the yielded function is called, which raises any pending interrupt."""
+    can_set_handler = threading.current_thread() is threading.main_thread()
+    if not can_set_handler or signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # No interrupt can arrive here.
         yield lambda: None
         return
     pending: list[int] = []
@@ -275,11 +276,8 @@ def wait_for_restart(
     faults: list[rpc.Fault] = []
     reported_kinds: set[str] = set()
     while (elapsed_seconds := time.monotonic() - started_at) < timeout_seconds:
-        with suppress(UnavailableError), Client(endpoint) as client:
-            members = client.call(rpc.nodes())["items"]
-            incarnations = [member.get("incarnation", 0) for member in members if member["node_id"] == node_id]
-            has_rejoined = any(incarnation > old["incarnation"] for incarnation in incarnations)
-            if has_rejoined:
+        with suppress(UnavailableError), Client(endpoint) as client:  # The endpoint may itself be restarting.
+            if _has_rejoined(client, old):
                 return None
             cluster_faults = client.call(rpc.status())["item"]["faults"]
             faults = [fault for fault in cluster_faults if fault["id"] == node_id]
@@ -298,6 +296,12 @@ def wait_for_restart(
     raise WaitTimeoutError(message + cause, "exo status", Hint("exo node logs", "on that machine"))
 
 
+def _has_rejoined(client: Client, old: rpc.Restarting) -> bool:
+    members = client.call(rpc.nodes())["items"]
+    incarnations = [member.get("incarnation", 0) for member in members if member["node_id"] == old["node_id"]]
+    return any(incarnation > old["incarnation"] for incarnation in incarnations)
+
+
 def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTimeoutError:
     """Build the error for a node that did not stop, with a hint to kill it if it is a local process."""
     message = f"the node is still running after {timeout:g} s (pid {pid})"
@@ -313,13 +317,13 @@ def _has_node_stopped(client: Client, pid: object) -> bool:
     try:
         Client(client.endpoint).close()
     except UnavailableError as error:
-        if error.details.get("reason") != "absent":
-            return False
+        is_closed = error.details.get("reason") == "absent"
     else:
-        return False  # It still accepts connections.
-    if client.endpoint.socket_path is None or not isinstance(pid, int):
-        return True
-    return not _is_process_alive(pid)
+        is_closed = False
+    is_local = client.endpoint.socket_path is not None
+    if is_closed and is_local and isinstance(pid, int):
+        return not _is_process_alive(pid)
+    return is_closed
 
 
 def _is_process_alive(pid: int) -> bool:

@@ -26,7 +26,8 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
     def __init__(self, config: Config) -> None:
         """Build the model with lazy weights. Raises EngineError if it is not a causal language model."""
         super().__init__()
-        package = import_mlx_vlm(f"models.{import_mlx_vlm('utils').get_model_type(config)}")
+        model_type = import_mlx_vlm("utils").get_model_type(config)
+        package = import_mlx_vlm(f"models.{model_type}")
         if not _is_decoder_only(package):
             raise _create_unsupported_error(config, "it is an encoder, or does not generate text")
         self.args = _parse_config(package, config)
@@ -36,7 +37,7 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
         if hasattr(full_model.language_model, "generate"):  # Only diffusion models have their own generation loop.
             raise _create_unsupported_error(config, "it is a diffusion model")
         self.language_model = full_model.language_model
-        self._sanitize_full_model = getattr(full_model, "sanitize", dict)
+        self._sanitize_full_model = getattr(full_model, "sanitize", dict)  # The default only copies the weights.
         self.language_model._batch_invariant_decode = None  # This decode path of Qwen's would bypass the layers.
         self._is_text_only_checkpoint = bool(config.get(TEXT_HALF_KEY))
 

@@ -48,11 +48,16 @@ class BandwidthServer:
                 offer = BandwidthTestOffer(port=reservation.getsockname()[1], token=secrets.token_hex(16))
                 [listener] = await trio.open_tcp_listeners(offer.port, host=host)
                 task_status.started(offer)
-                with suppress(OSError, trio.BrokenResourceError, trio.TooSlowError), trio.move_on_after(TEST_SECONDS):
-                    with listener.socket, trio.fail_after(_CONNECT_SECONDS + 1):
-                        stream = await listener.accept()
-                    async with stream:
-                        await _discard_blocks(stream, offer.token.encode())
+                await _receive_test(listener, offer.token)
+
+
+async def _receive_test(listener: trio.SocketListener, token: str) -> None:
+    """Accept one sender, close the listener, and receive its blocks. A failed or slow test ends silently."""
+    with suppress(OSError, trio.BrokenResourceError, trio.TooSlowError), trio.move_on_after(TEST_SECONDS):
+        with listener.socket, trio.fail_after(_CONNECT_SECONDS + 1):
+            stream = await listener.accept()
+        async with stream:
+            await _discard_blocks(stream, token.encode())
 
 
 async def _receive_exactly(stream: trio.SocketStream, size: int) -> bytes:
@@ -82,8 +87,6 @@ async def _discard_blocks(stream: trio.SocketStream, token: bytes) -> None:
 async def measure_bandwidth(host: str, offer: BandwidthTestOffer) -> int | None:
     """Return the bytes per second to `host`, or None if the offered port is blocked.
 
-    Blocks grow until their transfer time is measurable. Load only adds delay, so the fastest sample counts.
-
     Raises:
         trio.BrokenResourceError, trio.TooSlowError: the test was interrupted.
     """
@@ -94,16 +97,16 @@ async def measure_bandwidth(host: str, offer: BandwidthTestOffer) -> int | None:
         return None
     with stream.socket, trio.fail_after(TEST_SECONDS):
         await stream.send_all(offer.token.encode())
-        rtt_seconds = min([await _time_block(stream, 0) for _ in range(_SAMPLES)])
+        rtt_seconds = min([await _time_block(stream, size=0) for _ in range(_SAMPLES)])
         block_bytes = _MIN_BLOCK_BYTES
         block_times = list[float]()
         while len(block_times) < _SAMPLES:
             block_times.append(await _time_block(stream, block_bytes))
             is_too_short = block_times[-1] < max(_SAMPLE_SECONDS, 4 * rtt_seconds)
-            if is_too_short and block_bytes < _MAX_BLOCK_BYTES:
+            if is_too_short and block_bytes < _MAX_BLOCK_BYTES:  # Start over with a block that takes longer to send.
                 block_bytes = 4 * block_bytes
                 block_times = []
-    fastest_seconds = min(block_times)
+    fastest_seconds = min(block_times)  # Other load only adds delay.
     transfer_seconds = max(fastest_seconds - rtt_seconds, fastest_seconds / 2)  # Deduct at most half for the RTT.
     return round(block_bytes / transfer_seconds)
 

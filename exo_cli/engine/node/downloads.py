@@ -75,7 +75,7 @@ class DownloadManager:
         except Exception:
             _LOG.exception("cannot locate the files of %a", instance.model_card.model_id)
             return None
-        # A running download may be for another instance, with other layers or another revision.
+        # A running download may be for other layers or another revision, so let it finish and then start our own.
         while running := self._active.get(instance.model_card.model_id):
             await running.finished.wait()
             if running.scope.cancelled_caught:
@@ -124,10 +124,11 @@ class DownloadManager:
         path = await trio.to_thread.run_sync(self._store.find, card, None)
         is_present = path is not None
         logged = get_state().downloads.get(self._node_id, {}).get(card.model_id)
-        is_logged_as_present = logged is not None and logged.has_layers(None)
-        # The model may have been placed here during the search for its files.
-        if is_present == is_logged_as_present or not self._is_unused_here(get_state(), instance):
+        is_logged_as_present = logged is not None and logged.has_layers(None)  # None means the whole model.
+        if is_present == is_logged_as_present:
             return
+        if not self._is_unused_here(get_state(), instance):
+            return  # The model was placed here during the search for its files.
         if is_present:
             self.start(instance, nursery)  # completes without fetching anything
         else:
@@ -156,7 +157,6 @@ class DownloadManager:
 
     async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
         """Verify and fetch a shard's files, and report the outcome. Return their path, or None after a failure."""
-        failure_fields = dict[str, object]()
         try:
             tracker.damaged_files = await self._find_damaged_files(instance)
             await self._load_existing_progress(instance, tracker)
@@ -173,43 +173,29 @@ class DownloadManager:
             await self._enqueue(DownloadChanged(tracker.complete()))
             return path
         except ExoError as error:
-            permanent = error.details.get("permanent") is True
-            failure_fields = {key: error.details[key] for key in ("cause", "path") if key in error.details}
-            message = error.message
-            # A permanent error needs the user to act. A known cause implies its remedy; otherwise add the hint.
-            if permanent and error.hints and not failure_fields:
-                message += f" ({format_hint_inline(error.hints[0])})"
-            if error.code == "no_space":
-                shortfall = error.details.get("missing_bytes")
-                if not isinstance(shortfall, int):
-                    shortfall = max(1, tracker.remaining_bytes)
-                failure_fields["missing_disk_bytes"] = shortfall
+            failure = _describe_failure(error, tracker)
         except OSError as error:
-            message = str(error)
-            permanent = False
+            failure = tracker.failed_progress(str(error), permanent=False)
         except Exception as error:
             _LOG.exception("the download of %a failed unexpectedly", instance.model_card.model_id)
-            message = f"{type(error).__name__}: {error}"
-            permanent = False
-        failure = tracker.failed_progress(message, permanent=permanent)
-        await self._enqueue(DownloadChanged(failure.model_copy(update=failure_fields)))
+            failure = tracker.failed_progress(f"{type(error).__name__}: {error}", permanent=False)
+        await self._enqueue(DownloadChanged(failure))
         return None
 
     async def _find_damaged_files(self, instance: Instance) -> tuple[str, ...]:
-        """Return up to `MAX_DAMAGED_FILES` files of a shard that were once complete, but are now missing or corrupt.
-
-        Only split models and local models (which have a digest) are hashed. That check discards corrupt downloads.
-        """
+        """Return up to `MAX_DAMAGED_FILES` files of a shard that were once complete, but are now missing or corrupt."""
         card = instance.model_card
         layers = self._shard_layers(instance)
         if await self.find(instance) is not None and not self._is_split(instance):
-            return ()
+            return ()  # A complete copy is trusted, unless the model is split.
         list_incomplete = partial(trio.to_thread.run_sync, self._store.list_incomplete_files, card, layers)
+        # Files that an unfinished download has yet to fetch are not damaged. List them before the check deletes any.
         was_complete = self._completed.get(card.model_id) == (card, layers)
         never_fetched = [] if was_complete else await list_incomplete()
-        if self._is_split(instance) or card.digest:
-            await self._check_files(instance)
-        if await self.find(instance) is not None:
+        if self._is_split(instance) or card.digest:  # Only split models and local models are hashed.
+            await self._check_files(instance)  # This deletes corrupt downloads.
+        is_complete_after_check = await self.find(instance) is not None
+        if is_complete_after_check:
             return ()
         incomplete = await list_incomplete()
         damaged = [name for name in incomplete if name not in never_fetched]
@@ -306,3 +292,19 @@ class DownloadTracker:
             layers=self.layers or None,
             damaged_files=self.damaged_files,
         )
+
+
+def _describe_failure(error: ExoError, tracker: DownloadTracker) -> DownloadProgress:
+    """Build the report of a failed download, with the error's cause and any shortfall of disk space."""
+    permanent = error.details.get("permanent") is True
+    cause_fields: dict[str, object] = {key: error.details[key] for key in ("cause", "path") if key in error.details}
+    message = error.message
+    # A permanent error needs the user to act. A known cause implies its remedy; otherwise add the hint.
+    if permanent and error.hints and not cause_fields:
+        message += f" ({format_hint_inline(error.hints[0])})"
+    if error.code == "no_space":
+        shortfall = error.details.get("missing_bytes")
+        if not isinstance(shortfall, int):
+            shortfall = max(1, tracker.remaining_bytes)
+        cause_fields["missing_disk_bytes"] = shortfall
+    return tracker.failed_progress(message, permanent=permanent).model_copy(update=cause_fields)

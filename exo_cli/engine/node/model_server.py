@@ -104,8 +104,8 @@ class ModelServer:
             folder, manifest = copy
             for name in (CONFIG, *filter(is_weight_file, manifest.files)):
                 expected = manifest.hashes.get(name, "")
-                is_sha256 = is_checksum(expected) and len(expected) == 64
-                if name != CONFIG and is_sha256:
+                is_sha256 = is_checksum(expected) and len(expected) == 64  # A git blob ID has 40 digits.
+                if name != CONFIG and is_sha256:  # The config is always hashed as it is on disk.
                     checksums[name] = expected
                 elif actual := self._store.checksums.get(folder / name):
                     checksums[name] = actual
@@ -149,17 +149,14 @@ class ModelServer:
                 await integrity.hash_files(self._store.checksums, unhashed, on_progress)
             if scope.cancelled_caught:
                 return ModelInventory(doing="fetching", hashed_bytes=hashed_bytes)
-            reader, _ = await self._open(key)
+            reader, _ = await self._open(key)  # Reopen the copy, now that its checksums are known.
         if reader is None:
             return ModelInventory(doing=activity, layers=layer_range)
         sizes = await trio.to_thread.run_sync(reader.available_bytes)
         return ModelInventory(doing=activity, layers=layer_range, manifest=reader.manifest_json, here=sizes)
 
     async def _get_chunk(self, source: str, request: GetFileChunk) -> FileChunk:
-        """Read a chunk of a model file for a peer, and tell the peer how long to wait before its next request.
-
-        The waits keep all uploads together within `MAX_LINK_FRACTION` of the link speed, if that is known.
-        """
+        """Read a chunk of a model file for a peer, and tell the peer how long to wait before its next request."""
         received_at = trio.current_time()
         key = (request.model_id, request.commit)
         reader = self._sources.get(key)
@@ -171,13 +168,16 @@ class ModelServer:
 
         local_node = self._state().nodes.get(self._node_id)
         edge = best_link(self._state(), source, self._node_id)
-        if local_node and edge and not edge.is_broken and edge.address not in local_node.facts.addresses:
-            return FileChunk(content=content)  # This link is not the advertised one, so heartbeats need no room on it.
-        if local_node and (megabits := local_node.facts.link_megabits):
-            bytes_per_second = megabits * 1e6 / 8 * MAX_LINK_FRACTION
-            self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / bytes_per_second
-        delay_seconds = self._next_upload_at - trio.current_time()
-        return FileChunk(content=content, wait_seconds=min(MAX_THROTTLE_SECONDS, max(0.0, delay_seconds)))
+        if local_node:
+            uses_side_link = edge and not edge.is_broken and edge.address not in local_node.facts.addresses
+            if uses_side_link:  # Only the advertised link must leave room for heartbeats.
+                return FileChunk(content=content)
+            if megabits := local_node.facts.link_megabits:
+                # Queue this chunk behind all other uploads, which together may use only part of the link.
+                bytes_per_second = megabits * 1e6 / 8 * MAX_LINK_FRACTION
+                self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / bytes_per_second
+        delay_seconds = max(0.0, self._next_upload_at - trio.current_time())
+        return FileChunk(content=content, wait_seconds=min(MAX_THROTTLE_SECONDS, delay_seconds))
 
     async def _open(self, key: ModelKey) -> tuple[TransferSource | None, list[Path]]:
         """Open and cache a reader for this node's copy of a model.
@@ -199,14 +199,12 @@ class ModelServer:
         return reader, unhashed
 
     def _open_pinned(self, card: ModelCard) -> tuple[TransferSource | None, list[Path]]:
-        """Open a local model: the user's original files if they match the digest, or else the copy from a peer.
-
-        Return the reader or None, and any unverified files that hashing may show to be the original.
-        """
+        """Open a local model: the user's original files if they match the digest, or else the copy from a peer."""
         pinned = self._store.pinned
         if original := pinned.find_original(card):
             return ExternalSource(*original), []
         folder, manifest = pinned.replica(card)
+        # A local copy that is not fully hashed may yet turn out to be the original, so have the caller hash it.
         candidate_files = [file for candidate in pinned.candidates(card).values() for file in candidate.values()]
         is_hashed = all(map(self._store.checksums.get, candidate_files))
         reader = TransferSource(folder, manifest) if manifest else None
@@ -214,26 +212,26 @@ class ModelServer:
         return reader, unhashed
 
     def _open_commit(self, name: str, commit: str) -> tuple[TransferSource | None, list[Path]]:
-        """Open a hub commit: a complete, undamaged copy outside exo's folders, or else exo's own download.
-
-        Return the reader, or None if there is neither, and the files that have no checksum yet.
-        """
-        checksums = self._store.checksums
+        """Open a hub commit: a complete, undamaged copy outside exo's folders, or else exo's own download."""
         own_folders = self._store.own_folders(name)
         folder = self._store.complete_folder(name, commit)
-        if folder and folder not in own_folders:
-            repository = resolve_short_name(name).partition("@")[0]
-            external_manifest = integrity.describe_folder(folder, repository, commit, code=True)
-            files = {file: folder / file for file in external_manifest.files}
-            metadata = [path for file, path in files.items() if not is_weight_file(file)]
-            # An edited file would put a size in the manifest that the hub's file does not have.
-            if not integrity.find_damaged(checksums, folder, external_manifest, metadata):
-                external_manifest = integrity.fill_checksums(checksums, folder, external_manifest, save=False)
-                reader = ExternalSource(folder, external_manifest, files)
-                return reader, integrity.unhashed_files(folder, external_manifest)
+        if folder and folder not in own_folders and (opened := self._open_external(folder, name, commit)):
+            return opened
         for folder in own_folders:
             manifest = read_manifest(folder)
             if manifest and manifest.commit == commit:
-                manifest = integrity.fill_checksums(checksums, folder, manifest, save=True)
+                manifest = integrity.fill_checksums(self._store.checksums, folder, manifest, save=True)
                 return TransferSource(folder, manifest), integrity.unhashed_files(folder, manifest)
         return None, []
+
+    def _open_external(self, folder: Path, name: str, commit: str) -> tuple[TransferSource, list[Path]] | None:
+        """Return a reader for another program's copy and its unhashed files, or None if its metadata was edited."""
+        checksums = self._store.checksums
+        repository, _, _ = resolve_short_name(name).partition("@")
+        manifest = integrity.describe_folder(folder, repository, commit, code=True)
+        files = {file: folder / file for file in manifest.files}
+        metadata = [path for file, path in files.items() if not is_weight_file(file)]
+        if integrity.find_damaged(checksums, folder, manifest, metadata):
+            return None  # An edited file would put a size in the manifest that the hub's file does not have.
+        manifest = integrity.fill_checksums(checksums, folder, manifest, save=False)
+        return ExternalSource(folder, manifest, files), integrity.unhashed_files(folder, manifest)

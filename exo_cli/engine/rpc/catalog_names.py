@@ -52,7 +52,8 @@ async def find_entry(node: ModelHost, name: str) -> CatalogEntry | None:
         return None
 
     def is_local() -> bool:
-        return node.store.expand_name(name) == name or bool(find_gguf_file(node.store.locations, name))
+        is_local_folder = node.store.expand_name(name) == name  # Only such a folder keeps the name from expanding.
+        return is_local_folder or bool(find_gguf_file(node.store.locations, name))
 
     return None if await trio.to_thread.run_sync(is_local) else entry
 
@@ -71,23 +72,20 @@ def build_entry_request(entry: CatalogEntry, command: PlaceInstance, stored_ids:
 def choose_entry_format(
     state: State, entry: CatalogEntry, command: PlaceInstance, stored_ids: Collection[str]
 ) -> FormatChoice:
-    """Choose between an entry's MLX conversion and GGUF file: the one already placed, else that of the best plan.
-
-    The other format is the fallback if it is a GGUF file that is already stored, or an MLX conversion that fits.
-    """
+    """Choose between an entry's MLX conversion and GGUF file: the one already placed, else that of the best plan."""
     request = build_entry_request(entry, command, stored_ids)
     if placed := find_placed_variant(state, list_variants(state, request)):
         model_id = placed.format.card.model_id
         return FormatChoice(model_id, "it is already placed" if model_id == entry.gguf else None)
     winner, *losers = plan_variants(state, request)
     model_id = winner.variant.format.card.model_id
-    if not losers:
+    if not losers:  # Only one format was a candidate.
         return FormatChoice(model_id, "llama.cpp runs only GGUF files" if model_id == entry.gguf else None)
     [loser] = losers
-    has_mlx_won = model_id == entry.repository
-    if has_mlx_won:
+    if model_id == entry.repository:  # MLX won. The GGUF file is the fallback only if it is already stored.
         fallback_id = entry.gguf if loser.variant.format.is_stored else None
         return FormatChoice(model_id, fallback_id=fallback_id)
+    # GGUF won. The MLX conversion is the fallback only if it fits.
     reason = f"the MLX conversion {loser.explain_loss(winner)}"
     fallback_id = entry.repository if loser.fitting_plan else None
     return FormatChoice(model_id, reason, fallback_id)
@@ -120,7 +118,8 @@ async def add_related_formats(node: ModelHost, name: str, request: PlacementRequ
     own_format = replace(own_format, is_stored=model_id in available_ids)
     other_formats = [model for model in list_entry_formats(entry, available_ids) if model.card.model_id != model_id]
     smaller = [model for relative in _list_smaller_entries(entry) for model in list_entry_formats(relative)]
-    if await find_entry(node, name):
+    names_both_formats = await find_entry(node, name) is not None
+    if names_both_formats:
         return replace(request, formats=[own_format, *other_formats], name=name, substitutes=smaller)
     return replace(request, formats=[own_format], substitutes=[*other_formats, *smaller])
 
@@ -175,30 +174,27 @@ async def resolve_catalog_name(
 async def _resolve_with_fallback(
     node: ModelHost, entry: CatalogEntry, choice: FormatChoice, stored_ids: Collection[str]
 ) -> ResolvedName:
-    """Return the chosen format's name and a note for the user. If the format is unavailable, use its fallback.
-
-    The MLX conversion goes by the catalog name, the GGUF file by its ID. If the fallback is unavailable too, raise the
-    chosen format's error.
-    """
-    name = entry.name
+    """Return the chosen format's name and a note for the user. If the format is unavailable, use its fallback."""
     model_id = choice.model_id
-    note = choice.reason and f"{name} is {choice.model_id} here, because {choice.reason}"
-    error = None
+    note = choice.reason and f"{entry.name} is {model_id} here, because {choice.reason}"
     if choice.fallback_id and model_id not in stored_ids:
         error = await _probe_availability(node, model_id)
-    if error and choice.fallback_id:
-        model_id = choice.fallback_id
-        if model_id not in stored_ids:
-            if isinstance(error, UnavailableError):  # A brief outage must not cause the download of a worse format.
-                raise error
-            fallback_error = await _probe_availability(node, model_id)
-            if fallback_error:
-                raise error
-        caveat = f", although {choice.reason}" if choice.reason else ""
-        note = f"warning: using {model_id} instead of {choice.model_id}{caveat}: {error.message}"
+        if error:
+            if choice.fallback_id not in stored_ids and not await _may_download(node, choice.fallback_id, error):
+                raise error  # Neither format can be used, so report the chosen one's error.
+            model_id = choice.fallback_id
+            caveat = f", although {choice.reason}" if choice.reason else ""
+            note = f"warning: using {model_id} instead of {choice.model_id}{caveat}: {error.message}"
     if note:
         _LOG.info("%s", note)  # The clients of `exo serve` do not see it.
-    return ResolvedName(name if model_id == entry.repository else model_id, note)
+    is_mlx = model_id == entry.repository  # The MLX conversion goes by the catalog name, the GGUF file by its ID.
+    return ResolvedName(entry.name if is_mlx else model_id, note)
+
+
+async def _may_download(node: ModelHost, fallback_id: str, chosen_format_error: ExoError) -> bool:
+    if isinstance(chosen_format_error, UnavailableError):
+        return False  # A brief outage must not cause the download of a worse format.
+    return await _probe_availability(node, fallback_id) is None
 
 
 async def _probe_availability(node: ModelHost, model_id: str) -> ExoError | None:
@@ -215,12 +211,13 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
     if (entry := await find_entry(node, name)) is None:
         return name
     stored_ids = await _list_stored(node, entry, with_partial=True)
+    chosen_ids = stored_ids  # With at most one stored format, there is nothing to choose.
     if len(stored_ids) > 1:
         state = node.state.copy()
         engine = node.engine_name(None)
         choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, engine, stored_ids)
-        stored_ids = [choice.model_id]
-    gguf_ids = (model_id for model_id in stored_ids if model_id != entry.repository)
+        chosen_ids = [choice.model_id]
+    gguf_ids = (model_id for model_id in chosen_ids if model_id != entry.repository)
     return next(gguf_ids, name)
 
 

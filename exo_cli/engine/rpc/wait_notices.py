@@ -61,7 +61,7 @@ class WaitNotifier(Generic[_EventT]):
     async def _send_notices(self) -> None:
         while True:
             await trio.sleep_until(self._last_message_at + NOTICE_SECONDS)
-            if self._is_sending:
+            if self._is_sending:  # Time spent blocked on a slow client is not silence.
                 self.reset()
                 continue
             now = trio.current_time()
@@ -105,9 +105,10 @@ def require_enabled(node: RpcContext) -> None:
     disabling = [condition for condition in local_conditions if impact_of(condition) is Impact.DISABLE]
     if not disabling:
         return
-    causes = [disabling[0]]
-    if disabling[0].kind is ConditionKind.LOG_LAGGING:  # An impaired link, if any, is the root cause.
+    blocker = disabling[0]
+    causes = [blocker]
+    if blocker.kind is ConditionKind.LOG_LAGGING:  # An impaired link, if any, is the root cause, and so comes first.
         bad_links = [condition for condition in local_conditions if condition.kind in LINK_KINDS]
-        causes = bad_links + causes
+        causes = [*bad_links, blocker]
     hint = Hint("exo status --check", f"first {diagnose_condition(causes[0]).advice}")
     raise UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")

@@ -39,12 +39,13 @@ MAX_SHARED_ERROR = 2
 TYPICAL_PROMPT_TOKENS, TYPICAL_OUTPUT_TOKENS = 1024, 256
 """The request by which prefill is weighed against decode."""
 _SMALL_MODEL_BYTES = 1 << 30
+_KV_VALUE_BYTES = 2
+_ALL_REDUCES_PER_LAYER = 2
 
 # Assumed for memory that no node has timed: two channels of DDR4, a base Apple chip and a mid-range card.
 _RAM_BYTES_PER_SECOND, _METAL_BYTES_PER_SECOND, _CARD_BYTES_PER_SECOND = 30e9, 100e9, 250e9
 _BASIC_GPU_SLOWDOWN = 2
 _UNPACKED_BITS = 8.5
-"""A CPU unpacks every quantized width but 4 bits as slowly as it reads 8 bits."""
 
 # Fixed costs. The CPU figures are checked by `python -m bench speed`; the GPU figures are assumptions.
 _CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 2e-3, 1e-3
@@ -128,11 +129,12 @@ def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
         return 0.0
     upcasts_to_float32 = facts.widens and not has_gpu(facts)
     bits = 32 if upcasts_to_float32 else max(1, card.bits or 16)
-    if bits >= 16:
-        return speed.float16 * 16 / bits
     if bits == 4:
         return speed.int4
-    return min(speed.int4, speed.int8 * 8 / bits)  # The limit is the bytes read, or else unpacking them.
+    # Only 4, 8 and 16 bits are measured. Scale a measured rate by the bytes that are read.
+    if bits >= 16:
+        return speed.float16 * 16 / bits
+    return min(speed.int4, speed.int8 * 8 / bits)  # No width is unpacked faster than 4 bits.
 
 
 class SpeedModel:
@@ -145,7 +147,8 @@ class SpeedModel:
         self._card = card = command.model_card
         self._is_offloaded = is_offloaded(command.engine, card)
         self._mlx_rates = dict[tuple[str, bool], Rate]()
-        # `_active_bytes[n]` is what a token reads in the first n layers, and `_expert_bytes[i]` of layer i's experts.
+
+        # Count the bytes that one token reads. Experts that it is not routed to are inactive.
         if self._is_offloaded and (layout := card.gguf_layout):
             self._expert_bytes = [layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
             bytes_per_layer = [layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
@@ -155,9 +158,10 @@ class SpeedModel:
             bytes_per_layer = [spec.active_bytes for spec in card.layout.layers] if card.layout else []
             self._head_bytes = card.vocab_size * card.hidden_size * bits_per_weight(card) / 8
             self._has_experts = card.layout is not None and any(spec.inactive_bytes for spec in card.layout.specs)
-        if not bytes_per_layer:
+        if not bytes_per_layer:  # Without a layout, all layers count as equal.
             bytes_per_layer = [card.layer_bytes] * card.n_layers
-        self._active_bytes = list(accumulate(bytes_per_layer, initial=0))
+        self._active_bytes = list(accumulate(bytes_per_layer, initial=0))  # Entry n is the sum of the first n layers.
+
         self._observed = [speed for speed in state.speeds if speed.basis.model_class == self._model_class]
         self._known_rates = self._find_observed_rates()
 
@@ -169,12 +173,11 @@ class SpeedModel:
         for observed in self._observed:
             processor, *other_processors = observed.basis.processors
             if other_processors:
-                continue
-            slowdown = observed.decode.value
+                continue  # A shared slowdown cannot be attributed to one processor.
+            slowdown = observed.decode.value  # The observed time divided by the predicted time.
             if slowdown and self._is_current(processor):
-                assumed_rate = observed.basis.bytes_per_second[0]
-                rate = Rate(assumed_rate / slowdown, "observed", overhead=slowdown)
-                rates[processor.node_id, processor.device_id] = rate
+                actual_rate = observed.basis.bytes_per_second[0] / slowdown
+                rates[processor.node_id, processor.device_id] = Rate(actual_rate, "observed", overhead=slowdown)
         return rates
 
     @cached_property
@@ -301,17 +304,17 @@ class SpeedModel:
         return [device for device in devices if device.is_integrated and not self._beats_cpu(node_id, device)]
 
     def _beats_cpu(self, node_id: str, device: Device) -> bool:
-        """Return whether an integrated GPU would serve a typical request faster than the node's CPU.
-
-        Until the GPU has served requests, it is assumed to, unless its name marks it as a basic model.
-        """
+        """Return whether an integrated GPU would serve a typical request faster than the node's CPU."""
         if self.gpu_rate(node_id, device).source != "observed":
-            return not device.is_basic
+            return not device.is_basic  # Until it has served requests, only a basic GPU is presumed slower.
         on_cpu = _WholeModel(node_id, range(self._card.n_layers))
-        on_gpu = on_cpu._replace(devices=[DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)])
+        reservation = DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)  # Only its ID is read.
+        on_gpu = on_cpu._replace(devices=[reservation])
         cpu_seconds = self._request_seconds([on_cpu])
-        if self.cpu_rate(node_id).source != "observed" and not device.is_basic:
-            cpu_seconds *= MAX_SHARED_ERROR  # Unlike the GPU's time, this is a prediction, and may be optimistic.
+        # A prediction may be optimistic. Give the GPU the benefit of that doubt, unless it is presumed slower.
+        is_cpu_predicted = self.cpu_rate(node_id).source != "observed"
+        if is_cpu_predicted and not device.is_basic:
+            cpu_seconds *= MAX_SHARED_ERROR
         return self._request_seconds([on_gpu]) < cpu_seconds
 
     def _request_seconds(self, ranks: Sequence[Rank]) -> float:
@@ -322,10 +325,10 @@ class SpeedModel:
         rates = [self.best_rate(node_id) for node_id in node_ids]
         speeds = [rate.bytes_per_second for rate in rates]
         sources = {rate.source for rate in rates}
-        if len(sources) > 1:
-            if "observed" not in sources:
-                return None
-            return self.with_basis(None).list_distinct_speeds(node_ids)  # Compare them all without observations.
+        if len(sources) > 1:  # Rates from different sources are not comparable.
+            if "observed" in sources:  # Without the observations, they may have a common source.
+                return self.with_basis(None).list_distinct_speeds(node_ids)
+            return None
         min_ratio = _MIN_ESTIMATED_RATIO if "estimated" in sources else MIN_SPEED_RATIO
         return speeds if max(speeds) >= min_ratio * min(speeds) else None
 
@@ -351,6 +354,7 @@ class SpeedModel:
         nodes = self._state.all_nodes()
         neighbors = (nodes[other].facts for other in self._ledger.neighbors(node_id))
         bandwidth = max((neighbor.bytes_per_second or 0 for neighbor in neighbors if not has_gpu(neighbor)), default=0)
+        # A CPU unpacks every quantized width but 4 bits as slowly as it reads 8-bit weights.
         efficiency = 1 if self._card.bits == 4 else min(1, bits / _UNPACKED_BITS)
         return Rate((bandwidth or _RAM_BYTES_PER_SECOND) * efficiency)
 
@@ -365,13 +369,15 @@ class SpeedModel:
             if rank.devices or self._runs_on_gpu(rank.node_id):
                 return _Reads(gpu_bytes=total_bytes, cpu_bytes=0, n_gpu_layers=len(layers))
             return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
-        if not rank.devices:
+        if not rank.devices:  # The plan offloads nothing.
             return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
 
         # The GPUs hold the last layers. Their `n_layers` count the output head as one more.
         n_gpu_heads = int(rank.offload.has_gpu_head)
         n_gpu_layers = sum(device.n_layers for device in rank.devices) - n_gpu_heads
-        gpu_bytes = prefix_sums[layers.stop] - prefix_sums[layers.stop - n_gpu_layers] + n_gpu_heads * self._head_bytes
+        first_gpu_layer = layers.stop - n_gpu_layers
+        gpu_bytes = prefix_sums[layers.stop] - prefix_sums[first_gpu_layer] + n_gpu_heads * self._head_bytes
+        # The CPU reads the experts that stay in RAM, except for hits in the GPU's expert cache.
         gpu_bytes -= sum(self._expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
         if rank.offload.expert_cache_bytes and (layout := self._card.gguf_layout):
             # At worst, all experts are equally likely to be used.
@@ -413,13 +419,13 @@ class SpeedModel:
         """Each layer's KV cache bytes per position and its sliding window, from whichever layout the card has."""
         card = self._card
         if self._is_offloaded and card.gguf_layout:
-            return [_Layer(2 * layer.kv_size, layer.window) for layer in card.gguf_layout.layers]
+            return [_Layer(_KV_VALUE_BYTES * layer.kv_size, layer.window) for layer in card.gguf_layout.layers]
         if card.layout is None:
-            return [_Layer(card.kv_bytes(1, 1, 2))] * card.n_layers
+            return [_Layer(card.kv_bytes(tokens=1, n_layers=1, bytes_per_number=_KV_VALUE_BYTES))] * card.n_layers
         layers = list[_Layer]()
         for spec in card.layout.layers:
             if attention := spec.attention:
-                layers.append(_Layer(2 * attention.n_kv_heads * attention.kv_size, attention.window))
+                layers.append(_Layer(_KV_VALUE_BYTES * attention.n_kv_heads * attention.kv_size, attention.window))
             else:
                 layers.append(_Layer(kv_bytes=0))
         return layers
@@ -533,8 +539,8 @@ class SpeedModel:
         ]
         if self._is_offloaded:
             return sum(stage_times) + sum(transfer_times)
-        if self._is_sliced(ranks):  # Each layer has two all-reduces.
-            return max(stage_times) / len(ranks) + 2 * self._card.n_layers * max(transfer_times)
+        if self._is_sliced(ranks):
+            return max(stage_times) / len(ranks) + _ALL_REDUCES_PER_LAYER * self._card.n_layers * max(transfer_times)
         return max(stage_times + transfer_times)  # A full pipeline runs at the pace of its slowest part.
 
     def attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
@@ -544,12 +550,12 @@ class SpeedModel:
 
     def step_seconds(self, ranks: Sequence[Rank], n_positions: float = 1) -> float:
         """Return the time of one forward pass over `n_positions` tokens."""
-        if (observed := self._find_observed(ranks)) and observed.decode.value:
-            return observed.decode.value * self.with_basis(observed.basis).step_seconds(ranks, n_positions)
+        if (observed := self._find_observed(ranks)) and (slowdown := observed.decode.value):
+            return slowdown * self.with_basis(observed.basis).step_seconds(ranks, n_positions)
         hops = self.list_hops([rank.node_id for rank in ranks])
         hop_seconds = [_HOP_SECONDS + self._transfer_seconds(*hop, n_positions) for hop in hops]
         starts_on_gpu = ranks[0].devices or self._runs_on_gpu(ranks[0].node_id)
-        seconds = _GPU_TOKEN_SECONDS if starts_on_gpu else _CPU_TOKEN_SECONDS
+        seconds = _GPU_TOKEN_SECONDS if starts_on_gpu else _CPU_TOKEN_SECONDS  # The fixed cost of a step.
         if self._is_sliced(ranks):  # Nothing returns to rank 0, so the ring's last hop is not taken.
             return seconds + sum(hop_seconds[:-1]) + self._tensor_parallel_seconds(ranks, n_positions)
         for index, rank in enumerate(ranks):
@@ -561,27 +567,31 @@ class SpeedModel:
 
         It assumes that `COPIED_FRACTION` of the output is copied from the prompt, and that the rest is new text.
         """
-        if (observed := self._find_observed(ranks)) and observed.decode.value:
-            return observed.decode.value * self.with_basis(observed.basis).speculative_seconds(ranks)
+        if (observed := self._find_observed(ranks)) and (slowdown := observed.decode.value):
+            return slowdown * self.with_basis(observed.basis).speculative_seconds(ranks)
         new_token_seconds = self.step_seconds(ranks)
         draft = self._command.draft or "lookup"
         if draft == "none" or self._command.engine != "mlx":
             return new_token_seconds
 
-        # Copied text is verified in windows of drafts. The first takes `latency`, and each later one `interval` more.
-        latency = self.step_seconds(ranks, _WINDOW_POSITIONS)
-        interval = latency
-        if not self._is_sliced(ranks):  # Windows follow one another through a pipeline.
+        windowed_seconds = self._windowed_token_seconds(ranks)
+        if draft != "lookup":  # A model drafts new text too: each step verifies one draft token.
+            drafted_seconds = self.step_seconds(ranks, n_positions=2) / (1 + _MODEL_ACCEPTANCE)
+            new_token_seconds = min(new_token_seconds, drafted_seconds)
+        copied_token_seconds = min(new_token_seconds, windowed_seconds)
+        return (1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds
+
+    def _windowed_token_seconds(self, ranks: Sequence[Rank]) -> float:
+        """Return the time per token of a copied run of text, which is verified in windows of draft tokens."""
+        first_window_seconds = self.step_seconds(ranks, _WINDOW_POSITIONS)
+        next_window_seconds = first_window_seconds
+        if not self._is_sliced(ranks):  # Windows overlap in a pipeline, at the pace of its slowest stage.
             first_stage = self.step_seconds(ranks[:1], _WINDOW_POSITIONS)
             later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
-            interval = max(first_stage, *later_stages, latency / _WINDOWS_PER_COPY)
-        copy_seconds = latency + (_WINDOWS_PER_COPY - 1) * interval
+            next_window_seconds = max(first_stage, *later_stages, first_window_seconds / _WINDOWS_PER_COPY)
+        copy_seconds = first_window_seconds + (_WINDOWS_PER_COPY - 1) * next_window_seconds
         tokens_per_copy = (_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS  # The last window is half used.
-
-        if draft != "lookup":  # A model drafts new text too.
-            new_token_seconds = min(new_token_seconds, self.step_seconds(ranks, 2) / (1 + _MODEL_ACCEPTANCE))
-        copied_token_seconds = min(new_token_seconds, copy_seconds / tokens_per_copy)
-        return (1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds
+        return copy_seconds / tokens_per_copy
 
     def _is_sliced(self, ranks: Sequence[Rank]) -> bool:
         return len(ranks) > 1 and len(ranks[0].layers) == self._card.n_layers
@@ -598,14 +608,17 @@ class SpeedModel:
         rates = [self.best_rate(node_id).bytes_per_second for node_id in node_ids]
         replicated_bytes = self._active_bytes[-1] - sum(self._block_bytes)
         # Only rank 0 reads the output head. Every rank reads the replicated weights.
-        seconds = self._head_bytes / rates[0] + replicated_bytes / min(rates)
-        fractions_by_block = zip(*self._card.tensor_slices([rank.share for rank in ranks]), strict=True)
-        for size_bytes, rank_fractions in zip(self._block_bytes, fractions_by_block, strict=True):
-            seconds += size_bytes * float(max(map(truediv, rank_fractions, rates)))  # The largest share / rate.
+        read_seconds = self._head_bytes / rates[0] + replicated_bytes / min(rates)
+        # A rank's slice gives its fraction of each kind of block. Regroup the fractions by kind.
+        slices = self._card.tensor_slices([rank.share for rank in ranks])
+        fractions_by_block = zip(*slices, strict=True)
+        for block_bytes, rank_fractions in zip(self._block_bytes, fractions_by_block, strict=True):
+            seconds_per_byte_by_rank = map(truediv, rank_fractions, rates)
+            read_seconds += block_bytes * float(max(seconds_per_byte_by_rank))
         on_gpu = self._runs_on_gpu(node_ids[0])
         overhead_per_layer = _GPU_LAYER_SECONDS if on_gpu else _CPU_LAYER_SECONDS
-        overhead_per_layer += 2 * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)
-        return seconds * self._multi_token_factor(n_positions) + self._card.n_layers * overhead_per_layer
+        overhead_per_layer += _ALL_REDUCES_PER_LAYER * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)
+        return read_seconds * self._multi_token_factor(n_positions) + self._card.n_layers * overhead_per_layer
 
     def _all_reduce_seconds(self, node_ids: Sequence[str], n_positions: float, *, on_gpu: bool) -> float:
         """Return the time of one all-reduce.

@@ -12,9 +12,9 @@ from datetime import datetime
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.runners import SERVING, RunnerFailed
-from exo_cli.engine.core.scheduler.planner import RULES, LocalRunner, LocalState, PlannerView
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.scheduler.planner import RULES, Action, LocalRunner, LocalState, PlannerView
+from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
 
 _TRANSIENT_STATUSES = frozenset({"RunnerConnecting", "RunnerLoading", "RunnerWarmingUp", "RunnerShuttingDown"})
@@ -40,8 +40,14 @@ class _RunnerContext:
         """The runner's status name, for use in messages."""
         return self.view.runner_status(self.shard.runner_id) or "not in the state"
 
+    def is_target_of(self, action: Action) -> bool:
+        """Return whether an action is for this runner. One that names no runner is for its whole instance."""
+        runner_id = getattr(action, "runner_id", None)
+        if runner_id and runner_id != self.shard.runner_id:
+            return False
+        return action.instance_id == self.instance.instance_id
+
     def siblings(self) -> Iterator[Shard]:
-        """Iterate over the shards of the instance's other ranks."""
         return (shard for shard in self.instance.shards if shard.runner_id != self.shard.runner_id)
 
     def describe_rank(self, shard: Shard, connective: str = "") -> str:
@@ -74,23 +80,17 @@ def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstrea
 
 def _evaluate_rule(context: _RunnerContext, rule: str, *, upstream: bool) -> RuleVerdict:
     """Return whether a rule yields an action for this runner or its whole instance, or else why it does not."""
-    runner_id = context.shard.runner_id
-    instance_id = context.instance.instance_id
-    actions = (
-        candidate
-        for candidate in RULES[rule](context.view)
-        if (getattr(candidate, "runner_id", None) or runner_id) == runner_id and candidate.instance_id == instance_id
-    )
-    action = next(actions, None)
-    is_skipped_upstream = rule == "kill runner" and upstream and not _would_upstream_kill(context)
+    actions = RULES[rule](context.view)
+    action = next(filter(context.is_target_of, actions), None)
+    # Upstream kills a runner only after a rank has failed.
+    is_skipped_upstream = rule == "kill runner" and upstream and not _has_failed_rank(context)
     if action is None or is_skipped_upstream:
-        return RuleVerdict(rule, False, _EXPLAINERS[rule](context))
-    return RuleVerdict(rule, True, f"{action.type} is next")
+        return RuleVerdict(rule, fires=False, reason=_EXPLAINERS[rule](context))
+    return RuleVerdict(rule, fires=True, reason=f"{action.type} is next")
 
 
-def _would_upstream_kill(context: _RunnerContext) -> bool:
-    statuses = [context.view.runner_status(runner_id) for runner_id in context.instance.runner_ids]
-    return "RunnerFailed" in statuses
+def _has_failed_rank(context: _RunnerContext) -> bool:
+    return "RunnerFailed" in context.view.statuses(context.instance)
 
 
 def _infer_local_state(state: State, node_id: str, at: datetime | None) -> LocalState:
@@ -101,18 +101,12 @@ def _infer_local_state(state: State, node_id: str, at: datetime | None) -> Local
         shard = instance.shard_on_node(node_id)
         runner = state.runners.get(shard.runner_id) if shard is not None else None
         if shard is not None and runner is not None:
-            # A rank that reported after this runner is not the process that it connected to, so it gets no attempt.
-            group_attempts: dict[str, int | None] = {}
-            for member_id in instance.runner_ids:
-                member = state.runners.get(member_id)
-                if member is not None:
-                    group_attempts[member_id] = member.attempt if member.since_index <= runner.since_index else None
             local.runners[shard.runner_id] = LocalRunner(
                 shard.runner_id,
                 instance,
                 attempt=runner.attempt or 0,
                 status=runner.status,
-                group_attempts=group_attempts,
+                group_attempts=_infer_group_attempts(state, instance, runner),
                 forwarded=running_task_ids,
             )
         failures = state.failures.get(instance.instance_id)
@@ -125,6 +119,16 @@ def _infer_local_state(state: State, node_id: str, at: datetime | None) -> Local
         if progress.permanent:
             local.download_backoff.block(model_id)
     return local
+
+
+def _infer_group_attempts(state: State, instance: Instance, runner: Runner) -> dict[str, int | None]:
+    """Return the attempt of each rank that `runner` connected to, or None for a rank that has reported since."""
+    attempts: dict[str, int | None] = {}
+    for member_id in instance.runner_ids:
+        member = state.runners.get(member_id)
+        if member is not None:
+            attempts[member_id] = member.attempt if member.since_index <= runner.since_index else None
+    return attempts
 
 
 def _restrict_to_instance(state: State, instance: Instance) -> State:
@@ -185,7 +189,7 @@ def _explain_no_download(context: _RunnerContext) -> str:
         return f"{model_id} is on node {node_id}"
     if context.shard.runner_id not in context.view.local.runners:
         return f"runner is {context.status_name}"
-    if progress is None:
+    if progress is None:  # Files are missing and no download has begun, so only the status can hold the rule back.
         return f"runner is {context.status_name}, past the download phase"
     return _describe_download(context, node_id)
 
@@ -264,12 +268,13 @@ def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream:
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     statuses = [runner.status.type if runner is not None else None for runner in runners]
     failures = state.failures.get(instance.instance_id)
-    is_terminal = failures is not None and failures.terminal
-    is_in_progress = not _TRANSIENT_STATUSES.isdisjoint(statuses)
-    if is_terminal or all(status in SERVING for status in statuses) or is_in_progress:
+    if failures is not None and failures.terminal:
+        return False  # The master has given up on it.
+    is_in_transition = any(status in _TRANSIENT_STATUSES for status in statuses)
+    if is_in_transition or all(status in SERVING for status in statuses):
         return False
-    if any(runner is not None and isinstance(runner.status, RunnerFailed) for runner in runners):
-        return False
+    if "RunnerFailed" in statuses:
+        return False  # Recovery from the failure comes next.
     if any(progress.kind == DownloadKind.ONGOING for progress in state.downloads_of(instance)):
         return False
     return not any(
@@ -293,7 +298,8 @@ def explain_matching_runners(
             member = state.nodes.get(shard.node_id)
             node_name = member.facts.name if member is not None else ""
             names = (instance.instance_id, shard.runner_id, shard.node_id, node_name, instance.served_card.model_id)
-            if not any(name.startswith(prefix) for name in names) or not shard.node_id.startswith(node):
+            is_match = any(name.startswith(prefix) for name in names) and shard.node_id.startswith(node)
+            if not is_match:
                 continue
             runner = state.runners.get(shard.runner_id)
             rows.append(

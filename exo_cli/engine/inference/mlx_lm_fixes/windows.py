@@ -28,5 +28,6 @@ def _attend_in_window(self: Any, inner: patches.Method, x: mx.array, *args: Any,
     else:  # Graph capture hides the size, so always mask.
         n_cached = self.mask_window
     if n_cached + x.shape[1] > self.mask_window:
-        mask = import_module("mlx_lm.models.base").create_attention_mask(x, layer_cache, self.mask_window, True)
+        base = import_module("mlx_lm.models.base")
+        mask = base.create_attention_mask(x, layer_cache, self.mask_window, True)  # True is `return_array`.
     return inner(x, *others, mask, layer_cache)

@@ -25,27 +25,25 @@ class CallReader:
         arguments = syntax.arguments
         self._syntax = arguments
         self.is_tagged = bool(arguments.value_end)
+        self._ends_with_section = not arguments.closing
+        closing_template = arguments.closing or syntax.end
+        before_key, _, _ = arguments.argument.partition(KEY)
         opening = re.escape(arguments.opening)
         separator = re.escape(arguments.separator)
-        closing = to_regex(arguments.closing or syntax.end)
-        before_key, _, _ = arguments.argument.partition(KEY)
+        closing = to_regex(closing_template)
+        # What may follow a value: another argument, the call's closing, or the end of the text.
         self._next_tag = rf"\s*(?:{to_regex(before_key)}|{closing}|\Z)"
-        # A name without a terminator ends where the arguments start.
+        self._partial_tag = PrefixMatcher(f"\n{tag}" for tag in (before_key, closing_template))
+
+        # If nothing follows the name in the header, the name ends where the arguments start.
         ends_with_name = strip_optional(header).endswith(NAME)
         lookahead = rf"(?=\s*{opening or self._next_tag})" if ends_with_name else ""
         self.header = re.compile(r"\s*" + to_regex(header, names) + lookahead)
         self.argument = re.compile(rf"\s*(?:{opening}|{separator})\s*{to_regex(arguments.argument)}")
         self.closing = re.compile(rf"\s*(?:{opening}|{separator})?\s*{closing}")
-        next_tags = (before_key, arguments.closing or syntax.end)
-        self._partial_tag = PrefixMatcher(f"\n{tag}" for tag in next_tags)
-        self._ends_with_section = not arguments.closing
 
     def find_value(self, text: str, start: int, key: str, *, is_streaming: bool = False) -> tuple[str, int] | None:
-        """Return the text of the value at `start` and the position after it, or None if it has not ended.
-
-        A closing tag ends the value only if another tag follows, since a value may contain the closing tag as text.
-        While streaming, a line break after it is enough, so that a grammar can constrain the next tag.
-        """
+        """Return the text of the value at `start` and the position after it, or None if it has not ended."""
         syntax = self._syntax
         if not self.is_tagged:
             end = find_literal_end(text, start, syntax.quotes)
@@ -58,18 +56,24 @@ class CallReader:
                 value, is_closed, rest = body.removeprefix(escape_start).partition(escape_end + closer)
                 return (value, len(text) - len(rest)) if is_closed else None
 
-        if not is_streaming:
-            lookahead = self._next_tag
-        elif syntax.value_end.endswith("\n"):
-            lookahead = r"\n|" + self._next_tag.replace(r"|\Z", "")  # The end of the text so far confirms nothing.
-        else:  # The format has no line break to wait for.
-            lookahead = ""
+        lookahead = self._build_closer_lookahead(is_streaming=is_streaming)
         for match in re.compile(f"{re.escape(closer)}(?={lookahead})").finditer(text, start):
             value = text[start : match.start()]
-            # If the tag is named after the key, the closing tag of a nested element with that name does not count.
-            if KEY not in syntax.value_end or value.count(syntax.argument.replace(KEY, key)) <= value.count(closer):
-                return value.removeprefix(syntax.padding).removesuffix(syntax.padding), match.end()
+            if KEY in syntax.value_end:  # Tags are named after their keys, so a nested element may have the same tag.
+                opener = syntax.argument.replace(KEY, key)
+                if value.count(opener) > value.count(closer):
+                    continue  # This tag closes the nested element.
+            return value.removeprefix(syntax.padding).removesuffix(syntax.padding), match.end()
         return None
+
+    def _build_closer_lookahead(self, *, is_streaming: bool) -> str:
+        """Return the regex that must follow a closing tag to end a value, since a value may contain the tag as text."""
+        if not is_streaming:
+            return self._next_tag
+        if not self._syntax.value_end.endswith("\n"):
+            return ""  # The format has no line break to wait for.
+        # A line break is enough, so that a grammar can constrain the next tag. The end of the text so far is not.
+        return r"\n|" + self._next_tag.replace(r"|\Z", "")
 
     def may_have_closed_value(self, text: str) -> bool:
         """Whether `text` ends with a value's closing tag and part of a next tag, so that the value may have ended."""
@@ -87,7 +91,8 @@ class CallReader:
             found = self.find_value(text, match.end(), match["key"])
             if found is None:
                 # If tags are named after their keys, a closing tag or a call's own tag also looks like an argument.
-                return not match["key"].startswith(("/", "invoke "))
+                is_other_tag = match["key"].startswith(("/", "invoke "))
+                return not is_other_tag
             _, position = found
         return False
 
@@ -95,48 +100,48 @@ class CallReader:
         """Parse a sequence of calls. Raises ValueError unless all of the text belongs to them."""
         calls = []
         position = 0
-        while True:
-            position = _skip_between_calls(text, position)
-            if position >= len(text):
-                break
+        while (position := _skip_between_calls(text, position)) < len(text):
             header = self.header.match(text, position)
             if header is None:
                 raise ValueError("expected a call")
             arguments, position = self._parse_arguments(text, header.end(), schemas.get(header["name"], {}))
             if closing := self.closing.match(text, position):
                 position = closing.end()
-            # A syntax without a closing ends its call with the text.
-            elif not self._ends_with_section or text[position:].strip():
-                raise ValueError("expected the end of the call")
+            else:  # Only the last call of a syntax that has no closing of its own may end without one.
+                ends_with_text = self._ends_with_section and not text[position:].strip()
+                if not ends_with_text:
+                    raise ValueError("expected the end of the call")
             calls.append({"name": header["name"], "arguments": arguments})
         return calls
 
     def _parse_arguments(self, text: str, position: int, schema: Mapping[str, Any]) -> tuple[Any, int]:
         """Parse the arguments at `position`, as one JSON block or one by one. Return them and the position after."""
         syntax = self._syntax
-        arguments = {}
         if syntax.json_block:
             block_start, block_end = syntax.json_block
             if block := re.compile(to_regex(block_start)).match(text, position):
                 value, end = DECODER.raw_decode(text, block.end())
                 rest = text[end:].lstrip().removeprefix(block_end)
                 return value, len(text) - len(rest)
+        arguments = {}
         while not self.closing.match(text, position):
             match = self.argument.match(text, position)
             if match is None:
                 break
             key = match["key"].strip()
-            type_label = match.groupdict().get("type")
             if (found := self.find_value(text, match.end(), key)) is None:
                 raise ValueError(f"the value of {key} does not end")
             value, position = found
-            if not self.is_tagged:
-                arguments[key] = decode_literal(value, syntax.quotes)
-            elif type_label and type_label == syntax.type_labels[0]:  # The first label marks a string.
-                arguments[key] = value
-            else:
-                arguments[key] = decode_untyped_value(value, key, schema, prefers_json=bool(type_label))
+            type_label = match.groupdict().get("type")
+            arguments[key] = self._decode_value(value, key, type_label, schema)
         return arguments, position
+
+    def _decode_value(self, value: str, key: str, type_label: str | None, schema: Mapping[str, Any]) -> Any:
+        if not self.is_tagged:
+            return decode_literal(value, self._syntax.quotes)
+        if type_label and type_label == self._syntax.type_labels[0]:  # The first label marks a string.
+            return value
+        return decode_untyped_value(value, key, schema, prefers_json=bool(type_label))
 
 
 def _skip_between_calls(text: str, position: int) -> int:

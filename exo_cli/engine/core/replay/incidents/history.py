@@ -54,19 +54,19 @@ class FaultHistory:
         return incident
 
     def _merge_oldest_repeat(self) -> bool:
-        """Merge the oldest occurrence of the most frequent fault into the next one. Return whether a slot was freed.
-
-        The fault must have over MAX_OCCURRENCES entries, of which the oldest has ended and is close to the next.
-        """
+        """Merge the oldest occurrence of the most frequent fault into the next one. Return whether a slot was freed."""
         signatures = [incident.signature for incident in self.incidents]
         [(signature, count)] = Counter(signatures).most_common(1)
+        if count <= MAX_OCCURRENCES:
+            return False
         oldest_index = signatures.index(signature)
         oldest = self.incidents[oldest_index]
-        if count <= MAX_OCCURRENCES or oldest.cleared is None or not oldest.can_recur:
-            return False
-        following = self.incidents[signatures.index(signature, oldest_index + 1)]
+        if oldest.cleared is None or not oldest.can_recur:
+            return False  # It is still going on, or its repeats form no pattern.
+        following_index = signatures.index(signature, oldest_index + 1)
+        following = self.incidents[following_index]
         if not following.start.is_within(RECURRENCE_SECONDS, oldest.cleared):
-            return False
+            return False  # The two are too far apart to be one recurring fault.
         following.count += oldest.count
         following.first_start = oldest.first_start or oldest.start
         del self.incidents[oldest_index]
@@ -77,7 +77,7 @@ class FaultHistory:
         if not self.may_have_outages:
             return []
         outages = [(incident, outage) for incident in self.incidents for outage in incident.outages if not outage.end]
-        self.may_have_outages = bool(outages)
+        self.may_have_outages = bool(outages)  # If all have ended, skip this search until the next one opens.
         if instance_id is None:
             return outages
         return [(incident, outage) for incident, outage in outages if outage.latest_instance_id == instance_id]
@@ -106,17 +106,20 @@ class FaultHistory:
             self.apply_deletion(outage, instance)
         incident.add_requests(
             task_id
-            for task_id, position in instance.interrupted.items()
-            if incident.start.is_within(REQUEST_LEAD_SECONDS, position)
+            for task_id, interrupted_at in instance.interrupted.items()
+            if incident.start.is_within(REQUEST_LEAD_SECONDS, interrupted_at)  # Earlier ones had another cause.
         )
-        # A request can resume on a replica before the fault is logged. Merge the incident of each such migration.
+        self._absorb_migrations(incident, instance)
+        instance.interrupted.clear()
+        self.may_have_outages = True
+
+    def _absorb_migrations(self, incident: Incident, instance: InstanceInfo) -> None:
+        """Merge into `incident` the requests that left the instance for a replica before the fault was logged."""
         migrations = [other for other in self.incidents if other.kind == "request_migrated"]
         for migration in migrations:
             if migration.runner_id in instance.runner_ids and incident.may_precede(migration.start):
                 incident.absorb(migration)
                 self.incidents.remove(migration)
-        instance.interrupted.clear()
-        self.may_have_outages = True
 
     def apply_deletion(self, outage: Outage, instance: InstanceInfo) -> None:
         """Set the status of an outage whose instance was deleted, by whether its model will be rescheduled."""

@@ -37,7 +37,8 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
     names = [f"{key}.{_layer_mask(layers):x}" for key in keys]
     deadline = time.monotonic() + _MAX_WAIT_SECONDS
     remaining_bytes = files.limit_bytes
-    entries = list(zip(keys, names, files.touch(names), strict=True))
+    use_times_ns = files.touch(names)
+    entries = list(zip(keys, names, use_times_ns, strict=True))
     for key, name, used_at_ns in entries[n_saved:]:
         if files.contains(name):
             continue
@@ -60,50 +61,52 @@ def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
             masks_by_key[key].append(int(suffix, 16))
     names_by_key = {}
     for key, masks in masks_by_key.items():
-        uncovered_mask = own_mask
-        names = []
-        # Prefer the files whose layers differ least from this rank's.
-        for mask in sorted(masks, key=lambda mask: (mask ^ own_mask).bit_count()):
-            if mask & uncovered_mask:
-                uncovered_mask &= ~mask
-                names.append(f"{key}.{mask:x}")
-        if not uncovered_mask:
-            names_by_key[key] = names
+        cover = _choose_cover(masks, own_mask)
+        if cover is not None:
+            names_by_key[key] = [f"{key}.{mask:x}" for mask in cover]
     return names_by_key
 
 
-def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
-    """Fill the empty caches `layers` from the files of `keys`. Return False if a file is missing or damaged.
+def _choose_cover(masks: Sequence[int], own_mask: int) -> list[int] | None:
+    """Return masks that together have every layer of `own_mask`, or None. Prefer those that differ least from it."""
+    uncovered_mask = own_mask
+    cover = []
+    for mask in sorted(masks, key=lambda mask: (mask ^ own_mask).bit_count()):
+        if mask & uncovered_mask:
+            uncovered_mask &= ~mask
+            cover.append(mask)
+    return None if uncovered_mask else cover
 
-    States are assigned directly. Blocks are first assembled in one host buffer per layer.
-    """
+
+def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
+    """Fill the empty caches `layers` from the files of `keys`. Return False if a file is missing or damaged."""
     names_by_key = find_files(files, layers)
-    length = key_positions(keys[-1]).stop
+    n_tokens = key_positions(keys[-1]).stop
     is_intact = all(key in names_by_key for key in keys)
     host_buffers: dict[int, Any] = {}
     wanted = [(key, name) for key in keys for name in names_by_key.get(key, ())]
     files.touch([name for _, name in wanted])
     for key, name in wanted:
-        # Read on after a failure, so that the next save replaces every damaged file.
         data = files.read(name)
         if data is None or not is_intact:
             is_intact = False
-            continue
+            continue  # Read on after a failure, so that the next save replaces every damaged file.
         for index, saved in decode_tree(data):
             if index not in layers:
-                continue
-            if is_block(key):
-                tree = _upgrade_block(saved, layers[index])
-                if index not in host_buffers:
-                    host_buffers[index] = tree_map(partial(_allocate_like, length), tree)
-                tree_map(partial(_copy_block, key_positions(key)), host_buffers[index], tree)
-            else:
+                continue  # The file is from another split.
+            if not is_block(key):  # A state is complete in one file.
                 layers[index].state = to_device(saved)
+                continue
+            # A block is one range of tokens. Assemble a layer's blocks in a host buffer for all `n_tokens`.
+            tree = _upgrade_block(saved, layers[index])
+            if index not in host_buffers:
+                host_buffers[index] = tree_map(partial(_allocate_like, n_tokens), tree)
+            tree_map(partial(_copy_block, key_positions(key)), host_buffers[index], tree)
     # Move the assembled keys and values to the device, freeing the host's copy layer by layer.
     while is_intact and host_buffers:
         index, tree = host_buffers.popitem()
         layers[index].keys, layers[index].values = to_device(tree)
-        layers[index].offset = length
+        layers[index].offset = n_tokens
     mx.eval(cache_state(list(layers.values())))
     return is_intact
 

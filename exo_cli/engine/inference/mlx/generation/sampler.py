@@ -30,25 +30,26 @@ def make_logits_processors(
 ) -> list[LogitsProcessor]:
     """Build the bias and penalty processors in order, omitting no-ops. They read `output_tokens` as it grows."""
     resolved = sampling.with_defaults(DEFAULT_SAMPLING)
-    processors = list[LogitsProcessor]()
-    if logit_bias:
-        processors.append(lambda logits: _apply_logit_bias(logits, dict(logit_bias)))
     presence = resolved.presence_penalty or 0.0
     frequency = resolved.frequency_penalty or 0.0
+    repetition = max(resolved.repetition_penalty or 1.0, MIN_SAMPLING_VALUE)
+    repetition_context = resolved.repetition_context or 1
 
     def penalize_output_tokens(logits: Array) -> Array:
         biases = {token: -presence - frequency * count for token, count in Counter(output_tokens).items()}
         return _add_to_logits(logits, biases)
 
+    def penalize_repetition(logits: Array) -> Array:
+        recent_ids = _recent_token_ids(repetition_context, prompt, output_tokens)
+        return _apply_repetition_penalty(logits, repetition, recent_ids)
+
+    processors = list[LogitsProcessor]()
+    if logit_bias:
+        processors.append(lambda logits: _apply_logit_bias(logits, dict(logit_bias)))
     if presence or frequency:
         processors.append(penalize_output_tokens)
-    # Applied last to match llama.cpp.
-    penalty = max(resolved.repetition_penalty or 1.0, MIN_SAMPLING_VALUE)
-    if penalty != 1:
-        context = resolved.repetition_context or 1
-        processors.append(
-            lambda logits: _apply_repetition_penalty(logits, penalty, _recent_token_ids(context, prompt, output_tokens))
-        )
+    if repetition != 1:  # Applied last to match llama.cpp.
+        processors.append(penalize_repetition)
     return processors
 
 
@@ -104,9 +105,12 @@ class LogprobCollector(LogprobBuffer):
 
     def read(self, token: int, position: int = 0) -> SampledTokenLogprob:
         """Return the logprobs that `gather` collected at `position`, with the most likely alternative first."""
-        columns = [cast("list[Any]", part.tolist())[0] for part in self._gathered.pop(position)]
-        [sampled_logprob], *top_columns = columns  # The alternatives' token IDs and logprobs, if there are any.
-        top = sorted(zip(*top_columns, strict=True), key=lambda pair: -pair[1]) if top_columns else []
+        rows = [cast("list[Any]", array.tolist())[0] for array in self._gathered.pop(position)]  # Each array is [1, N].
+        [sampled_logprob], *alternatives = rows
+        top: list[tuple[int, float]] = []
+        if alternatives:
+            top_ids, top_values = alternatives
+            top = sorted(zip(top_ids, top_values, strict=True), key=lambda pair: -pair[1])
         top_logprobs = tuple(
             TokenLogprob(token=token_id, text=self._decode_token(token_id), logprob=max(value, MIN_LOGPROB))
             for token_id, value in top
@@ -152,12 +156,14 @@ class Sampler:
     def sample(self, logits: Array, position: int) -> tuple[mx.array, mx.array]:
         """Sample from `logits` [1, V]. Return the token [1] and a normalizer that is finite if the logits are valid."""
         logits = localize(logits)
-        logits = logits.astype(namespace(logits).float32)
-        # max detects non-finite logits as well as logsumexp does, in less time.
-        needs_logprobs = self._logprob_collector is not None
-        with np.errstate(all="ignore"):
-            normalizer = sampling_ops.logsumexp(logits) if needs_logprobs else logits.max(axis=-1, keepdims=True)
-            token = to_mlx(self._select_token(logits, position).astype(namespace(logits).uint32))
+        xp = namespace(logits)  # NumPy on a CPU, and MLX on a GPU.
+        logits = logits.astype(xp.float32)
+        with np.errstate(all="ignore"):  # Invalid logits show in the normalizer instead.
+            if self._logprob_collector is None:
+                normalizer = logits.max(axis=-1, keepdims=True)  # This also detects them, faster than logsumexp.
+            else:
+                normalizer = sampling_ops.logsumexp(logits)
+            token = to_mlx(self._select_token(logits, position).astype(xp.uint32))
             if self._logprob_collector is not None:
                 self._logprob_collector.gather(to_mlx(logits - normalizer), token, position)
         return token, to_mlx(normalizer)
@@ -195,12 +201,13 @@ def _apply_top_k(logprobs: Array, count: int) -> tuple[Array, Array | None]:
     """
     if isinstance(logprobs, mx.array):
         return _mask_below(logprobs, _find_kth_largest(logprobs, count)), None
-    # Prefilter with the threshold of a strided sample, a lower bound: two small partitions beat one large one.
-    sample = logprobs[:, :: math.isqrt(logprobs.shape[-1] // count)]
-    token_ids = np.flatnonzero(~(logprobs < _find_kth_largest(sample, count)))
-    logprobs = logprobs[:, token_ids]
-    columns = np.flatnonzero(~(logprobs < _find_kth_largest(logprobs, count)))
-    return logprobs[:, columns], token_ids[columns]
+    # Two small partitions beat one large one. The k-th largest of a sample is a lower bound, so prefilter with it.
+    stride = math.isqrt(logprobs.shape[-1] // count)  # This makes the two partitions about equally large.
+    sample = logprobs[:, ::stride]
+    candidate_ids = np.flatnonzero(~(logprobs < _find_kth_largest(sample, count)))  # Unlike `>=`, this keeps NaNs.
+    logprobs = logprobs[:, candidate_ids]
+    kept = np.flatnonzero(~(logprobs < _find_kth_largest(logprobs, count)))
+    return logprobs[:, kept], candidate_ids[kept]
 
 
 def _find_kth_largest(logprobs: Array, count: int) -> Array:
@@ -211,13 +218,14 @@ def _find_kth_largest(logprobs: Array, count: int) -> Array:
 def _apply_top_p(logprobs: Array, top_p: float) -> Array:
     """Keep the most likely tokens that cover `top_p` of the mass left by earlier filters."""
     xp = namespace(logprobs)
-    sorted_logprobs = xp.sort(logprobs, axis=-1)
-    probs = xp.exp(sorted_logprobs)
+    ascending = xp.sort(logprobs, axis=-1)
+    probs = xp.exp(ascending)
     mass_above = sampling_ops.sum_after(probs)
-    total = mass_above[..., :1] + probs[..., :1]
-    # The order is ascending, so the number of dropped tokens is the index of the least likely one that stays.
-    n_dropped = xp.minimum((mass_above >= top_p * total).sum(axis=-1, keepdims=True), logprobs.shape[-1] - 1)
-    return _mask_below(logprobs, xp.take_along_axis(sorted_logprobs, n_dropped, axis=-1))
+    total = mass_above[..., :1] + probs[..., :1]  # The least likely token, and all those above it.
+    # Drop a token if the likelier ones already cover `top_p`, but always keep the likeliest.
+    n_dropped = (mass_above >= top_p * total).sum(axis=-1, keepdims=True)
+    first_kept = xp.minimum(n_dropped, logprobs.shape[-1] - 1)
+    return _mask_below(logprobs, xp.take_along_axis(ascending, first_kept, axis=-1))
 
 
 def _apply_min_p(logprobs: Array, min_p: float) -> Array:

@@ -26,7 +26,8 @@ def _route_with_bias(moe: Any, _inner: patches.Method, x: mx.array) -> Any:
     probs = moe.gate_act(moe.gate(x).astype(mx.float32))
     experts = top_k(probs + moe[_BIAS], moe.k)
     weights = mx.take_along_axis(probs, experts, axis=-1)
-    routed = mix_experts(moe, x, experts, weights / mx.maximum(weights.sum(axis=-1, keepdims=True), 1e-12))
+    normalized_weights = weights / mx.maximum(weights.sum(axis=-1, keepdims=True), 1e-12)
+    routed = mix_experts(moe, x, experts, normalized_weights)
     return routed if moe.shared_experts is None else routed + moe.shared_experts(x)
 
 

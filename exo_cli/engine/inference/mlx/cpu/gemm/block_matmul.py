@@ -44,13 +44,13 @@ class _BlockEmitter:
         self._decoder = WeightDecoder(emitter.builder, weight_format, *(tensor.ir for tensor in tensors))
         self._weights = emitter.scratch
         self._partials = emitter.scratch + _BLOCK_ROWS * _ROW_STRIDE
-        # The accumulators of a tile fill three quarters of the registers.
         if "avx512bw" in host_features():
             self._lanes = 16
         elif "neon" in host_features():
             self._lanes = 4
         else:
             self._lanes = LANES
+        # A tile's accumulators fill three quarters of the vector registers: 32 with AVX-512 or NEON, and else 16.
         self._tile_positions = 3 if self._lanes == LANES else 6
 
     def emit(self) -> None:
@@ -79,11 +79,13 @@ class _BlockEmitter:
         """Store a block of weights as float32 in the scratch buffer, padded to whole tiles of rows."""
         emitter = self._emitter
         decoder = self._decoder
-        padded_rows = (n_rows + (_TILE_ROWS - 1)) & -_TILE_ROWS
+        padded_rows = (n_rows + (_TILE_ROWS - 1)) & -_TILE_ROWS  # Round up to a multiple of _TILE_ROWS.
         with emitter.loop(padded_rows) as row:
-            start = (first_row + row.at_most(n_rows - 1)) * self._columns + first_column
+            source_row = first_row + row.at_most(n_rows - 1)  # The padding repeats the last row.
+            start = source_row * self._columns + first_column
             with emitter.loop(width, self._group_size) as column:
-                scaling = decoder.load_scaling(((start + column) // self._group_size).ir)
+                group = (start + column) // self._group_size
+                scaling = decoder.load_scaling(group.ir)
                 decoder.prefetch_weights((start + column).ir)
                 for index in range(0, self._group_size, LANES):
                     weights = Value(emitter.builder, decoder.load_weights((start + column + index).ir, scaling))
@@ -101,21 +103,24 @@ class _BlockEmitter:
         """
         lanes = self._lanes
         positions = range(self._tile_positions)
-        x = []
+        x_rows = []
         for i in positions:
             clamped_position = (block_position + position + i).at_most(self._positions - 1)
-            x.append(self._x + clamped_position * self._columns + block_column)
+            x_rows.append(self._x + clamped_position * self._columns + block_column)
+        # Each output [row][position] of the tile has a partial sum in memory, and an accumulator in a register.
         partials = [[self._locate_partials(position + i, row + j) + lane for i in positions] for j in range(_TILE_ROWS)]
-        accumulators = [[self._emitter.accumulator(lanes) for _ in positions] for _ in partials]
+        accumulators = [[self._emitter.accumulator(lanes) for _ in positions] for _ in range(_TILE_ROWS)]
         pairs: list[tuple[Pointer, Variable]] = []
         for row_partials, row_accumulators in zip(partials, accumulators, strict=True):
             pairs += zip(row_partials, row_accumulators, strict=True)
+
+        # The accumulators start at zero in the first block of columns, and resume from memory in the others.
         has_earlier_blocks = block_column.like(0).less_than(block_column)
         with self._emitter.when(has_earlier_blocks):
             for partial, accumulator in pairs:
                 accumulator.value = partial.load(lanes)
         with self._emitter.loop(width, COLUMN_MULTIPLE) as column:
-            inputs = [(pointer + lane + column).load(lanes) for pointer in x]
+            inputs = [(x_row + lane + column).load(lanes) for x_row in x_rows]
             for index, row_accumulators in enumerate(accumulators):
                 weights = (self._weights + (row + index) * _ROW_STRIDE + lane + column).load(lanes)
                 for vector, accumulator in zip(inputs, row_accumulators, strict=True):
@@ -124,8 +129,13 @@ class _BlockEmitter:
             partial.store(accumulator.value)
 
     def _store_sums(self, out: Pointer, position: Value, n_rows: Value) -> None:
-        """Add up a position's partial sums into `out`, via the scratch of the weights, which are no longer needed."""
+        """Add up the partial sums of each row at a position, and store the results in `out`."""
+        # A whole vector could overrun `out`, so stage the sums over the weights, which are no longer needed.
+        staging = self._weights
         with self._emitter.loop(n_rows, LANES) as row:
             partials = [self._locate_partials(position, (row + index).at_most(n_rows - 1)) for index in range(LANES)]
-            (self._weights + row).store(sum_each([each.load(LANES) + (each + LANES).load(LANES) for each in partials]))
-        out.copy_from(self._weights, n_rows * 4)
+            target = staging + row
+            # A row's COLUMN_MULTIPLE partial sums fill two vectors.
+            row_vectors = [partial.load(LANES) + (partial + LANES).load(LANES) for partial in partials]
+            target.store(sum_each(row_vectors))
+        out.copy_from(staging, size_bytes=n_rows * 4)

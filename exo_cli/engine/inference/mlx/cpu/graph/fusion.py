@@ -43,17 +43,16 @@ class _Fused(Operation):
         rounds_by_size: dict[int, list[Array]] = {size: [] for size in splits}
         for call, domain in self._members:
             assert isinstance(call.operation, RangeOperation), "it has a domain"
-            n_inputs = len(call.inputs)
-            n_outputs = len(call.outputs)
-            split = splits[domain.size]
-            rounds_by_size[domain.size] += call.operation.plan_ranges(inputs[:n_inputs], outputs[:n_outputs], split)
-            inputs = inputs[n_inputs:]
-            outputs = outputs[n_outputs:]
+            # Each member takes its own arrays from the front of those that remain.
+            own_inputs, inputs = inputs[: len(call.inputs)], inputs[len(call.inputs) :]
+            own_outputs, outputs = outputs[: len(call.outputs)], outputs[len(call.outputs) :]
+            rounds_by_size[domain.size] += call.operation.plan_ranges(own_inputs, own_outputs, splits[domain.size])
         member_rounds = [tasks for chain in rounds_by_size.values() for tasks in chain]
         if len(member_rounds) == 1 or all(len(tasks) == 1 for tasks in member_rounds):  # Joining saves no barrier.
             return [*member_rounds]
+        # Row i of a chain's table lists the tasks for range i, one from each round. One new task runs a whole row.
         tables = [np.stack(chain, axis=1) for chain in rounds_by_size.values()]
-        self._referenced_arrays = member_rounds + tables  # The tasks point into these.
+        self._referenced_arrays = member_rounds + tables  # The tasks point into these, so keep them alive.
         return [np.concatenate([_build_chain_tasks(table) for table in tables])]
 
 
@@ -68,30 +67,30 @@ def fuse_calls(calls: Sequence[Call]) -> list[Call]:
     written = set[Buffer]()
     used = set[Buffer]()
 
-    def flush() -> None:
+    def end_run() -> None:
         if members:
             inputs = [view for call, _ in members for view in call.inputs]
             outputs = [view for call, _ in members for view in call.outputs]
-            fused.append(Call(_Fused(members[:]), inputs, outputs))
+            fused.append(Call(_Fused(members.copy()), inputs, outputs))
         for collection in (members, written, used):
             collection.clear()
 
     for call in calls:
         operation = call.operation
         domain = operation.find_domain(call.inputs, call.outputs) if isinstance(operation, RangeOperation) else None
-        if domain is None or not domain.size:
-            flush()
+        if domain is None or not domain.size:  # It cannot be split into ranges, so it stays a call of its own.
+            end_run()
             fused.append(call)
             continue
         earlier_results = (view for view in call.inputs if view.buffer in written)
         reads_in_order = all(view.fills_buffer and math.prod(view.shape) == domain.size for view in earlier_results)
         overwrites_buffer_in_use = any(view.buffer in used for view in call.outputs)
         if not reads_in_order or overwrites_buffer_in_use:
-            flush()
+            end_run()
         members.append((call, domain))
         written.update(view.buffer for view in call.outputs)
         used.update(view.buffer for view in (*call.inputs, *call.outputs))
-    flush()
+    end_run()
     return fused
 
 
@@ -104,8 +103,9 @@ def _split_chains(domains: tuple[Domain, ...], threads: int) -> dict[int, Split]
     splits = {size: _split_chain(chain, threads) for size, chain in chains.items()}
     longest_task = max(size * len(chain) // splits[size].n_ranges for size, chain in chains.items())
     total_work = sum(domain.size for domain in domains)
-    if total_work - longest_task < _BARRIER_WORK:
-        return {size: Split(size, size, 1) for size in chains}
+    saved_work = total_work - longest_task
+    if saved_work < _BARRIER_WORK:
+        return {size: Split(size, unit=size, n_ranges=1) for size in chains}
     return splits
 
 
@@ -116,17 +116,20 @@ def _split_chain(chain: Sequence[Domain], threads: int) -> Split:
     """
     size = chain[0].size
     work = size * len(chain)
-    n_tasks = max(1, min(threads, work // _MIN_TASK_WORK), work // _MAX_TASK_WORK)
+    # Use one task per thread, but fewer if they would be too small, and more if they would be too large.
+    n_busy_threads = min(threads, work // _MIN_TASK_WORK)
+    n_tasks = max(1, n_busy_threads, work // _MAX_TASK_WORK)
+    # The smallest unit and the shortest row that suit every member.
     min_unit = math.lcm(*(domain.unit for domain in chain))
     row_size = math.lcm(min_unit, *(domain.width for domain in chain))
     # Start from the smallest divisor of a row that gives each task at most one unit, or else from a whole row.
-    divisors = (unit for unit in range(min_unit, row_size, min_unit) if row_size % unit == 0)
-    unit = next((unit for unit in divisors if unit * n_tasks >= size), row_size)
+    row_divisors = (divisor for divisor in range(min_unit, row_size, min_unit) if row_size % divisor == 0)
+    unit = next((divisor for divisor in row_divisors if divisor * n_tasks >= size), row_size)
     # Double the unit while each task still gets several.
     while size % (2 * unit) == 0 and size >= 2 * unit * _MIN_UNITS_PER_TASK * n_tasks:
         unit *= 2
-    n_tasks = min(n_tasks, size // unit)
-    return Split(size, unit if n_tasks > 1 else size, n_tasks)
+    n_ranges = min(n_tasks, size // unit)
+    return Split(size, unit if n_ranges > 1 else size, n_ranges)
 
 
 def _build_chain_tasks(table: Array) -> Array:
@@ -137,12 +140,14 @@ def _build_chain_tasks(table: Array) -> Array:
 
 @cache
 def _compile_chain() -> CompiledKernel:
-    """Compile a task that runs other tasks in order. It takes their address and number."""
+    """Compile a task that runs other tasks in order. Each is a function's address followed by its arguments."""
 
     @jit(1, 1)
     def kernel(emitter: Emitter) -> None:
-        with emitter.loop(emitter.integers[0]) as index:
-            task = emitter.pointers[0].cast("int64") + index * _TASK_WORDS
+        [tasks] = emitter.pointers
+        [n_tasks] = emitter.integers
+        with emitter.loop(n_tasks) as index:
+            task = tasks.cast("int64") + index * _TASK_WORDS
             function, *args = ((task + word).load() for word in range(_TASK_WORDS))
             emitter.call_task(function, emitter.scratch, *args)
 

@@ -27,13 +27,14 @@ class Lowering:
         self._values: dict[str, Value] = {
             name: view for (name, *_), view in zip(graph.inputs, self.inputs, strict=True)
         }
-        results = [graph.output, *filter(None, graph.new_states)]
-        self._use_counts = Counter(name for name, _, _ in results)
         self._projections_by_inputs: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
-        nodes = self._drop_unused(graph.nodes)
         self._overwritable_states: set[str] = set()
-        states = self._allocate_states()
         self._new_state_names = {name for name, _, _ in filter(None, graph.new_states)}
+        results = [graph.output, *filter(None, graph.new_states)]
+        self._use_counts = Counter(name for name, _, _ in results)  # `_drop_unused` adds the uses by nodes.
+
+        nodes = self._drop_unused(graph.nodes)
+        states = self._allocate_states()
         for node in nodes:
             name, _, _ = node.outputs[0]
             if name not in self._values:  # A projection may have been lowered with another of the same input.
@@ -42,10 +43,7 @@ class Lowering:
         self._store_states(states)
 
     def _allocate_states(self) -> list[View | None]:
-        """Return a view for each recurrent state, or None for an absent one. It holds the old value and then the new.
-
-        An old state that has only one reader is marked as overwritable.
-        """
+        """Return a view for each recurrent state, or None for an absent one. It holds its old value, then its new."""
         states: list[View | None] = []
         for index, new in enumerate(self._graph.new_states):
             if new is None:
@@ -57,7 +55,7 @@ class Lowering:
             if old and view:
                 name, _, _ = old
                 self._values[name] = view
-                if self._use_counts[name] == 1:
+                if self._use_counts[name] == 1:  # Its only reader may update it in place.
                     self._overwritable_states.add(name)
         return states
 
@@ -87,7 +85,8 @@ class Lowering:
         name, shape, dtype = variable
         if name not in self._values:
             array = self._graph.constants[name]
-            if array.size == 1 and not shape and dtype in FLOAT_TYPES:
+            is_float_scalar = array.size == 1 and not shape and dtype in FLOAT_TYPES
+            if is_float_scalar:  # It is compiled into the kernels that use it.
                 self._values[name] = self._schedule.constant(float(array), dtype, shape)
             else:
                 self._values[name] = View.of_constant(array)
@@ -119,11 +118,16 @@ class Lowering:
             results = [self._schedule.apply(node.name, dtype, *inputs)]
         else:
             raise CaptureError(f"{node.name} is not supported")
+        self._record_results(node, outputs, results)
+
+    def _record_results(self, node: Node, outputs: Sequence[Variable], results: Sequence[Value]) -> None:
+        """Bind each output to its value. Raises CaptureError if a shape or type differs from the traced one."""
         for (name, shape, dtype), value in zip(outputs, results, strict=True):
             if (value.shape, value.dtype) != (shape, dtype):
                 raise CaptureError(f"{node.name} gives {value.dtype} {value.shape}, not {dtype} {shape}")
+            # A new state that was not computed in a state's buffer waits in a temporary for `_store_states`.
             is_in_place = isinstance(value, View) and value.buffer.state_index is not None and value.fills_buffer
-            needs_temporary = name in self._new_state_names and not is_in_place  # `_store_states` copies it later.
+            needs_temporary = name in self._new_state_names and not is_in_place
             self._values[name] = self._to_own_temporary(value) if needs_temporary else value
 
     def _call_operation(self, node: Node, operation: Operation, values: Sequence[Value]) -> list[View]:

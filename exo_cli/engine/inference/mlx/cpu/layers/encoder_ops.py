@@ -39,8 +39,9 @@ def install_encoder_attention() -> None:
 def install_encoder_kernels(model: Any) -> None:
     """Switch the model's modules to these kernels, before `install_matmul_kernels`."""
     for module in model.modules():
+        # The kernels take float32 weights, and have no code for a partial vector.
         weight_fits = "weight" in module and module.weight.dtype == mx.float32 and len(module.weight) % _LANES == 0
-        if type(module) is nn.GELU and module._approx != "fast":
+        if type(module) is nn.GELU and module._approx != "fast":  # The sigmoid approximation has no kernel.
             patches.replace_class(module, _GELU)
         elif type(module) is nn.LayerNorm and weight_fits:
             patches.replace_class(module, _LayerNorm)
@@ -75,14 +76,15 @@ class _Linear(nn.Linear):  # type: ignore[misc]
     def __call__(self, x: mx.array) -> mx.array:
         source = _as_float32(x)
         weight, bias = _get_parameters(self)
-        rows, columns = weight.shape
-        if x.shape[-1] != columns:
-            raise ValueError(f"a linear layer with {columns} inputs got {x.shape[-1]}")
-        out = np.empty((*x.shape[:-1], rows), np.float32)
-        first_rows, row_counts = _partition(rows, _LANES)
-        weight_slices = _address(weight, first_rows * columns)
-        pointers = _address(source), weight_slices, _address(bias, first_rows), _address(out, first_rows)
-        pool.run(build_tasks(_compile_linear(), *pointers, x.size // columns, row_counts, columns, rows))
+        n_outputs, n_inputs = weight.shape
+        if x.shape[-1] != n_inputs:
+            raise ValueError(f"a linear layer with {n_inputs} inputs got {x.shape[-1]}")
+        out = np.empty((*x.shape[:-1], n_outputs), np.float32)
+        # Each thread computes one range of the outputs, for all positions.
+        starts, sizes = _partition(n_outputs, _LANES)
+        pointers = _address(source), _address(weight, starts * n_inputs), _address(bias, starts), _address(out, starts)
+        n_positions = x.size // n_inputs
+        pool.run(build_tasks(_compile_linear(), *pointers, n_positions, sizes, n_inputs, n_outputs))
         return mx.array(out)
 
 
@@ -96,20 +98,26 @@ def attention(
     fits_in_scratch = width * _QUERY_BLOCK <= SCRATCH_FLOATS
     if options.get("sinks") is not None or values.shape != keys.shape or not fits_in_scratch:
         return ops.attention(queries, keys, values, scale=scale, mask=mask, **options)
+
     additive_mask = np.zeros(1) if mask is None else _as_float32(ops.to_additive_mask(mask, length, kv_len))
     padded_mask = np.full((*additive_mask.shape[:-1], width), -np.inf, np.float32)
     padded_mask[..., :kv_len] = additive_mask
-    mask_strides = np.array(np.broadcast_to(padded_mask, (batch_size, n_heads, length, width)).strides[:3]) // 4
+    # The mask's strides in floats, by sequence, head and query. They are 0 on the axes that it is broadcast along.
+    full_mask = np.broadcast_to(padded_mask, (batch_size, n_heads, length, width))
+    mask_strides = np.array(full_mask.strides[:3]) // padded_mask.itemsize
+
     # [B, L, n_heads, D] is the layout that the projections produce and consume.
     mx.eval(queries, keys, values)
     q, k, v = (np.ascontiguousarray(np.asarray(x.astype(mx.float32)).swapaxes(1, 2)) for x in (queries, keys, values))
     out = np.empty_like(q)
-    # Each task takes one block of queries of one head.
+
+    # Each task takes one block of queries of one head. Each of these arrays has one entry per task.
     grid = np.mgrid[:batch_size, :n_heads, :length:_QUERY_BLOCK].reshape(3, -1)
-    row, head, start = grid
-    q_offset = ((row * length + start) * n_heads + head) * head_dim
+    sequence, head, first_query = grid
+    n_queries = np.minimum(_QUERY_BLOCK, length - first_query)
+    q_offset = ((sequence * length + first_query) * n_heads + head) * head_dim
     kv_head = head // (n_heads // n_kv_heads)
-    kv_offset = (row * kv_len * n_kv_heads + kv_head) * head_dim
+    kv_offset = (sequence * kv_len * n_kv_heads + kv_head) * head_dim
     pointers = (
         _address(q, q_offset),
         _address(k, kv_offset),
@@ -118,7 +126,7 @@ def attention(
         _address(out, q_offset),
     )
     kernel = _compile_attention(n_heads, n_kv_heads, head_dim, scale)
-    pool.run(build_tasks(kernel, *pointers, np.minimum(_QUERY_BLOCK, length - start), kv_len, width, mask_strides[2]))
+    pool.run(build_tasks(kernel, *pointers, n_queries, kv_len, width, mask_strides[2]))
     return mx.array(out).swapaxes(1, 2)
 
 
@@ -146,14 +154,15 @@ def _emit_gemm(
     a: Matrix, b: Matrix, out: Matrix, shape: tuple[Value | int, ...], *, transpose: bool, add: bool = False
 ) -> None:
     """Emit `out = a @ b`, or `+=` with `add`, for `shape` (M, N, K). `transpose` applies to `b`."""
-    a_data, b_data, out_data = (pointer for pointer, _ in (a, b, out))
-    strides = [stride for _, stride in (a, b, out)]
-    m, n, k, a_stride, b_stride, out_stride = (
-        size.convert("trunc", INT).ir if isinstance(size, Value) else INT(size) for size in (*shape, *strides)
-    )
+
+    def to_int32(size: Value | int) -> Any:
+        return size.convert("trunc", INT).ir if isinstance(size, Value) else INT(size)
+
+    (a_data, a_stride), (b_data, b_stride), (out_data, out_stride) = a, b, out
+    m, n, k, lda, ldb, ldc = map(to_int32, (*shape, a_stride, b_stride, out_stride))
     layout = map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS if transpose else CBLAS_NO_TRANS))
     alpha, beta = FLOAT(1.0), FLOAT(1.0 if add else 0.0)
-    operands = alpha, a_data.ir, a_stride, b_data.ir, b_stride, beta, out_data.ir, out_stride
+    operands = alpha, a_data.ir, lda, b_data.ir, ldb, beta, out_data.ir, ldc
     call_external(a_data.builder, "cblas_sgemm", ir.VoidType(), *layout, m, n, k, *operands)
 
 
@@ -181,18 +190,28 @@ def _compile_gelu(is_exact: bool) -> CompiledKernel:
         source, out = emitter.pointers
         with emitter.loop(emitter.integers[0], _LANES) as index:
             x = (source + index).load(_LANES)
-            if is_exact:  # relu(x) - |x| * erfc(|x| / sqrt(2)) / 2
-                t = x.like(1.0) / (x.math("fabs") * (_ERFC_SCALE / math.sqrt(2)) + 1.0)
-                series = x.like(0.0)
-                for coefficient in _ERFC_COEFFICIENTS:
-                    series = series.multiply_add(t, x.like(coefficient / 2))
-                result = x.at_least(0.0) - x.math("fabs") * series * t * softmax_weight(x * x * (-_LOG2_E / 2))
-            else:  # The tanh approximation, written as a sigmoid.
-                exponent = (x * x * 0.044715 + 1.0) * x * (-2 * math.sqrt(2 / math.pi) * _LOG2_E)
-                result = x / (exponent.at_most(64.0).exp2() + 1.0)
+            result = _emit_exact_gelu(x) if is_exact else _emit_tanh_gelu(x)
             (out + index).store(result)
 
     return kernel
+
+
+def _emit_exact_gelu(x: Value) -> Value:
+    """Emit `relu(x) - |x| * erfc(z) / 2` for `z = |x| / sqrt(2)`, where `erfc(z) = polynomial(t) * t * exp(-z^2)`."""
+    t = x.like(1.0) / (x.math("fabs") * (_ERFC_SCALE / math.sqrt(2)) + 1.0)
+    half_polynomial = x.like(0.0)
+    for coefficient in _ERFC_COEFFICIENTS:  # Horner's rule
+        half_polynomial = half_polynomial.multiply_add(t, x.like(coefficient / 2))
+    relu = x.at_least(0.0)
+    amplitude = x.math("fabs") * half_polynomial * t
+    gaussian = softmax_weight(x * x * (-_LOG2_E / 2))  # exp(-z^2), as a power of two
+    return relu - amplitude * gaussian
+
+
+def _emit_tanh_gelu(x: Value) -> Value:
+    """Emit `x * (1 + tanh(u)) / 2` as `x / (exp(-2u) + 1)`, where `u = sqrt(2 / pi) * (x + 0.044715 * x^3)`."""
+    exponent = (x * x * 0.044715 + 1.0) * x * (-2 * math.sqrt(2 / math.pi) * _LOG2_E)
+    return x / (exponent.at_most(64.0).exp2() + 1.0)  # The limit prevents an overflow.
 
 
 @cache
@@ -211,7 +230,8 @@ def _compile_layer_norm(width: int, eps: float) -> CompiledKernel:
             with emitter.loop(width, _LANES) as index:
                 centered = (x + row + index).load(_LANES) - mean
                 squares.value = centered.multiply_add(centered, squares.value)
-            scale = mean.like(1.0) / (squares.value.reduce(operator.add) / float(width) + eps).math("sqrt")
+            variance = squares.value.reduce(operator.add) / float(width)
+            scale = mean.like(1.0) / (variance + eps).math("sqrt")
             with emitter.loop(width, _LANES) as index:
                 normalized = ((x + row + index).load(_LANES) - mean) * scale
                 (out + row + index).store(normalized * (weight + index).load(_LANES) + (bias + index).load(_LANES))
@@ -233,23 +253,24 @@ def _compile_attention(n_heads: int, n_kv_heads: int, head_dim: int, scale: floa
         count, kv_len, width, mask_stride = emitter.integers
         scores = emitter.scratch
         zero = emitter.constant([0.0] * _LANES)
-        with emitter.loop(count) as query:  # The matmul does not write the padding.
+        # scores = queries @ keys.T. That does not write the padding, so first zero the last vector of each row.
+        with emitter.loop(count) as query:
             (scores + ((query + 1) * width - _LANES)).store(zero)
         _emit_gemm((queries, q_stride), (keys, kv_stride), (scores, width), (count, kv_len, head_dim), transpose=True)
         with emitter.loop(count) as query:
             row = scores + query * width
             highest = Variable(zero.like(MASKED_SCORE))
             total = Variable(zero)
-            with emitter.loop(width, _LANES) as index:
+            with emitter.loop(width, _LANES) as index:  # Scale and mask the scores.
                 score = (row + index).load(_LANES) * scale + (mask + query * mask_stride + index).load(_LANES)
                 (row + index).store(score)
                 highest.value = highest.value.at_least(score)
-            max_score = highest.value.reduce(Value.at_least)
-            with emitter.loop(width, _LANES) as index:
+            max_score = highest.value.reduce(Value.at_least)  # The maximum over the lanes.
+            with emitter.loop(width, _LANES) as index:  # Replace each score with exp(score - max_score).
                 weight = softmax_weight(((row + index).load(_LANES) - max_score) * _LOG2_E)
                 (row + index).store(weight)
                 total.value += weight
-            # The sum is below 1 only for a fully masked query, whose output is then zero.
+            # Normalize. The sum is below 1 only for a fully masked query, whose output is then zero.
             inverse = max_score.like(1.0) / total.value.reduce(operator.add).at_least(1.0)
             with emitter.loop(width, _LANES) as index:
                 (row + index).store((row + index).load(_LANES) * inverse)

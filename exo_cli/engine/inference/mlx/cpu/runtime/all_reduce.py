@@ -174,7 +174,8 @@ class SocketAllReduce:
         True, so a rank that fails must call it too.
         """
         size = len(addresses)
-        own_address, next_address = (split_ring_address(addresses[index % size]) for index in (rank, rank + 1))
+        own_address = split_ring_address(addresses[rank % size])
+        next_address = split_ring_address(addresses[(rank + 1) % size])
         try:
             listener = ring_sockets.listen(own_address)
         except OSError as error:
@@ -182,7 +183,8 @@ class SocketAllReduce:
             all_agree(False)
             return None
         with listener:
-            if not all_agree(True):
+            are_all_listening = all_agree(True)
+            if not are_all_listening:
                 return None
             keys = derive_hop_keys(key, addresses, rank) if key else None
             incoming, outgoing = ring_sockets.connect_neighbors(listener, next_address, rank, size, keys)
@@ -193,32 +195,33 @@ class SocketAllReduce:
         return self._size == 2 or size_bytes <= tensor_channel.MAX_GATHER_BYTES
 
     def plan(self, buffer: Array) -> list[Array]:
-        """Return the rounds of tasks that replace a contiguous vector with its sum over all ranks.
-
-        The first rounds pass every rank's vector around the ring. The others add the vectors in rank order.
-        """
+        """Return the rounds of tasks that replace a contiguous vector with its sum over all ranks."""
         rank = self._rank
         rounded_size = 1 << (buffer.size - 1).bit_length()  # A power of two, so that similar sizes share a buffer.
         scratch = self._scratch(self._size * rounded_size)
-        vectors = list(scratch[: self._size * buffer.size].reshape(self._size, -1))
+        vectors = list(scratch[: self._size * buffer.size].reshape(self._size, -1))  # One for each rank.
         vectors[rank] = buffer
+        # Pass every rank's vector around the ring. Each hop forwards the vector that the last one received.
         rounds = []
         for hop in range(self._size - 1):
             source_rank = rank - hop  # A negative index wraps around the ring.
-            rounds += self._plan_hop(vectors[source_rank], vectors[source_rank - 1])
-        # The running sum starts in vector 0 and moves to this rank's own, which is exact because addition commutes.
+            rounds += self._plan_hop(source=vectors[source_rank], target=vectors[source_rank - 1])
+        # Add the vectors in rank order. The running sum starts in vector 0, and must end in `buffer`.
+        total = vectors[0]
         for other in range(1, self._size):
-            total = vectors[0] if other < rank else vectors[rank]
-            addend = vectors[0] if other == rank else vectors[other]
+            addend = vectors[other]
+            if other == rank:  # Move the sum to `buffer`. Swapping the operands does not change the result.
+                total, addend = addend, total
             rounds.append(plan_function("Add", [total, addend], total))
         return rounds
 
     def _plan_hop(self, source: Array, target: Array) -> list[Array]:
         """Return the rounds that send `source` to the next rank, and fill `target` from the previous one."""
         sockets = self._outgoing.fileno(), self._incoming.fileno()
-        end_addresses = (buffer_address(part) + source.nbytes for part in (source, target))
-        arguments = buffer_address(self._status), *sockets, *end_addresses, source.nbytes, self._spin_nanoseconds
-        return [build_tasks(_compile_exchange(), *arguments)]
+        # The task takes the end of each buffer, and counts down the bytes that remain before it.
+        ends = buffer_address(source) + source.nbytes, buffer_address(target) + source.nbytes
+        status = buffer_address(self._status)
+        return [build_tasks(_compile_exchange(), status, *sockets, *ends, source.nbytes, self._spin_nanoseconds)]
 
     def finish(self) -> float:
         """Return the seconds spent exchanging data since the last call. Raises OSError if a sum is invalid."""

@@ -58,15 +58,17 @@ def _compile_quantize(width: int, bits: int) -> CompiledKernel:
         _emit_rotation(emitter, x.cast("float32"), emitter.scratch, width)
         with emitter.loop(width // KV_GROUP_SIZE) as group:
             features = (emitter.scratch + group * KV_GROUP_SIZE).load(KV_GROUP_SIZE)
-            scale = _select_scale(emitter, features, bits, (emitter.scratch + width).cast("float16"))
+            spare_scratch = (emitter.scratch + width).cast("float16")  # The rotated row ends here.
+            scale = _select_scale(emitter, features, bits, spare_scratch)
             (scales.cast("float16") + group).store(scale)
             levels = _round_to_levels(features, scale, bits) + zero_point
             # Adding 2**23 leaves the integer in the low bits of the float.
             levels = (levels + 2.0**23).view(INT, KV_GROUP_SIZE)  # Unlike `fptosi`, this is defined for NaN.
-            if bits == 4:
+            if bits == 4:  # Pack two levels into each byte.
                 even, odd = (levels.shuffle(range(first, KV_GROUP_SIZE, 2)) for first in (0, 1))
                 levels = even | odd << 4
-            (words + group * levels.lanes).store(levels.convert("trunc", BYTE))
+            bytes_per_group = levels.lanes
+            (words + group * bytes_per_group).store(levels.convert("trunc", BYTE))
 
     return compile_rows(3, emit_row)
 
@@ -75,14 +77,16 @@ def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: in
     """Emit the fast Walsh-Hadamard transform: butterflies within vectors, and then between them."""
     size = rotation_size(width)
     lanes = vector_lanes()
-    distances = [1 << level for level in range(size.bit_length() - 1)]
+    # A butterfly replaces two features that are `distance` apart with their sum and their difference.
+    distances = [1 << level for level in range(size.bit_length() - 1)]  # 1, 2, 4, ..., size / 2
     within_vectors = [distance for distance in distances if distance < lanes]
     between_vectors = [distance for distance in distances if distance >= lanes]
     with emitter.loop(width, lanes) as column:
         x = (source + column).load(lanes) * (1 / math.sqrt(size))
         for distance in within_vectors:
             signs = emitter.constant([-1.0 if lane & distance else 1.0 for lane in range(lanes)])
-            x = x.multiply_add(signs, x.shuffle([lane ^ distance for lane in range(lanes)]))
+            partners = x.shuffle([lane ^ distance for lane in range(lanes)])
+            x = x.multiply_add(signs, partners)  # The lower lane of a pair gets the sum, the upper the difference.
         (target + column).store(x)
     for distance in between_vectors:
         with emitter.loop(width, 2 * distance) as start, emitter.loop(distance, lanes) as column:
@@ -99,10 +103,11 @@ def _select_scale(emitter: Emitter, features: Value, bits: int, candidates: Poin
 
     `candidates` is scratch space, through which the scales are rounded to float16.
     """
-    lowest = features.reduce(Value.at_most)
-    highest = features.reduce(Value.at_least)
-    extreme = highest.replace(highest.less_than(lowest * -1.0), lowest)
-    # Each candidate scale maps the feature of the largest magnitude to one of these levels.
+    lowest = features.reduce(Value.at_most)  # The minimum over the lanes.
+    highest = features.reduce(Value.at_least)  # The maximum.
+    is_lowest_larger = highest.less_than(lowest * -1.0)
+    extreme = highest.replace(is_lowest_larger, lowest)  # The feature of the largest magnitude.
+    # Each candidate scale maps that feature to one of these levels.
     extreme_levels = emitter.constant(EXTREME_LEVELS[bits])
     candidates.store(extreme_levels.like(extreme) / extreme_levels)
     best = Variable(candidates.load())
