@@ -21,10 +21,10 @@ def format_incident_list(incidents: Sequence[Incident], n_omitted: int = 0, limi
         heading += f" ({limit} shown; -o json lists {len(incidents)})"
     yield heading
     yield ""
-    # Keep the ongoing incidents and then the latest others (the sort is stable), and show them in their original order.
-    indexes_ongoing_last = sorted(range(len(incidents)), key=lambda index: incidents[index]["status"] == "ongoing")
-    shown_indexes = sorted(indexes_ongoing_last[-limit:])
-    for index in shown_indexes:
+    # Rank ended incidents below ongoing ones, and older below newer. Show the highest, in their original order.
+    ranked_indexes = sorted(range(len(incidents)), key=lambda index: (incidents[index]["status"] == "ongoing", index))
+    shown_indexes = ranked_indexes[-limit:]
+    for index in sorted(shown_indexes):
         yield from map(sanitize, _format_incident(incidents[index]))
         yield ""
 

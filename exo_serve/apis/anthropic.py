@@ -155,12 +155,13 @@ class Message(RequestModel):
         other_blocks = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
         # Agents attach the files that a tool read next to its result. An unsupported one must not fail the request.
         content = convert_content(other_blocks, "placeholder" if tool_results else fallback)
-        if tool_results and not content and not calls:
-            return tool_results
         role = self.role
-        if role == "user" and tool_results and not calls and _has_only_reminders(content):
-            # As a user message, the reminders would end the assistant's turn, and templates would drop its reasoning.
-            role = "system"
+        if tool_results and not calls:
+            if not content:
+                return tool_results
+            # As a user message, reminders would end the assistant's turn, and templates would drop its reasoning.
+            if role == "user" and _has_only_reminders(content):
+                role = "system"
         return [*tool_results, build_message(role, content, self.reasoning, calls)]
 
 
@@ -247,7 +248,7 @@ class MessagesRequest(GenerationRequest):
         definitions = self._collect_loaded_definitions()
         sampling = build_sampling_params(self.temperature, self.top_p)
         sampling |= drop_none(top_k=self.top_k, max_tokens=self.max_tokens or None)
-        is_count_only = self.max_tokens == 0
+        is_count_only = self.max_tokens == 0  # The client wants only the prompt's token count.
         streams_calls = bool(self.stream and self.tools)
         output_config = self.output_config or OutputConfig()
         params = chat_params(
@@ -357,31 +358,36 @@ class MessageSerializer(ResponseSerializer):
         return _encode_event("message_start", message=self._common_fields | fields)
 
     def _encode_content(self, event: rpc.GenerationEvent) -> bytes:
-        """Encode a content delta, starting a new block for a tool call or when the content type changes."""
-        if event["type"] == "reasoning" and not self._displays_thinking:
-            # Save the text for the block's signature, and send at most an empty delta.
-            self._hidden_reasoning.append(event["text"])
+        """Encode a delta of text, reasoning or a tool call, starting a new block when the content type changes."""
+        if event["type"] in {"call_start", "arguments", "call"}:
+            return self._encode_call_delta(event)
+        is_thinking = event["type"] == "reasoning"
+        text = event["text"]
+        if is_thinking and not self._displays_thinking:
+            self._hidden_reasoning.append(text)  # The block's signature will carry it.
             if not self._includes_thinking:
                 return b""
-            if event["text"] and self._open_block_type == "reasoning":
-                return b""  # The block is already open, and its signature will carry this text.
-            event = {"type": "reasoning", "text": ""}
+            if text and self._open_block_type == "reasoning":
+                return b""
+            text = ""  # Send an empty delta, to open the block or to pass on an empty event.
 
         start_events = b""
-        if event["type"] in {"call_start", "arguments", "call"}:
-            if self._last_call is None or not self._last_call.is_continued_by(event):
-                self._last_call = StreamedCall(event)
-                start_events = self._start_block("call", event["id"], event["name"])
-            # Only a complete call may lead to the stop reason `tool_use`, or SDKs would run a truncated one.
-            if event["type"] == "call":
-                self._has_tool_calls = True
-            delta: JsonObject = {"type": "input_json_delta", "partial_json": self._last_call.add_event(event)}
-        else:
-            is_thinking = event["type"] == "reasoning"
-            if event["type"] != self._open_block_type:
-                start_events = self._start_block("reasoning" if is_thinking else "chunk")
-            field = "thinking" if is_thinking else "text"
-            delta = {"type": f"{field}_delta", field: event["text"]}
+        if event["type"] != self._open_block_type:
+            start_events = self._start_block("reasoning" if is_thinking else "chunk")
+        field = "thinking" if is_thinking else "text"
+        delta = {"type": f"{field}_delta", field: text}
+        return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
+
+    def _encode_call_delta(self, event: rpc.GenerationEvent) -> bytes:
+        """Encode the new part of a tool call's arguments. Each call gets its own block."""
+        start_events = b""
+        if self._last_call is None or not self._last_call.is_continued_by(event):
+            self._last_call = StreamedCall(event)
+            start_events = self._start_block("call", event["id"], event["name"])
+        # Only a complete call may lead to the stop reason `tool_use`, or SDKs would run a truncated one.
+        if event["type"] == "call":
+            self._has_tool_calls = True
+        delta = {"type": "input_json_delta", "partial_json": self._last_call.add_event(event)}
         return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
@@ -411,10 +417,10 @@ class MessageSerializer(ResponseSerializer):
         for output in outputs:
             if output["type"] != "reasoning":
                 blocks.append(_format_block(output))
-            elif self._includes_thinking:
-                visible_text = output["text"] if self._displays_thinking else ""
-                signature = encode_reasoning("" if self._displays_thinking else output["text"])
-                blocks.append({"type": "thinking", "thinking": visible_text, "signature": signature})
+            elif self._displays_thinking:
+                blocks.append({"type": "thinking", "thinking": output["text"], "signature": encode_reasoning("")})
+            elif self._includes_thinking:  # The text is hidden in the signature, which the client sends back.
+                blocks.append({"type": "thinking", "thinking": "", "signature": encode_reasoning(output["text"])})
         if not blocks:  # Even an empty message needs one content block.
             blocks.append(_format_block({"type": "chunk", "text": ""}))
         has_tool_calls = any(output["type"] == "call" for output in outputs)

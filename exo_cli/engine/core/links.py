@@ -67,22 +67,22 @@ def find_better_address(state: State, node_id: str) -> str | None:
     if not addresses:
         return None
     advertised, *alternatives = addresses
-
-    def never_reached(source: str) -> bool:
-        edge = state.edges.get(edge_key(source, node_id, advertised))
-        # An address that the source also has, such as a container bridge's, leads back to the source.
-        leads_back_to_source = source in state.nodes and advertised in state.nodes[source].facts.all_addresses[1:]
-        never_answered = edge is not None and edge.is_broken and edge.rtt_seconds is None
-        return leads_back_to_source or never_answered
-
     peers = {edge.source for edge in working_edges}
-    if not any(never_reached(source) for source in peers):
+    if not any(_has_never_reached(state, peer, node_id, advertised) for peer in peers):
         return None
     for address in alternatives:
         reached_from = {edge.source for edge in working_edges if edge.address == address}
         if reached_from == peers:
             return address
     return None
+
+
+def _has_never_reached(state: State, source: str, sink: str, address: str) -> bool:
+    source_alternatives = state.nodes[source].facts.all_addresses[1:] if source in state.nodes else ()
+    if address in source_alternatives:
+        return True  # An address that the source also has, such as a container bridge's, leads back to the source.
+    edge = state.edges.get(edge_key(source, sink, address))
+    return edge is not None and edge.is_broken and edge.rtt_seconds is None  # No round trip was ever measured.
 
 
 def diagnose_link(edge: Edge, source: str, sink: str) -> Diagnostic:
@@ -150,11 +150,7 @@ def ring_link(state: State, instance: Instance, rank: int) -> Edge | None:
 
 
 def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint: str, *, is_idle: bool) -> bool:
-    """Return whether a rank that listens at `ring_endpoint` should restart to listen on the best link instead.
-
-    It should if its current link is gone or has a fault that the best one lacks. An idle rank also moves to a link that
-    is much faster or preferred.
-    """
+    """Return whether a rank that listens at `ring_endpoint` should restart to listen on the best link instead."""
     current_host = address_host(ring_endpoint)
     best = ring_link(state, instance, rank)
     if best is None or address_host(best.address) == current_host:
@@ -166,7 +162,11 @@ def should_move_ring(state: State, instance: Instance, rank: int, ring_endpoint:
     current = state.edges.get(edge_key(best.source, best.sink, address))
     if current is None:  # Not measured yet.
         return False
+    return _is_worth_restart(current, best, is_idle=is_idle)
 
+
+def _is_worth_restart(current: Edge, best: Edge, *, is_idle: bool) -> bool:
+    """Return whether `best` avoids a fault of `current`, or, for an idle rank, is much faster or preferred."""
     avoids_blocked_port = best.carries_ring and not current.carries_ring
     avoids_impairment = current.impairment is not None and best.impairment is None
     if current.is_broken or avoids_blocked_port or avoids_impairment:

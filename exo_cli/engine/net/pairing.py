@@ -117,11 +117,11 @@ class PairingServer:
                 self._count_rejection("nonsense")
 
     async def _receive_request(self, stream: trio.SocketStream, scope: trio.CancelScope) -> PairingRequest:
-        """Read the client's first message, evicting the oldest idle connection if there are too many."""
+        """Read the client's first message. Until then the connection is idle, and a newer one may cancel `scope`."""
         if len(self._idle_connections) >= MAX_IDLE_CONNECTIONS:
-            oldest = next(iter(self._idle_connections))
-            del self._idle_connections[oldest]
-            oldest.cancel()
+            oldest_scope = next(iter(self._idle_connections))
+            del self._idle_connections[oldest_scope]
+            oldest_scope.cancel()
         self._idle_connections[scope] = None
         try:
             return await _receive_message(stream, PairingRequest)
@@ -150,11 +150,11 @@ class PairingServer:
         finally:
             rejection = self._invitations.finish_attempt(invitation, trio.current_time(), is_verified=key is not None)
             if rejection is not None:
-                self._reject(rejection, peer_host)
+                self._reject(rejection, peer_host)  # Only counts and logs it, so it works after an abort too.
         if rejection is not None:
             return rejection
-        if key is None:
-            return PairingRejection(closed="wrong")  # `closed` is the reason: a wrong code
+        if key is None:  # For the type checker: `finish_attempt` rejects every attempt that is not verified.
+            return PairingRejection(closed="wrong")
         _LOG.info("admitted the machine at %s to the cluster", peer_host)
         return EncryptedCredentials(sealed=key.encrypt(self._get_credentials().model_dump_json().encode()))
 

@@ -55,12 +55,12 @@ class Period(NamedTuple):
 
     def overlaps(self, incident: Incident) -> bool:
         """Return whether an incident, from its start to its end or any later report of it, overlaps the period."""
+        if self.last is not None and incident.start.index > self.last:
+            return False  # It began after the period.
         end = incident.end
-        starts_by_period_end = self.last is None or incident.start.index <= self.last
         if end is None or self.first is None:
-            return starts_by_period_end
-        last_index = max(end.index, incident.detected.index)
-        return starts_by_period_end and last_index >= self.first
+            return True  # It is ongoing, or the period has no start.
+        return max(end.index, incident.detected.index) >= self.first
 
 
 WHOLE_LOG = Period()
@@ -85,15 +85,16 @@ def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> 
 def _add_unlogged_conditions(fold: LogFold, path: str) -> IncidentTracker:
     """Return the fold's incident tracker, extended with the journal's link conditions that began after the log's end.
 
-    Those conditions may explain the log's last faults. A replay that stopped at a requested point gets none of them.
+    Those conditions may explain the log's last faults.
     """
-    logged_keys = {condition.key for condition in fold.state.conditions}
-    journal_conditions = [] if fold.is_done else read_link_conditions(path)
     tracker = fold.incidents
-    for condition in journal_conditions:
-        if condition.key in logged_keys or condition.since is None or fold.last_at is None:
-            continue
-        if condition.since.timestamp() > fold.last_at.timestamp():
+    if fold.is_done:  # The replay stopped at a requested point, so later conditions do not apply.
+        return tracker
+    logged_keys = {condition.key for condition in fold.state.conditions}
+    for condition in read_link_conditions(path):
+        if condition.since is None or fold.last_at is None:
+            continue  # Without both times, their order is unknown.
+        if condition.key not in logged_keys and condition.since.timestamp() > fold.last_at.timestamp():
             tracker = deepcopy(tracker)  # Leave the fold's own tracker unchanged.
             signal = Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),))
             tracker.observe(signal, fold.state.index, condition.since)
@@ -154,20 +155,17 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
 
 
 def _classify_status(incident: Incident, start: Position) -> Literal["ongoing", "recovered", "ended"]:
-    """Classify an incident as "ongoing", "recovered", or "ended", which means over without a recovery.
-
-    It "ended" if it had no duration, its machine's retirement ended it, or no model came back and it is no condition.
-    """
+    """Classify an incident as "ongoing", "recovered", or "ended", which means over without a recovery."""
     if incident.end is None:
         return "ongoing"
-    if incident.end == start:
+    if incident.end == start:  # It had no duration, so there was nothing to recover from.
         return "ended"
-    if incident.is_retired and incident.end == incident.cleared:
+    if incident.is_retired and incident.end == incident.cleared:  # Only its machine's retirement ended it.
         return "ended"
-    has_no_recovered_model = all(outage.status in {"deleted", "superseded"} for outage in incident.outages)
-    if incident.outages and has_no_recovered_model and incident.condition is None:
-        return "ended"
-    return "recovered"
+    if incident.condition is not None:  # The impairment is gone, whatever became of the models.
+        return "recovered"
+    no_model_came_back = all(outage.status in {"deleted", "superseded"} for outage in incident.outages)
+    return "ended" if incident.outages and no_model_came_back else "recovered"
 
 
 def _list_affected_ids(incident: Incident) -> tuple[list[str], list[str]]:
@@ -207,7 +205,7 @@ def _describe_consequences(incident: Incident, names: Names) -> list[reports.Con
         repeats_root_fault = fault.signature == incident.signature
         if repeats_root_fault and (incident.occurrences or incident.condition is not None):
             continue  # The incident's recurrence pattern already counts it.
-        item: reports.Consequence = {
+        new_item: reports.Consequence = {
             "kind": _get_reported_kind(fault),
             "at": format_rfc3339(fault.start.at),
             "since_index": fault.start.index,
@@ -216,8 +214,9 @@ def _describe_consequences(incident: Incident, names: Names) -> list[reports.Con
             "cause": names.substitute(fault.note or fault.cause),
             "count": 0,
         }
-        first_item = items.setdefault((*fault.signature, fault.peer_id), item)
-        first_item["count"] += fault.count
+        key = (*fault.signature, fault.peer_id)
+        item = items.setdefault(key, new_item)  # A repeat keeps the first occurrence's item, and adds to its count.
+        item["count"] += fault.count
     return list(items.values())
 
 
@@ -270,6 +269,7 @@ def _describe_absences(incident: Incident) -> Iterator[str]:
     faults = sorted(incident.faults, key=lambda fault: fault.detected.index)
     absences = [fault for fault in faults if fault.kind in ABSENCE_KINDS]
     last_absence_by_node = {fault.node_id: fault for fault in absences}
+    # A node with another version is first lost and then refused, which is one absence recorded as two faults.
     has_repeat_absences = len(absences) > len(last_absence_by_node) and incident.kind != "version_mismatch"
     for node_id, fault in last_absence_by_node.items():
         if fault.is_retired:
@@ -326,50 +326,50 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
 
 
 def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]:
-    """Return the `exo replay` options that best explain an incident. They need no running cluster.
-
-    That is `--why` for an open outage, else `--explain` for the runner or host at fault, else the nearby `--events`.
-    """
+    """Return the `exo replay` options that best explain an incident. They need no running cluster."""
     tracker = fold.incidents
     for outage in incident.outages:
         instance_id = outage.latest_instance_id
         is_known = instance_id in tracker.instances or instance_id in tracker.deleted_instances
-        if outage.end is None and is_known:
+        if outage.end is None and is_known:  # Ask why it is still down, at the point where this replay stopped.
             at_option = ["--at", str(fold.state.index)] if fold.is_done else []
             return ["--why", instance_id, *at_option]
     from_option = ["--from", str(max(0, incident.start.index - _RECORDS_BEFORE))]
-    is_from_snapshot = incident.start.index < (fold.first_index or 0) or (fold.timed and incident.start.at is None)
-    is_not_about_one_node = incident.kind in {"master_changed", "request_migrated"} or not incident.node_id
-    if is_from_snapshot or is_not_about_one_node:
+    precedes_first_record = incident.start.index < (fold.first_index or 0)
+    is_from_snapshot = fold.timed and incident.start.at is None  # In a log with times, only snapshots have none.
+    has_no_node_at_fault = incident.kind in {"master_changed", "request_migrated"} or not incident.node_id
+    if precedes_first_record or is_from_snapshot or has_no_node_at_fault:  # Show the nearby records instead.
         return ["--events", *from_option, "--to", str(incident.start.index + _RECORDS_AFTER)]
     subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
     return ["--explain", subject, *from_option]
 
 
 def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
-    """Return whether the time `at` of a rejection lies within `period`, and not after the replay's stop point.
-
-    A rejection has no record index, so a period that is bounded by an index alone contains none.
-    """
+    """Return whether the time `at` of a rejection lies within `period`, and not after the replay's stop point."""
     since = period.since
     until = period.until
-    if until is None and fold.is_done:
+    if until is None and fold.is_done:  # The replay stopped at a requested point.
         until = fold.last_at
-    has_index_only_bound = (since is None and period.first is not None) or (until is None and period.last is not None)
-    if has_index_only_bound:
+    starts_at_index_only = since is None and period.first is not None
+    ends_at_index_only = until is None and period.last is not None
+    if starts_at_index_only or ends_at_index_only:
+        return False  # A rejection has no record index to compare.
+    if since is not None and at < _format_sortable_time(since):
         return False
-    # RFC 3339 times in UTC sort as text.
-    if since is not None and at < (format_rfc3339(since.astimezone(UTC)) or ""):
-        return False
-    return until is None or at <= (format_rfc3339(until.astimezone(UTC)) or "")
+    return until is None or at <= _format_sortable_time(until)
 
 
-def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> list[reports.Incident]:
-    """Return an incident for each recent reason that a placement was rejected.
+def _format_sortable_time(time: datetime) -> str:
+    """Format a time as RFC 3339 in UTC, which sorts as text."""
+    return format_rfc3339(time.astimezone(UTC)) or ""
+
+
+def _count_rejections(fold: LogFold, path: str, names: Names, period: Period) -> dict[str, tuple[str, int]]:
+    """Return the last time and the count of each of the latest MAX_REJECTIONS causes of a rejected placement.
 
     A rejection changes no state and so has no log record. It is read from the node's journal instead.
     """
-    latest_by_cause: dict[str, tuple[str, int]] = {}  # An LRU cache of each cause's last time and count.
+    latest_by_cause: dict[str, tuple[str, int]] = {}
     for entry in read_journal_entries(path, "refused"):
         at = entry.get("at")
         if entry.get("code") not in ("infeasible", "cordoned") or not isinstance(at, str):
@@ -378,11 +378,17 @@ def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period)
             continue
         first_line = str(entry.get("reason")).partition("\n")[0]
         cause = names.substitute(summarize_error(first_line))
-        _, count = latest_by_cause.pop(cause, ("", 0))
+        _, count = latest_by_cause.pop(cause, ("", 0))  # Reinserting a cause moves it to the end.
         latest_by_cause[cause] = at, count + 1
         if len(latest_by_cause) > MAX_REJECTIONS:
-            del latest_by_cause[next(iter(latest_by_cause))]
+            oldest_cause = next(iter(latest_by_cause))
+            del latest_by_cause[oldest_cause]
+    return latest_by_cause
 
+
+def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> list[reports.Incident]:
+    """Return an incident for each recent reason that a placement was rejected."""
+    latest_by_cause = _count_rejections(fold, path, names, period)
     # Describe a blank incident once, for the fields that all rejections share.
     rejection = Incident(
         kind="placement_rejected",

@@ -55,9 +55,10 @@ def _partition_files(files: Sequence[Path], sizes: Sequence[int], n_partitions: 
     """Split segments into at most `n_partitions` consecutive runs of about equal size."""
     total_bytes = sum(sizes)
     # A file belongs to the equal share of the bytes in which it ends. The `+ 1` keeps the last one in the last share.
-    partition_by_file = [end_offset * n_partitions // (total_bytes + 1) for end_offset in accumulate(sizes)]
-    cut_points = [partition_by_file.index(number) for number in range(1, n_partitions) if number in partition_by_file]
-    boundaries = [0, *cut_points, len(files)]
+    share_by_file = [end_offset * n_partitions // (total_bytes + 1) for end_offset in accumulate(sizes)]
+    # Cut before the first file of each later share. A share in which no file ends gets no partition.
+    later_shares = sorted(set(share_by_file) - {0})
+    boundaries = [0, *(share_by_file.index(share) for share in later_shares), len(files)]
     # Each partition also gets the next segment, whose header it must match.
     return [list(map(str, files[start : end + 1])) for start, end in pairwise(boundaries)]
 
@@ -151,10 +152,11 @@ def fold_partition(
     fold.on_signal = on_signal if is_first else lambda _signal, _index, _at: None
     for number, path in enumerate(files):
         is_final_file = number == len(files) - 1
-        is_next_partition = is_final_file and not is_last
+        is_end_of_log = is_final_file and is_last
+        belongs_to_next_partition = is_final_file and not is_last
         for entry in scan_log(path):
             if isinstance(entry, TornTail):
-                if not (is_last and is_final_file):
+                if not is_end_of_log:
                     return None
                 fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
             elif isinstance(entry, ScannedLine):
@@ -162,12 +164,12 @@ def fold_partition(
                 fold.on_signal = on_signal  # Unmute after the first header.
                 if entry.number % _TICK_RECORDS == 0:
                     tick()
-                if is_next_partition and isinstance(entry.line, SegmentHeader):
-                    break
-    item = fold.result()
-    if item["findings"] or fold.diverged:
+                if belongs_to_next_partition and isinstance(entry.line, SegmentHeader):
+                    break  # Its header was needed only to check that this partition ends in the same state.
+    result = fold.result()
+    if result["findings"] or fold.diverged:
         return None
-    return {"mark": fold.checkpoint(), "state": item["state"], "torn_tail": fold.torn_tail}
+    return {"mark": fold.checkpoint(), "state": result["state"], "torn_tail": fold.torn_tail}
 
 
 def main(argv: Sequence[str]) -> int:

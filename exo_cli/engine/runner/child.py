@@ -114,7 +114,7 @@ class RunnerLoop:
                 pass
             self._shut_down()
         except Exception as error:
-            if isinstance(error, GroupLostError):
+            if isinstance(error, GroupLostError):  # It arises during requests, whose content must stay out of the log.
                 oneshot.print_redacted_traceback(error)
             else:
                 traceback.print_exc()
@@ -125,15 +125,16 @@ class RunnerLoop:
         return 0
 
     def _run_next_command(self) -> bool:
-        """Run one command, and return False if it is Stop. The loss of a rank is fatal unless a Disconnect is due."""
+        """Run one command, and return False if it is Stop."""
         try:
             entry = self._step_until_command()
             if isinstance(entry, Stop):
                 return False
             self._dispatch(entry)
         except OperationCancelledError:
-            pass  # A Stop is queued, possibly behind commands that it cancels.
+            pass  # A queued Stop or Disconnect interrupted the command. A later call will reach it.
         except GroupLostError:
+            # Losing a rank is fatal, unless a queued Disconnect is about to leave the group anyway.
             if not self._inbox.is_disconnecting:
                 raise
         return True
@@ -144,7 +145,7 @@ class RunnerLoop:
         A request can join the running batch; other commands wait until the batch is empty.
         """
         while self._worker is not None and self._worker.n_running:
-            if self._worker.can_admit():
+            if self._worker.can_admit():  # A request is waiting, and the batch has room for it.
                 break
             self._limit_cache()
             self._worker.step()
@@ -153,7 +154,7 @@ class RunnerLoop:
         return self._inbox.next()
 
     def _dispatch(self, entry: InboxEntry) -> None:
-        """Handle one inbox entry. Once Stop or Disconnect has arrived, skip setup commands and engine failures."""
+        """Handle one inbox entry."""
         match entry:
             case Disconnect():
                 self._disconnect()
@@ -168,7 +169,7 @@ class RunnerLoop:
             case MalformedCommand(error):
                 raise RunnerCommandError(f"malformed command: {error}")
             case _ if self._inbox.is_stopping():
-                return
+                return  # A queued Stop or Disconnect cancels the entries of all the cases below.
             case EngineFailure(error):
                 raise error
             case Assign():
@@ -187,16 +188,17 @@ class RunnerLoop:
         shard = command.instance.shard_for_runner(command.runner_id)
         if shard is None or self._setting is not None:
             raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
-        self._inbox.may_reject = shard.rank == 0
+        self._inbox.may_reject = shard.rank == 0  # Only rank 0 may drop a waiting task. The others follow it.
         self._reports_prefill = command.reports_prefill
-        self._setting = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
-        self._setting.resources.is_interrupted = self._inbox.is_stopping
-        self._setting.resources.on_failure = self._inbox.fail
-        self._setting.resources.has_reserved_gpu = command.has_reserved_gpu
         self._reports_fallbacks = command.reports_fallbacks
+        config = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
+        self._setting = config
+        config.resources.is_interrupted = self._inbox.is_stopping
+        config.resources.on_failure = self._inbox.fail
+        config.resources.has_reserved_gpu = command.has_reserved_gpu
         if shard.uses_cpu:
             interleave_memory()
-        self._assigned_engine = create_engine(self._setting)
+        self._assigned_engine = create_engine(config)
 
     def _connect(self, command: Connect) -> None:
         self._require_status(command, "RunnerIdle")
@@ -223,7 +225,7 @@ class RunnerLoop:
 
     def _load_model(self, command: Load) -> None:
         """Load the shard and the files that go with it, reporting progress by layer."""
-        if self._engine_config.shard.world_size == 1:
+        if self._engine_config.shard.world_size == 1:  # A single rank need not connect first.
             self._require_status(command, "RunnerIdle", "RunnerConnected")
         else:
             self._require_status(command, "RunnerConnected")
@@ -231,8 +233,7 @@ class RunnerLoop:
         resources.draft_path = Path(command.draft_path) if command.draft_path else None
         resources.adapter_path = Path(command.adapter_path) if command.adapter_path else None
         resources.projector_path = Path(command.projector_path) if command.projector_path else None
-        total = len(self._engine_config.shard.layers)
-        self._report_status(RunnerLoading(layers_loaded=0, total_layers=total))
+        self._report_status(RunnerLoading(layers_loaded=0, total_layers=len(self._engine_config.shard.layers)))
         reported_layers = 0
 
         def report_load_progress(loaded: int, total: int) -> None:
@@ -241,10 +242,10 @@ class RunnerLoop:
                 reported_layers = loaded
                 self._report_status(RunnerLoading(layers_loaded=loaded, total_layers=total))
 
-        loaded = self._engine.load(Path(command.model_path), report_load_progress, self._inbox.is_stopping)
-        self._model_bytes = loaded.model_bytes
-        self._report_status(RunnerLoaded(device_bytes=loaded.device_bytes if self._reports_fallbacks else ()))
-        self._note = loaded.note
+        result = self._engine.load(Path(command.model_path), report_load_progress, self._inbox.is_stopping)
+        self._model_bytes = result.model_bytes
+        self._report_status(RunnerLoaded(device_bytes=result.device_bytes if self._reports_fallbacks else ()))
+        self._note = result.note
         self._report_memory()
 
     def _warm_up(self, command: Warmup) -> None:
@@ -394,9 +395,14 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(CPU_DTYPE_FLAG, choices=CPU_DTYPES, help="weight dtype on a CPU")
     args = parser.parse_args(arguments)
     prefix_dir, prefix_bytes = args.prefixes or (None, 0)
-    prefix_path = prefix_dir and Path(prefix_dir)  # None without the flag.
-    cache = args.cache or _default_cache()
-    return _run_runner(RunnerOptions(cache, args.trusts_code, prefix_path, int(prefix_bytes), args.cpu_dtype))
+    options = RunnerOptions(
+        cache_folder=args.cache or _default_cache(),
+        trusts_code=args.trusts_code,
+        prefixes_folder=prefix_dir and Path(prefix_dir),  # None without the flag.
+        prefixes_bytes=int(prefix_bytes),
+        cpu_dtype=args.cpu_dtype,
+    )
+    return _run_runner(options)
 
 
 if __name__ == "__main__":

@@ -126,13 +126,13 @@ class LineBuffer:
         Raises:
             OverlongLineError: the unterminated line exceeds the limit.
         """
-        scan_start = len(self._buffer)
+        search_from = len(self._buffer)  # The bytes left from earlier chunks have no newline.
         self._buffer += chunk
-        start = 0
-        while (end := self._buffer.find(b"\n", max(start, scan_start))) >= 0:
-            yield bytes(self._buffer[start:end])
-            start = end + 1
-        del self._buffer[:start]
+        line_start = 0
+        while (newline := self._buffer.find(b"\n", search_from)) >= 0:
+            yield bytes(self._buffer[line_start:newline])
+            line_start = search_from = newline + 1
+        del self._buffer[:line_start]
         if len(self._buffer) > self._limit_bytes:
             raise OverlongLineError(f"line exceeds {self._limit_bytes} bytes")
 
@@ -374,13 +374,14 @@ class RunnerSupervisor:
 
     async def _run_watchdog(self) -> None:
         """Kill the runner if it stalls; a stalled runner would not react to Stop."""
-        error: str | None = None
-        while error is None:
+        stall_error: str | None = None
+        while stall_error is None:
             await trio.sleep(WATCHDOG_INTERVAL_SECONDS)
             # Unread reports may show progress, so do not count time while the node is behind.
             is_paused = self._is_handling_reports or self._stopping.is_set()
-            error = None if is_paused else self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS)
-        self.fail(error)
+            if not is_paused:
+                stall_error = self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS)
+        self.fail(stall_error)
 
     def _kill(self, error: str, cause: FailureCause) -> None:
         self._final_status = self._final_status or RunnerFailed(error_message=error, cause=cause)
@@ -391,13 +392,14 @@ class RunnerSupervisor:
         """Once the runner is stopping, wait for it to exit, then send SIGTERM, then SIGKILL. Its exit cancels this."""
         await self._stopping.wait()
         with trio.move_on_after(self._shutdown_timeouts.stop_seconds):
-            if isinstance(self._final_status, RunnerShutdown):
+            is_stop_requested = isinstance(self._final_status, RunnerShutdown)
+            if is_stop_requested:
                 with suppress(trio.BrokenResourceError):
                     await self._outbox.send(Stop())
-            await trio.sleep_forever()
-        self._final_status = self._final_status or RunnerFailed(
-            error_message="the runner closed its report pipe but did not exit", cause=FailureCause.STALL
-        )
+            await trio.sleep_forever()  # Give the runner the rest of `stop_seconds` to exit.
+        if self._final_status is None:  # Only the end of the report pipe begins a shutdown without setting a status.
+            reason = "the runner closed its report pipe but did not exit"
+            self._final_status = RunnerFailed(error_message=reason, cause=FailureCause.STALL)
         self._process.terminate()
         await trio.sleep(self._shutdown_timeouts.terminate_seconds)
         self._kill_process_group()
@@ -420,10 +422,10 @@ class RunnerSupervisor:
         self._stopping.set()
 
     async def _handle_report(self, report: Report, on_report: "Callable[[Report], Awaitable[None]]") -> None:
-        """Forward a report, deferring a terminal status until the process has exited."""
+        """Forward a report. A terminal status is saved instead, for after the exit, unless an earlier one is saved."""
         self._watchdog.on_report(report)
         if isinstance(report, Pong):
-            return
+            return  # Only the watchdog needs it.
         if not isinstance(report, StatusReport):
             await on_report(report)
         elif isinstance(report.status, RunnerFailed):
@@ -467,8 +469,12 @@ def _describe_exit(code: int | None, stderr_tail: str) -> str:
     """Describe an unexpected exit, with the tail of stderr unless an external signal caused it."""
     if code is None:
         return "killed, but the process has not exited"
-    cause = f"exited with code {code}" if code >= 0 else f"killed by signal {-code} ({_signal_name(-code)})"
-    if not stderr_tail or -code in EXTERNAL_SIGNALS:
+    signal_number = -code  # The return code is negative if a signal killed the process.
+    if signal_number > 0:
+        cause = f"killed by signal {signal_number} ({_signal_name(signal_number)})"
+    else:
+        cause = f"exited with code {code}"
+    if not stderr_tail or signal_number in EXTERNAL_SIGNALS:
         return cause
     return f"{cause}; last output:\n{stderr_tail[-_MAX_MESSAGE_CHARACTERS:]}"
 
@@ -516,11 +522,15 @@ async def run_oneshot(*arguments: str | Path, on_progress: "Callable[[int, int],
                 await process.wait()
         stderr.seek(0)
         stderr_lines = stderr.read().decode(errors="replace").strip().splitlines()
-    if process.returncode == ExitCode.UNAVAILABLE and stderr_lines:
-        raise BadDataError(stderr_lines[-1][:500], backend_install_command())
-    if process.returncode == 1 and stderr_lines:
-        raise BadDataError(
-            stderr_lines[-1][:500], Hint("exo models search", "models that mlx loads without conversion")
-        )
-    if process.returncode:
-        raise FailedError(f"the model conversion process exited with code {process.returncode}", "exo node list")
+    _check_oneshot_exit(process.returncode, stderr_lines)
+
+
+def _check_oneshot_exit(code: int | None, stderr_lines: list[str]) -> None:
+    """Raise the error of a failed one-shot job. A job that catches its error prints it last on stderr."""
+    message = stderr_lines[-1][:500] if stderr_lines else None
+    if message is not None and code == ExitCode.UNAVAILABLE:  # The job found no MLX backend.
+        raise BadDataError(message, backend_install_command())
+    if message is not None and code == 1:  # The job could not process the model.
+        raise BadDataError(message, Hint("exo models search", "models that mlx loads without conversion"))
+    if code:
+        raise FailedError(f"the model conversion process exited with code {code}", "exo node list")

@@ -38,13 +38,18 @@ class Activity:
     suspension: str = ""
 
 
+class _ProcessTotals(NamedTuple):
+    cpu_seconds: float = 0.0
+    disk_io: int = 0
+
+
 class ProcessSampler:
     """Samples a process and its descendants."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self._processes: list[psutil.Process] = []
-        self._counters: dict[int, tuple[float, int]] = {}  # CPU seconds and disk I/O count, by PID.
+        self._counters: dict[int, _ProcessTotals] = {}  # By PID.
 
     def sample(self, *, find_children: bool) -> Activity:
         """Return the activity since the last call. `find_children` rescans the whole process table for descendants."""
@@ -62,18 +67,17 @@ class ProcessSampler:
             with suppress(psutil.Error, OSError), process.oneshot():
                 status = process.status()
                 times = process.cpu_times()
-                total_cpu_seconds = times.user + times.system
-                io_count = _count_disk_io(process)
-                self._counters[process.pid] = total_cpu_seconds, io_count
-                previous_cpu_seconds, previous_io_count = previous_counters.get(process.pid, (0.0, 0))
-                cpu_seconds += total_cpu_seconds - previous_cpu_seconds
-                has_disk_io |= io_count != previous_io_count
+                now = _ProcessTotals(cpu_seconds=times.user + times.system, disk_io=_count_disk_io(process))
+                before = previous_counters.get(process.pid, _ProcessTotals())
+                self._counters[process.pid] = now
+                cpu_seconds += now.cpu_seconds - before.cpu_seconds
+                has_disk_io |= now.disk_io != before.disk_io
                 # macOS reports every live process as running.
                 is_runnable |= status == psutil.STATUS_RUNNING and not psutil.MACOS
                 # Only a process that used no CPU counts as suspended: tracers and CPU limiters stop one intermittently.
-                if total_cpu_seconds == previous_cpu_seconds and not suspension:
+                if now.cpu_seconds == before.cpu_seconds and not suspension:
                     suspension = self._describe_suspension(process, status)
-        is_unreadable = not self._counters
+        is_unreadable = not self._counters  # No process could be read, so assume that one may be running.
         return Activity(cpu_seconds, is_runnable or is_unreadable, has_disk_io, suspension)
 
     def _describe_suspension(self, process: psutil.Process, status: str) -> str:
@@ -115,7 +119,7 @@ def run_probe(argv: Sequence[str], timeout_seconds: float) -> subprocess.Complet
         deadline = time.monotonic() + _MAX_PROBE_SLOWDOWN * timeout_seconds
         try:
             while charged_seconds < timeout_seconds and time.monotonic() < deadline:
-                with suppress(subprocess.TimeoutExpired):
+                with suppress(subprocess.TimeoutExpired):  # If it is still running, charge it for this interval below.
                     output, errors = process.communicate(timeout=_POLL_SECONDS)
                     return subprocess.CompletedProcess(argv, process.returncode, output, errors)
                 activity = sampler.sample(find_children=True)

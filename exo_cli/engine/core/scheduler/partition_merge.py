@@ -22,16 +22,18 @@ def diff_placements(
 ) -> MergePlacements | None:
     """Return the command that merges the user changes in `local` into the snapshot's side, or None if it has them all.
 
-    Evictions and expiry are not carried over: the other side may have been using the model. `is_running` means that
-    `local` is from this run of the node, so that its runners still exist. `yields_to_rejoining` gives way to an
-    instance that another losing side has already kept, and is false only for recordings before protocol 6.
+    Evictions and expiry are not carried over: the other side may have been using the model.
+
+    Args:
+        is_running: `local` is from this run of the node, so its runners still exist and may be kept.
+        yields_to_rejoining: Give way to an instance that another losing side kept. False only before protocol 6.
     """
     deleted = _find_missing_deletions(local, snapshot)
     missing, duplicates = _find_missing_placements(local, snapshot)
     kept = _find_kept_instances(local, snapshot, missing) if is_running else []
     if yields_to_rejoining:
         kept = [instance for instance in kept if not _is_rejoining(snapshot, instance.placement_id)]
-    # A `--no-reschedule` placement is never restored, although its instance may be kept.
+    # The other missing placements are restored to be placed again, except for `--no-reschedule` ones.
     restored = tuple(instance for instance in missing if instance not in kept and not _is_no_reschedule(instance))
     if not (deleted or restored or duplicates or kept):
         return None
@@ -44,38 +46,38 @@ def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
     active = _active_placements(snapshot)
     # Once the snapshot may have dropped tombstones, a missing one no longer shows that a deletion is new to it.
     has_all_tombstones = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
-    return [
-        placement_id
-        for placement_id, reason in local.ended_placements.items()
-        if reason is DeleteReason.REQUESTED
-        and (placement_id in active or (has_all_tombstones and placement_id not in snapshot.ended_placements))
-    ]
+    missing = list[str]()
+    for placement_id, reason in local.ended_placements.items():
+        lacks_tombstone = has_all_tombstones and placement_id not in snapshot.ended_placements
+        is_new_to_snapshot = placement_id in active or lacks_tombstone
+        if reason is DeleteReason.REQUESTED and is_new_to_snapshot:
+            missing.append(placement_id)
+    return missing
 
 
 def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instance], list[str]]:
-    """Return the instances of the local placements to carry over, and the IDs of those to drop as duplicates.
-
-    Each placement that is new on the winning side makes one new local placement of the same model a duplicate. A
-    `--no-reschedule` placement is listed as missing unless such a new placement of its model is left over.
-    """
+    """Return the instances of the local placements to carry over, and the IDs of those to drop as duplicates."""
     if not _may_restore(local, snapshot):
         return [], []
     winning = _active_placements(snapshot)
     losing = _active_placements(local)
+    # Each placement that is new on the winning side makes one new local placement of the same model a duplicate.
     new_winners = (instance for placement_id, instance in winning.items() if _is_unknown(local, placement_id))
-    n_unmatched = Counter(instance.served_card.model_id for instance in new_winners)
+    unmatched_winners = Counter(instance.served_card.model_id for instance in new_winners)
     missing = list[Instance]()
     duplicates = list[str]()
     for placement_id, instance in losing.items():
-        if instance.placement is None or _is_no_reschedule(instance) or not _is_unknown(snapshot, placement_id):
-            continue
-        if n_unmatched[instance.served_card.model_id]:
-            n_unmatched[instance.served_card.model_id] -= 1
-            duplicates.append(placement_id)
-        else:
-            missing.append(instance)
+        is_reschedulable = instance.placement is not None and instance.placement.reschedule
+        if is_reschedulable and _is_unknown(snapshot, placement_id):
+            model_id = instance.served_card.model_id
+            if unmatched_winners[model_id] > 0:
+                unmatched_winners[model_id] -= 1
+                duplicates.append(placement_id)
+            else:
+                missing.append(instance)
+    # A `--no-reschedule` placement is carried over too, unless a new winner of its model is left to stand in for it.
     no_reschedule = (instance for instance in losing.values() if _is_no_reschedule(instance))
-    missing += [instance for instance in no_reschedule if not n_unmatched[instance.served_card.model_id]]
+    missing += [instance for instance in no_reschedule if unmatched_winners[instance.served_card.model_id] == 0]
     return missing, duplicates
 
 
@@ -85,7 +87,8 @@ def _may_restore(local: State, snapshot: State) -> bool:
         return False  # A strict cluster acknowledges nothing on the losing side.
     if len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS:
         return True
-    # Once the master has dropped tombstones, a placement unknown to it may be an old one that it has forgotten.
+    # Once the master has dropped tombstones, a placement unknown to it may be an old one that it has forgotten. That is
+    # ruled out if `local` has the oldest remaining tombstone, since it has then seen all earlier deletions too.
     oldest_tombstone = next(iter(snapshot.ended_placements))
     return oldest_tombstone in local.ended_placements
 
@@ -101,23 +104,21 @@ def _find_kept_instances(local: State, snapshot: State, missing: list[Instance])
 
 
 def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
-    """Return whether a local instance served through the partition, and should replace the winning side's.
-
-    The winning side's instance of the same placement (the rival) stays if it is serving and either is the original, was
-    on the larger side, or is the only one with a running request.
-    """
-    winner_has_all_nodes = snapshot.nodes.keys() >= {*instance.node_ids}
-    is_cut_off = snapshot.master not in local.nodes and not winner_has_all_nodes
-    if not (is_cut_off and is_serving(local, instance) and _can_take_over(snapshot, instance)):
+    """Return whether a local instance served through the partition, and should replace the winning side's."""
+    winner_has_all_nodes = set(instance.node_ids).issubset(snapshot.nodes)
+    if snapshot.master in local.nodes or winner_has_all_nodes:
+        return False  # No partition cut the instance off from the winning side.
+    if not is_serving(local, instance) or not _can_take_over(snapshot, instance):
         return False
-    for rival in placement_instances(snapshot, instance.placement_id):
+    for rival in placement_instances(snapshot, instance.placement_id):  # The winning side's instance, if any.
         if not is_serving(snapshot, rival):
             continue
-        is_original = rival.instance_id in local.past_instances
-        if is_original or len(snapshot.nodes) > len(local.nodes):
+        rival_is_original = rival.instance_id in local.past_instances
+        rival_side_is_larger = len(snapshot.nodes) > len(local.nodes)
+        if rival_is_original or rival_side_is_larger:
             return False
-        if is_in_use(snapshot, rival, ()) and not is_in_use(local, instance, ()):
-            return False
+        if is_in_use(snapshot, rival, busy=()) and not is_in_use(local, instance, busy=()):
+            return False  # Only the rival has a running request.
     return True
 
 
@@ -181,8 +182,8 @@ def _is_unknown(state: State, placement_id: str) -> bool:
     """Return whether the state has no trace of a placement, other than an instance that was lost with its node."""
     if placement_id in state.ended_placements or placement_id in _active_placements(state):
         return False
-    # During a rolling upgrade, a protocol 1 master deletes the instances of the nodes that were upgraded first.
-    deletion = state.endings.get(placement_id)
+    deletion = state.endings.get(placement_id)  # A placement has the ID of its first instance.
     if deletion:
+        # During a rolling upgrade, a protocol 1 master deletes the instances of upgraded nodes as lost.
         return deletion.reason is DeleteReason.NODE_LOST
     return placement_id not in state.past_instances

@@ -30,14 +30,18 @@ class ServerClient:
         This never blocks. The server answers from a spare thread, however long its model takes.
         Only one thread may call this.
         """
-        if (probe := self._probe) is not None:
+        if (previous_probe := self._probe) is not None:
             try:
-                probe.recv(_DRAIN_BYTES)
-            except BlockingIOError:
+                previous_probe.recv(_DRAIN_BYTES)
+            except BlockingIOError:  # No answer has arrived.
                 return False
             except OSError:
                 pass  # A broken connection counts as an answer.
             self.close()
+        self._send_health_request()
+        return True
+
+    def _send_health_request(self) -> None:
         try:
             probe = self._probe = socket.socket(socket.AF_UNIX)
             probe.setblocking(False)
@@ -45,7 +49,6 @@ class ServerClient:
             probe.send(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         except OSError:  # An unreachable server is reported by the requests that fail on it.
             self.close()
-        return True
 
     def close(self) -> None:
         """Abandon the request of `poll_health`."""
@@ -69,8 +72,11 @@ class ServerClient:
                 on_event(_parse_object(response.read()))
                 return
             for line in response:
-                if line.startswith(b"data: ") and on_event(_parse_object(line.removeprefix(b"data: "))):
-                    # Hang up, and wait for the server to react.
+                if not line.startswith(b"data: "):
+                    continue
+                is_done = on_event(_parse_object(line.removeprefix(b"data: ")))
+                if is_done:
+                    # Hang up, which cancels the request, and block on a read until the server has reacted.
                     with suppress(OSError, http.client.HTTPException):
                         connection.shutdown(socket.SHUT_WR)
                         response.read(_DRAIN_BYTES)

@@ -26,20 +26,22 @@ def _compile_lexer(quotes: tuple[str, ...]) -> re.Pattern[str]:
     """
     string_patterns = []
     all_quotes = dict.fromkeys((*quotes, *JSON_QUOTES))
+    is_python = "'" in quotes
     for quote in map(re.escape, all_quotes):
         if quote not in PYTHON_QUOTES:  # Gemma's quote token has no escapes.
             string_patterns.append(f"{quote}.*?{quote}")
             continue
-        if "'" in quotes:  # Python also has triple-quoted strings.
-            string_patterns.append(rf"{quote * 3}(?:[^\\]|\\.)*?{quote * 3}")
-        # An open triple quote is not an empty string.
-        string_patterns.append(rf"(?!{quote * 3}){quote}(?:[^{quote}\\]++|\\.)*+{quote}")
+        triple_quote = quote * 3
+        if is_python:
+            string_patterns.append(rf"{triple_quote}(?:[^\\]|\\.)*?{triple_quote}")
+        # An ordinary string with escapes. The lookahead keeps an open triple quote from matching as an empty string.
+        string_patterns.append(rf"(?!{triple_quote}){quote}(?:[^{quote}\\]++|\\.)*+{quote}")
+    string = "|".join(string_patterns)
     any_quote = "|".join(map(re.escape, all_quotes))
-    word = rf"(?:(?!{any_quote})[^\s,:\[\](){{}}])+"
-    return re.compile(
-        rf"(?P<string>{'|'.join(string_patterns)})|(?P<open>(?:{any_quote}).*)|(?P<word>{word})|[,\[\](){{}}]",
-        re.DOTALL,
-    )
+    open_string = rf"(?:{any_quote}).*"
+    word = rf"(?:(?!{any_quote})[^\s,:\[\](){{}}])+"  # Runs up to a quote, a space or punctuation.
+    comma_or_bracket = r"[,\[\](){}]"
+    return re.compile(rf"(?P<string>{string})|(?P<open>{open_string})|(?P<word>{word})|{comma_or_bracket}", re.DOTALL)
 
 
 def ends_in_string(text: str, quotes: tuple[str, ...] = JSON_QUOTES) -> bool:
@@ -52,17 +54,17 @@ def find_literal_end(text: str, start: int = 0, quotes: tuple[str, ...] = JSON_Q
     depth = 0
     for token in _compile_lexer(quotes).finditer(text, start):
         if token["word"] or token["open"]:
-            continue
+            continue  # More text could extend a bare word or an unterminated string.
         if token[0] in ("[", "{", "("):
             depth += 1
-        elif not depth and not token["string"]:  # A comma or closing bracket ends a bare word or number.
+            continue
+        if depth == 0 and not token["string"]:  # A comma or closing bracket ends a bare word or number.
             return token.start()
-        else:
-            if token[0] in ("]", "}", ")"):
-                depth -= 1
-            if not depth:
-                may_be_triple_quote = "'" in quotes and token.end() == len(text) and token[0] in ('""', "''")
-                return None if may_be_triple_quote else token.end()
+        if token[0] in ("]", "}", ")"):
+            depth -= 1
+        if depth == 0:  # The outermost bracket has closed, or the literal is a single string.
+            may_be_triple_quote = "'" in quotes and token.end() == len(text) and token[0] in ('""', "''")
+            return None if may_be_triple_quote else token.end()
     return None
 
 
@@ -103,14 +105,16 @@ def decode_literal(text: str, quotes: tuple[str, ...]) -> Any:
 
 def _decode_string(text: str, quotes: tuple[str, ...]) -> str:
     """Decode a quoted string: verbatim between Gemma's quote tokens, else as JSON, else as a Python literal."""
-    if text[0] not in PYTHON_QUOTES:
-        return text[len(quotes[0]) : -len(quotes[0])]
+    is_gemma_string = text[0] not in PYTHON_QUOTES
+    if is_gemma_string:
+        quote_length = len(quotes[0])
+        return text[quote_length:-quote_length]
     with suppress(ValueError):
         return str(json.loads(text, strict=False))
-    # Double the backslash of unknown escapes, which Python warns of, and escape the line breaks that templates leave.
-    text = _ESCAPE.sub(lambda escape: escape[0] if escape[1] in _PYTHON_ESCAPES else f"\\{escape[0]}", text)
+    text = _escape_stray_backslashes(text, _PYTHON_ESCAPES)  # Python warns of unknown escapes.
+    text = text.replace("\n", "\\n").replace("\r", "\\r")  # Templates leave raw line breaks in strings.
     try:
-        return str(ast.literal_eval(text.replace("\n", "\\n").replace("\r", "\\r")))
+        return str(ast.literal_eval(text))
     except SyntaxError as error:
         raise ValueError("invalid string") from error
 
@@ -136,13 +140,20 @@ def _repair_token(token: re.Match[str]) -> str:
     r"""Translate a Python constant to JSON, or double the backslash of each escape that JSON lacks, such as `\d`."""
     if not token["string"]:
         return _CONSTANTS.get(token[0], token[0])
-    escapes = set(_ESCAPE.findall(token[0]))
-    if escapes <= _JSON_ESCAPES:
-        return token[0]
-    # Once one backslash is literal, `\b` may be a word boundary and `\n` may start a folder's name.
-    if escapes & set("'bf") or (_WINDOWS_PATH.search(token[0]) and escapes & set("nrt")):
+    string = token[0]
+    escaped_characters = set(_ESCAPE.findall(string))
+    if escaped_characters <= _JSON_ESCAPES:
+        return string
+    # Some backslash is literal, so others may be: `\b` may be a regex's word boundary, and `\n` may start a folder.
+    has_ambiguous_escape = escaped_characters & {"'", "b", "f"}
+    has_ambiguous_path = _WINDOWS_PATH.search(string) and escaped_characters & {"n", "r", "t"}
+    if has_ambiguous_escape or has_ambiguous_path:
         raise ValueError("ambiguous escapes")
-    return _ESCAPE.sub(lambda escape: escape[0] if escape[1] in _JSON_ESCAPES else f"\\{escape[0]}", token[0])
+    return _escape_stray_backslashes(string, _JSON_ESCAPES)
+
+
+def _escape_stray_backslashes(text: str, valid_escapes: frozenset[str]) -> str:
+    return _ESCAPE.sub(lambda escape: escape[0] if escape[1] in valid_escapes else f"\\{escape[0]}", text)
 
 
 def _remove_trailing_commas(text: str) -> str:

@@ -32,7 +32,8 @@ def _diverging_tails(params: ChatParams, formats: ModelFormats) -> Iterator[str]
     """Yield the suffix of the prompt that each of three likely later prompts does not share with it."""
 
     def render(*messages: ChatMessage) -> str:
-        return str(prepare_prompt("", params.model_copy(update={"messages": messages}), formats)[0].content)
+        prompt, _parser = prepare_prompt("", params.model_copy(update={"messages": messages}), formats)
+        return str(prompt.content)
 
     text = render(*params.messages)
     system = takewhile(lambda message: message.role in ("system", "developer"), params.messages)

@@ -81,19 +81,22 @@ class DrainHandlers:
         last_progress = list[rpc.ProgressItem]()
         while True:
             state = self._node.state
-            if checked_index != state.index:
-                checked_index = state.index
-                blockers = find_drain_blockers(state, node_id)
-                has_runners = any(state.node_of_runner(runner_id) == node_id for runner_id in state.runners)
-                if not blockers and not has_runners:
-                    return
-                if blockers and all(blocker.is_permanent for blocker in blockers) and not force:
-                    raise _drain_blocked_error(node_id, blockers)
-                items = [_blocker_item(blocker) for blocker in blockers]
-                if items != last_progress:
-                    last_progress = items
-                    for item in items:
-                        await emit({"type": "progress", "item": item})
+            if state.index == checked_index:  # No event has been applied since the last check.
+                await self._node.wait_changed(1.0)
+                continue
+            checked_index = state.index
+            blockers = find_drain_blockers(state, node_id)  # The instances that remain on the node.
+            has_runners = any(state.node_of_runner(runner_id) == node_id for runner_id in state.runners)
+            if not blockers and not has_runners:
+                return
+            is_stuck = bool(blockers) and all(blocker.is_permanent for blocker in blockers)
+            if is_stuck and not force:
+                raise _drain_blocked_error(node_id, blockers)
+            progress = [_blocker_item(blocker) for blocker in blockers]
+            if progress != last_progress:
+                last_progress = progress
+                for item in progress:
+                    await emit({"type": "progress", "item": item})
             await self._node.wait_changed(1.0)
 
     def _resolve_node_id(self, params: rpc.NodeParams) -> str:
@@ -191,10 +194,12 @@ class MembershipHandlers:
 
     async def dismiss(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
         """Remove the departed node `node_id` and its instances without waiting for its heartbeat to time out."""
-        lost = await self._node.discovery.known_peers.lost_peers()
-        nodes = node_items(self._node) + [rpc.Node(node_id=node_id, name=name) for node_id, name in lost.items()]
-        item = resolve_item(params.get("node_id") or "", nodes, ("node_id",), "node", "exo node list")
-        reason = "retired" if item["node_id"] in lost else "left"
+        lost_names = await self._node.discovery.known_peers.lost_peers()
+        lost_nodes = [rpc.Node(node_id=node_id, name=name) for node_id, name in lost_names.items()]
+        candidates = node_items(self._node) + lost_nodes
+        item = resolve_item(params.get("node_id") or "", candidates, ("node_id",), "node", "exo node list")
+        # A lost peer is still expected to rejoin, until it is retired.
+        reason = "retired" if item["node_id"] in lost_names else "left"
         await self._commands.submit(ReportNodeLost(node_id=item["node_id"], reason=reason), params)
         return {"revision": self._node.state.index, "item": item}
 
@@ -259,24 +264,25 @@ class LeadershipHandlers:
         """Make `node_id` (ID or name) the master within `timeout_seconds` and return it. Emits `progress`."""
         query = params.get("node_id") or ""
         timeout = params.get("timeout_seconds", 15.0)
-        item = resolve_node(query, node_items(self._node))
-        node_id = item["node_id"]
-        changed = "unchanged" if item["master"] else "changed"
+        target = resolve_node(query, node_items(self._node))
+        node_id = target["node_id"]
+        changed = "unchanged" if target["master"] else "changed"  # It may be the master already.
         result = await self._commands.submit(PromoteNode(node_id=node_id), params)
-        await emit({"type": "progress", "item": {"model": item["name"], "status": "takes over"}})
+        await emit({"type": "progress", "item": {"model": target["name"], "status": "takes over"}})
         with trio.move_on_after(timeout):
             while self._node.state.master != node_id:
                 if node_id not in self._node.state.nodes:
                     raise UnavailableError(f"node {node_id} was lost before it became the master", "exo node list")
                 await self._node.wait_changed(0.5)
-            (item,) = [member for member in node_items(self._node) if member["node_id"] == node_id]
-            return {"revision": self._node.state.index, "item": {**item, "changed": changed}}
+            [new_master] = [member for member in node_items(self._node) if member["node_id"] == node_id]
+            return {"revision": self._node.state.index, "item": {**new_master, "changed": changed}}
 
-        # Timed out. The master has either given up on the transfer, or still has the node as its successor.
+        # The wait timed out.
         state = self._node.state
         master = state.master
         is_command_applied = state.index >= (result.index or 0)
-        if is_command_applied and state.successor != node_id:
+        has_master_given_up = is_command_applied and state.successor != node_id  # The command made it the successor.
+        if has_master_given_up:
             message = f"node {node_id} did not take over within {timeout:g} s; the master is {master}"
             raise WaitTimeoutError(message, Hint(f"exo cluster promote {node_id}", "try again"))
         raise WaitTimeoutError(

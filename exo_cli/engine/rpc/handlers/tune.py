@@ -101,7 +101,7 @@ class _TuningSession:
         best_trial = await self._measure(original, "original")
         for key in TUNED_KEYS:
             best_trial = await self._tune_option(key, best_trial)
-        best = TunableOptions.of(self._best)
+        best = TunableOptions.of(self._best)  # Tuning has updated `_best` with each winner.
         best_trial.row["is_chosen"] = True
         instance = await self._load(best, is_trial=False)
         if best != original:
@@ -110,10 +110,7 @@ class _TuningSession:
         return [{**row, "instance_id": instance.instance_id} for row in self._rows]
 
     async def _tune_option(self, key: str, incumbent: _Trial) -> _Trial:
-        """Try each value of the option `key`, and return the best trial so far: `incumbent`, unless a value beats it.
-
-        The fastest value must be clearly faster in two of three rounds. If it is, `self._best` takes it.
-        """
+        """Try each value of the option `key`, and return the best trial so far, which may still be `incumbent`."""
         best_options = TunableOptions.of(self._best)
         challengers = list[_Challenger]()
         for value in list_trial_values(self._node.state, self._best, key):
@@ -123,27 +120,38 @@ class _TuningSession:
                 challengers.append(_Challenger(trial.profile, options))
         if not challengers:
             return incumbent
-        profile, options = min(challengers, key=lambda challenger: challenger.profile.median_seconds)
-        round_results = [profile.is_clearly_faster(incumbent.profile)]
-        while round_results.count(False) < _ROUNDS_TO_WIN:
+        fastest = min(challengers, key=lambda challenger: challenger.profile.median_seconds)
+        return await self._run_best_of_three(fastest, incumbent, best_options)
+
+    async def _run_best_of_three(
+        self, challenger: _Challenger, incumbent: _Trial, incumbent_options: TunableOptions
+    ) -> _Trial:
+        """Return the challenger's last trial if it is clearly faster in two of three rounds, else the incumbent's."""
+        # The measurements so far are the first round.
+        n_wins = int(challenger.profile.is_clearly_faster(incumbent.profile))
+        n_losses = 1 - n_wins
+        while n_losses < _ROUNDS_TO_WIN:
             # Measure the incumbent again: other load may have slowed its earlier runs.
-            repeated = await self._measure(best_options, "repeated")
-            incumbent = incumbent._replace(profile=repeated.profile)
-            trial = await self._try_options(options, incumbent.profile)
-            if trial is None:
+            repeated = await self._measure(incumbent_options, "repeated")
+            incumbent = _Trial(repeated.profile, incumbent.row)
+            trial = await self._try_options(challenger.options, incumbent.profile)
+            if trial is None:  # The challenger failed to run.
                 break
-            round_results.append(trial.profile.is_clearly_faster(incumbent.profile))
-            if round_results.count(True) == _ROUNDS_TO_WIN:
-                self._best = self._require_instance()
+            if trial.profile.is_clearly_faster(incumbent.profile):
+                n_wins += 1
+            else:
+                n_losses += 1
+            if n_wins == _ROUNDS_TO_WIN:
+                self._best = self._require_instance()  # It is still loaded with the challenger's options.
                 return trial
         return incumbent
 
     async def _try_options(self, options: TunableOptions, rival: Profile) -> _Trial | None:
         """Measure `options` and label their row by comparison with `rival`. Return None if they do not fit or run."""
         try:
-            profile, row = await self._measure(options, "within_noise")
+            profile, row = await self._measure(options, "within_noise")  # A clear difference relabels the row below.
         except _InterruptedError:
-            raise
+            raise  # This ends the whole session. Other errors rule out only these options.
         except ExoError as error:
             row = self._add_row(options, "failed")
             row["error"] = error.message
@@ -165,7 +173,7 @@ class _TuningSession:
 
         self._require_idle(is_shared=await has_requests(self._node, self._require_instance()))
         await emit_progress({"type": "progress", "text": "loading"})
-        is_trial = options != TunableOptions.of(self._original)
+        is_trial = options != TunableOptions.of(self._original)  # The scheduler corrects no plan if a trial fails.
         instance = await self._load(options, is_trial=is_trial)
         session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
         profile = await session.measure_profile()
@@ -233,10 +241,10 @@ class _TuningSession:
     async def _save(self, changes: dict[str, object]) -> None:
         """Merge the changed options into the saved tuning for this model, engine and set of nodes."""
         instance = self._original
-        tuning = Tuning(model_id=instance.model_card.model_id, engine=instance.engine, node_ids=instance.node_ids)
-        earlier = next((saved for saved in self._node.state.tunings if saved.has_same_subject(tuning)), tuning)
-        options = copy_with(earlier.options, changes)
-        await self._submit(SaveTuning(tuning=copy_with(tuning, {"options": options})))
+        blank = Tuning(model_id=instance.model_card.model_id, engine=instance.engine, node_ids=instance.node_ids)
+        saved_options = (saved.options for saved in self._node.state.tunings if saved.has_same_subject(blank))
+        merged_options = copy_with(next(saved_options, blank.options), changes)
+        await self._submit(SaveTuning(tuning=copy_with(blank, {"options": merged_options})))
 
     async def restore(self) -> None:
         """Give the instance its original options, if it still exists. Raises ExoError if they no longer fit."""

@@ -24,23 +24,22 @@ def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Ad
     """Return advice, by device ID, on how to put idle GPUs to use.
 
     A GPU is idle if no engine can use it. If `engine` (`mlx` or `llamacpp`) is given and has no GPU, all count as idle.
-    There is no advice for an integrated GPU beside a discrete one, for a "basic" one that is slower than the CPU, or
-    for the emulated Metal GPU of a system other than macOS.
     """
     has_discrete = any(not device.shares_ram for device in devices)
     relevant = list[Device]()
     for device in devices:
-        is_superseded = has_discrete and device.shares_ram
+        is_superseded = has_discrete and device.shares_ram  # An integrated GPU beside a discrete one.
         is_emulated = device.backend == "metal" and sys.platform != "darwin"
         if not is_superseded and not is_emulated:
             relevant.append(device)
-    engine_has_gpu = any(device.runs_mlx if engine == "mlx" else device.llamacpp_name for device in relevant)
+    engine_support = ((device.runs_mlx if engine == "mlx" else device.llamacpp_name) for device in relevant)
+    engine_has_gpu = any(engine_support)
     engine_lacks_gpu = engine is not None and not engine_has_gpu
     is_mlx_taken = any(device.runs_mlx for device in devices)
     return {
         device.device_id: _advise_device(device, engine, is_mlx_taken=is_mlx_taken)
         for device in relevant
-        if not device.is_basic and (device.is_idle or engine_lacks_gpu)
+        if not device.is_basic and (device.is_idle or engine_lacks_gpu)  # A basic GPU rarely beats the CPU.
     }
 
 
@@ -64,6 +63,7 @@ def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) ->
     else:
         backend = "vulkan"
     install_command = llamacpp_install_command(backend)
+    # The next step toward running a GGUF model: place one if llama.cpp drives this GPU, else install a build that does.
     gguf_command = _GGUF_COMMAND if device.llamacpp_name else install_command
 
     if may_be_slow(device):
@@ -72,7 +72,7 @@ def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) ->
     if engine == "llamacpp":
         message = f"{subject} is idle for GGUF models: no installed llama.cpp build drives it"
         return Advice(message, (install_command,))
-    if backend == "vulkan":
+    if backend == "vulkan":  # MLX runs only on Metal and CUDA.
         alternative = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
         return Advice(f"{subject} is idle: MLX cannot use it, but {alternative} can", (gguf_command,))
     if is_mlx_taken:

@@ -30,34 +30,34 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
         name = shorten_node_name(facts.name)
         rpc = facts.llama_rpc
         if rpc is None:
-            reason = f"the llama.cpp of {name} has no RPC server"
-            hint: str = llamacpp_install_hint(name)
-        elif not rpc.has_secret:
-            reason = "its tunnels need a cluster secret"
-            hint = "exo cluster init"
-        elif rpc.is_exposed:
-            reason = f"every user of {name} could reach its RPC port and run code as you"
+            return _reject_split(f"the llama.cpp of {name} has no RPC server", llamacpp_install_hint(name))
+        if not rpc.has_secret:
+            return _reject_split("its tunnels need a cluster secret", "exo cluster init")
+        if rpc.is_exposed:
             hint = Hint("exo node restart --trust-local-users", f"on {name}, if you trust them all")
-        elif rpc.build == UNKNOWN_BUILD:
+            return _reject_split(f"every user of {name} could reach its RPC port and run code as you", hint)
+        if rpc.build == UNKNOWN_BUILD:
             reason = f"the llama.cpp of {name} does not report its build, so it may not match the others"
-            hint = llamacpp_install_hint(name)
-        else:
-            node_by_build.setdefault(_resolve_build(state, rpc.build), name)
-            continue
-        return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
+            return _reject_split(reason, llamacpp_install_hint(name))
+        node_by_build.setdefault(_resolve_build(state, rpc.build), name)
+    return _reject_mixed_builds(node_by_build) if len(node_by_build) > 1 else None
 
-    # Every node is usable by itself. They must also have the same build.
-    if len(node_by_build) < 2:
-        return None
+
+def _reject_mixed_builds(node_by_build: dict[str, str]) -> Rejection:
+    """Explain that the nodes have different builds, and say which to upgrade."""
     oldest, *_, newest = sorted(node_by_build, key=_build_number)
     oldest_node = node_by_build[oldest]
     newest_node = node_by_build[newest]
     if _build_number(oldest):
         reason = f"upgrade it on {oldest_node}, which has build {oldest}, while {newest_node} has {newest}"
         hint = llamacpp_install_hint(oldest_node, f"--release {newest}")
-    else:  # A commit does not tell which is older.
+    else:  # It is a commit hash, which does not tell which build is older.
         reason = f"the builds must match, but {oldest_node} has {oldest} and {newest_node} has {newest}"
         hint = llamacpp_install_hint(f"{oldest_node} and {newest_node}")
+    return _reject_split(reason, hint)
+
+
+def _reject_split(reason: str, hint: str) -> Rejection:
     return reject_infeasible(f"llama.cpp cannot split the model: {reason}", hint)
 
 

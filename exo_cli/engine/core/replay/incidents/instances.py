@@ -49,12 +49,13 @@ def on_instance_created(history: FaultHistory, signal: Signal, _now: Position) -
     instance = InstanceInfo.from_signal(signal)
     history.instances[signal.instance_id] = instance
     history.deleted_instances.pop(signal.instance_id, None)
-    outages = [outage for _, outage in history.list_open_outages() if outage.model_id == signal.model_id]
-    pending = [item for item in outages if item.status == "pending" and item.placement_id == signal.placement_id]
-    unplaced = [item for item in outages if item.status == "unplaced"]
     # It replaces the lost instance of its own placement, or else a lost one of its model that was not rescheduled.
-    replaced_outages = pending or unplaced
-    for outage in replaced_outages:
+    outages = [outage for _, outage in history.list_open_outages() if outage.model_id == signal.model_id]
+    awaiting_reschedule = [
+        outage for outage in outages if outage.status == "pending" and outage.placement_id == signal.placement_id
+    ]
+    not_rescheduled = [outage for outage in outages if outage.status == "unplaced"]
+    for outage in awaiting_reschedule or not_rescheduled:
         outage.move_to(signal.instance_id, instance)
 
 
@@ -95,34 +96,31 @@ def on_instance_ready(history: FaultHistory, signal: Signal, now: Position) -> N
         instance.down_since = None
         instance.interrupted.clear()
     for incident, outage in history.list_open_outages(signal.instance_id):
-        is_node_away = incident.kind in ABSENCE_KINDS and not incident.cleared and incident.node_id in outage.node_ids
-        if not is_node_away:
-            outage.status = "recovered"
-            outage.end = now
+        is_ongoing_absence = incident.kind in ABSENCE_KINDS and incident.cleared is None
+        if is_ongoing_absence and incident.node_id in outage.node_ids:
+            continue
+        outage.status = "recovered"
+        outage.end = now
 
 
 def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Record when an instance stopped serving, and the requests that this interrupted.
-
-    If one of its nodes has just changed its address, open an outage in that incident. Other causes may come later.
-    """
+    """Record when an instance stopped serving, and the requests that this interrupted."""
     if (instance := history.instances.get(signal.instance_id)) is not None:
         instance.down_since = instance.down_since or now
-        last_incident = history.incidents[-1] if history.incidents else None
-        if last_incident is not None and _is_recent_address_change(last_incident, instance, now):
-            has_outage = any(signal.instance_id in outage.instance_ids for outage in last_incident.outages)
-            if not has_outage:
-                history.open_outage(last_incident, signal.instance_id, instance)
-    on_task_failed(history, signal, now)
+        _blame_address_change(history, signal.instance_id, instance, now)
+    on_task_failed(history, signal, now)  # The signal also lists the interrupted requests.
 
 
-def _is_recent_address_change(incident: Incident, instance: InstanceInfo, now: Position) -> bool:
-    """Return whether an incident says that one of an instance's nodes has just changed its address."""
-    return (
-        incident.kind == "address_changed"
-        and incident.node_id in instance.node_ids
-        and now.is_within(ADDRESS_CHANGE_SECONDS, incident.start)
-    )
+def _blame_address_change(history: FaultHistory, instance_id: str, instance: InstanceInfo, now: Position) -> None:
+    """Open an outage in the latest incident, if that is a recent address change of one of the instance's nodes."""
+    if not history.incidents:
+        return
+    incident = history.incidents[-1]
+    is_own_address_change = incident.kind == "address_changed" and incident.node_id in instance.node_ids
+    if is_own_address_change and now.is_within(ADDRESS_CHANGE_SECONDS, incident.start):
+        has_outage = any(instance_id in outage.instance_ids for outage in incident.outages)
+        if not has_outage:
+            history.open_outage(incident, instance_id, instance)
 
 
 def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
@@ -147,7 +145,7 @@ def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> No
             incident.model_id = instance.model_id
             incident.runner_id = instance.runner_ids[0]
             incident.exposed = {signal.instance_id: instance.model_id}
-            instance.interrupted.pop(signal.task_ids[0], None)
+            instance.interrupted.pop(signal.task_ids[0], None)  # So that no later incident counts it again.
     incident.add_requests(signal.task_ids)
     incident.n_migrated += 1
     incident.pause_seconds = max(incident.pause_seconds, signal.pause_seconds)
@@ -163,52 +161,57 @@ def _find_recent_incident(history: FaultHistory, instance_id: str, now: Position
 
 
 def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Move an instance to the deleted ones, and update its open outages. `signal.detail` is the deletion's reason."""
+    """Record an instance's interrupted requests, move it to the deleted instances, and update its open outages."""
     on_task_failed(history, signal, now)
     instance = history.instances.pop(signal.instance_id, None)
     if instance is None:
         return
+    reason = signal.detail
     instance.deleted = now
-    instance.delete_reason = signal.detail
+    instance.delete_reason = reason
     instance.is_rescheduled = instance.placement_id in signal.placement_ids
     put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
     outages = history.list_open_outages(signal.instance_id)
-    if signal.detail == DeleteReason.NODE_LOST:  # The node's loss is logged next, and will look for this instance.
+    if reason == DeleteReason.NODE_LOST:  # The node's loss is logged next, and will look for this instance.
         history.lost_instance_ids = [*history.lost_instance_ids[-MAX_DELETED_INSTANCES:], signal.instance_id]
-    elif signal.detail == DeleteReason.UNKNOWN and any(incident.kind == "node_lost" for incident, _ in outages):
+    elif reason == DeleteReason.UNKNOWN and any(incident.kind == "node_lost" for incident, _ in outages):
         instance.delete_reason = DeleteReason.NODE_LOST.value  # Upstream logs and snapshots give no reason.
     for _, outage in outages:
         history.apply_deletion(outage, instance)
 
 
 def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Record a runner's failure in a new incident, or in the one that it continues, and reopen the instance's outage.
-
-    `signal.is_repeat` means that the failure was already reported, by another rank or before a snapshot.
-    """
+    """Record a runner's failure in a new incident or in the one that it continues, and reopen the instance's outage."""
     if (instance := history.instances.get(signal.instance_id)) is None:
         return
     on_instance_down(history, signal, now)
-    has_open_outage = bool(history.list_open_outages(signal.instance_id))
     kind = _classify_failure(signal, instance)
     incident = _find_runner_incident(history, signal, kind, now)
-    continues_open_incident = incident is not None and not incident.end and incident.kind == kind
-    if signal.is_network and has_open_outage and not continues_open_incident:
-        return  # The lost connection is a symptom of the fault that took the instance down.
+    if _is_symptom_of_other_fault(history, signal, incident):
+        return
 
+    is_new_failure = not signal.is_repeat  # A repeat was already reported, by another rank or before a snapshot.
     if incident is None:
         incident = history.add_incident(Incident(kind, "runner", now, signal.node_id, signal.detail, cleared=now))
-    elif not signal.is_repeat:
+    elif is_new_failure:
         incident.count += 1
-    else:
-        crash_broke_connection = incident.kind == "connection_lost" and not signal.is_network
-        if not crash_broke_connection:
-            return  # Another rank's report of the same failure adds nothing.
-        if incident.count == 1:
+    elif incident.kind == "connection_lost" and not signal.is_network:
+        # Another rank first reported the lost connection. This is the crash that broke it, so it takes over.
+        if incident.count == 1:  # A connection that was lost several times remains a separate incident.
             incident = _merge_into_earlier_crash(history, incident, signal, kind, now)
+    else:
+        return  # Any other repeat adds nothing.
     _record_failure(incident, signal, kind, now)
-    incident.outages.clear()
+    incident.outages.clear()  # A runner's incident has exactly one outage.
     history.open_outage(incident, signal.instance_id, instance)
+
+
+def _is_symptom_of_other_fault(history: FaultHistory, failure: Signal, continued: Incident | None) -> bool:
+    """Return whether a failure is a lost connection of an instance that another kind of fault has taken down."""
+    is_already_down = bool(history.list_open_outages(failure.instance_id))
+    if continued is not None and continued.end is None and continued.kind == "connection_lost":
+        return False  # The instance is down because of a lost connection, which this failure continues.
+    return failure.is_network and is_already_down
 
 
 def _merge_into_earlier_crash(
@@ -256,21 +259,29 @@ def _find_runner_incident(
         if signal.instance_id not in incident.outages[0].instance_ids:  # A runner's incident has exactly one outage.
             continue
         end = incident.end
+        if end is None:
+            return incident
         is_same_failure = (incident.kind, incident.failure_cause) == (kind, signal.failure_cause)
-        if end is None or (is_same_failure and now.is_within(window_seconds, end)):
+        if is_same_failure and now.is_within(window_seconds, end):
             return incident
     return None
 
 
 def on_files_damaged(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open an incident for the damaged files that a download replaces, once, although each report names them."""
-    reported_downloads = ((incident.node_id, incident.model_id) for incident in history.iter_uncleared("files_damaged"))
-    if signal.files and (signal.node_id, signal.model_id) not in reported_downloads:
-        verb = "was" if len(signal.files) == 1 else "were"
-        cause = f"{', '.join(signal.files)} {verb} deleted or corrupt"
-        incident = Incident("files_damaged", "files", now, signal.node_id, cause, model_id=signal.model_id)
-        history.add_incident(incident)
-        _open_download_outages(history, incident)
+    """Open an incident for the damaged files that a download replaces, if the signal names any."""
+    if not signal.files:
+        return
+    if any(_is_same_download(incident, signal) for incident in history.iter_uncleared("files_damaged")):
+        return  # Every report of the download names the files again.
+    verb = "was" if len(signal.files) == 1 else "were"
+    cause = f"{', '.join(signal.files)} {verb} deleted or corrupt"
+    incident = Incident("files_damaged", "files", now, signal.node_id, cause, model_id=signal.model_id)
+    history.add_incident(incident)
+    _open_download_outages(history, incident)
+
+
+def _is_same_download(incident: Incident, signal: Signal) -> bool:
+    return incident.node_id == signal.node_id and incident.model_id == signal.model_id
 
 
 def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
@@ -282,11 +293,11 @@ def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
 
 
 def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Update the open incident of a failed download, or open one with an outage for each instance that waits for it."""
+    """Record any damaged files that a failed download was replacing, then open or update the failure's incident."""
     on_files_damaged(history, signal, now)
     root_cause = _ROOT_CAUSES.get(signal.failure_cause, "other")
     for incident in history.iter_uncleared("download_failed"):
-        if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id) and incident.end is None:
+        if _is_same_download(incident, signal) and incident.end is None:  # It failed again. Keep the latest details.
             incident.cause = signal.detail
             incident.root_cause = root_cause
             incident.failure_cause = signal.failure_cause
@@ -305,5 +316,5 @@ def on_download_completed(history: FaultHistory, signal: Signal, now: Position) 
     """Record any damaged files that a completed download replaced, then end all faults of that download."""
     on_files_damaged(history, signal, now)
     for incident in history.iter_uncleared("download_failed", "files_damaged"):
-        if (incident.node_id, incident.model_id) == (signal.node_id, signal.model_id):
+        if _is_same_download(incident, signal):
             incident.cleared = now

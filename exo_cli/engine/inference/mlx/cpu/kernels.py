@@ -78,6 +78,7 @@ class _MatmulEmitter:
     def __init__(self, function: Any, weight_format: WeightFormat, tile_size: int) -> None:
         self._scratch, matrix, scales, biases, self._x, self._out = function.args[:6]
         self._rows, self._columns, self._n_positions, self._out_stride = function.args[6:]
+        self._tile_size = tile_size
         self._group_size = LONG(weight_format.group_size)
         self._builder = builder = ir.IRBuilder(function.append_basic_block())
         self._decoder = WeightDecoder(builder, weight_format, matrix, scales, biases)
@@ -86,7 +87,7 @@ class _MatmulEmitter:
     def emit(self) -> None:
         """Emit a loop that multiplies each weight row, or dequantizes it if the tile size is 0."""
         with emit_loop(self._builder, self._rows) as row:
-            if self._accumulators:
+            if self._tile_size:
                 self._multiply_row(row)
             else:
                 self._dequantize_row(row, self._builder.mul(row, self._columns), self._out)
@@ -103,13 +104,13 @@ class _MatmulEmitter:
             with emit_loop(builder, block_rows) as index:
                 self._dequantize_row(builder.add(first_row, index), builder.mul(index, self._columns), scratch)
             out = builder.gep(self._out, [first_row], source_etype=FLOAT)
-            n_positions, n_rows, columns, out_stride = (
-                builder.trunc(size, INT) for size in (self._n_positions, block_rows, self._columns, self._out_stride)
-            )
+            # out[m, n] = alpha * x[m, k] @ scratch[n, k].T + beta * out. Each matrix is followed by its row stride.
+            sizes = self._n_positions, block_rows, self._columns, self._out_stride
+            m, n, k, out_stride = (builder.trunc(size, INT) for size in sizes)
             layout = map(INT, (CBLAS_ROW_MAJOR, CBLAS_NO_TRANS, CBLAS_TRANS))
             alpha, beta = FLOAT(1.0), FLOAT(0.0)
-            operands = alpha, self._x, columns, scratch, columns, beta, out, out_stride
-            call_external(builder, "cblas_sgemm", ir.VoidType(), *layout, n_positions, n_rows, columns, *operands)
+            operands = alpha, self._x, k, scratch, k, beta, out, out_stride
+            call_external(builder, "cblas_sgemm", ir.VoidType(), *layout, m, n, k, *operands)
         builder.ret_void()
 
     def _dequantize_row(self, row: Any, offset: Any, out: Any) -> None:
@@ -124,44 +125,51 @@ class _MatmulEmitter:
     def _multiply_row(self, row: Any) -> None:
         """Compute the dot product of a weight row with every input position, one tile at a time."""
         builder = self._builder
-        with emit_loop(self._builder, self._n_positions, len(self._accumulators)) as tile_start:
-            positions = [builder.add(tile_start, LONG(index)) for index in range(len(self._accumulators))]
-            offsets = [builder.mul(position, self._columns) for position in positions]
+        with emit_loop(builder, self._n_positions, self._tile_size) as tile_start:
+            positions = [builder.add(tile_start, LONG(index)) for index in range(self._tile_size)]
+            x_offsets = [builder.mul(position, self._columns) for position in positions]
             for accumulator in itertools.chain(*self._accumulators):
-                builder.store(ir.Constant(FLOAT_VECTOR, None), accumulator)
+                builder.store(ir.Constant(FLOAT_VECTOR, None), accumulator)  # None means all zeros.
 
             def accumulate(vector_index: int, column: Any, weights: Any) -> None:
-                for offset, sums in zip(offsets, self._accumulators, strict=True):
-                    total = sums[vector_index % len(sums)]
-                    x = load_vector(builder, self._x, builder.add(offset, column))
-                    builder.store(multiply_add(builder, weights, x, builder.load(total, typ=FLOAT_VECTOR)), total)
+                for x_offset, position_sums in zip(x_offsets, self._accumulators, strict=True):
+                    slot = position_sums[vector_index % _ACCUMULATORS]  # Take turns, to hide multiply-add latency.
+                    x = load_vector(builder, self._x, builder.add(x_offset, column))
+                    partial_sum = builder.load(slot, typ=FLOAT_VECTOR)
+                    builder.store(multiply_add(builder, weights, x, partial_sum), slot)
 
             self._visit_row(row, accumulate)
-            for position, sums in zip(positions, self._accumulators, strict=True):
-                result = self._reduce_accumulators(sums)
-                store_floats(builder, result, self._out, builder.add(builder.mul(position, self._out_stride), row))
+            for position, position_sums in zip(positions, self._accumulators, strict=True):
+                dot_product = self._reduce_accumulators(position_sums)
+                out_index = builder.add(builder.mul(position, self._out_stride), row)
+                store_floats(builder, dot_product, self._out, out_index)
 
     def _visit_row(self, row: Any, visit: Callable[[int, Any, Any], None]) -> None:
         """Loop over a row, emitting `visit(vector index in group, first column, weights)` for every eight weights."""
         builder = self._builder
+
+        def flat_index(column: Any, row_length: Any) -> Any:
+            return builder.add(builder.mul(row, row_length), column)
+
         n_groups = builder.udiv(self._columns, self._group_size)
-        with emit_loop(self._builder, n_groups) as group:
-            scaling = self._decoder.load_scaling(builder.add(builder.mul(row, n_groups), group))
+        with emit_loop(builder, n_groups) as group:  # The weights of a quantization group share their scaling.
+            scaling = self._decoder.load_scaling(flat_index(group, n_groups))
             group_start = builder.mul(group, self._group_size)
-            self._decoder.prefetch_weights(builder.add(builder.mul(row, self._columns), group_start))
-            for index in range(0, self._group_size.constant, LANES):
-                column = builder.add(group_start, LONG(index))
-                weights = self._decoder.load_weights(builder.add(builder.mul(row, self._columns), column), scaling)
-                visit(index // LANES, column, weights)
+            self._decoder.prefetch_weights(flat_index(group_start, self._columns))
+            for offset in range(0, self._group_size.constant, LANES):
+                column = builder.add(group_start, LONG(offset))
+                weights = self._decoder.load_weights(flat_index(column, self._columns), scaling)
+                visit(offset // LANES, column, weights)
 
     def _reduce_accumulators(self, sums: list[Any]) -> Any:
         """Sum all lanes of the accumulators pairwise, like `sum_each` in `block_matmul`, so that both round alike."""
         builder = self._builder
         vector = reduce(builder.fadd, [builder.load(accumulator, typ=FLOAT_VECTOR) for accumulator in sums])
         while vector.type.count > 1:  # Each step adds adjacent lanes.
-            count = vector.type.count // 2
-            masks = [ir.Constant(ir.VectorType(INT, count), list(range(first, 2 * count, 2))) for first in (0, 1)]
-            even, odd = (builder.shuffle_vector(vector, vector, mask) for mask in masks)
+            lanes = list(range(vector.type.count))
+            mask_type = ir.VectorType(INT, len(lanes) // 2)
+            even = builder.shuffle_vector(vector, vector, ir.Constant(mask_type, lanes[0::2]))
+            odd = builder.shuffle_vector(vector, vector, ir.Constant(mask_type, lanes[1::2]))
             vector = builder.fadd(even, odd)
         return builder.extract_element(vector, INT(0))
 

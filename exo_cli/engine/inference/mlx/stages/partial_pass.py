@@ -42,6 +42,7 @@ class PartialPass:
         flows = self._dataflow.layers
         received = set(incoming)
         sent = set(outgoing) - received
+        # Producer -1 is the code outside the layers, such as the embedding. Its arrays appear only as layers' inputs.
         sent_from_outside = {activation for activation in sent if activation.producer < 0}
         # For each layer: the inputs into which received arrays are injected, and the inputs and outputs to send on.
         self._injected = [_select_activations(flow.inputs, received) for flow in flows]
@@ -69,7 +70,8 @@ class PartialPass:
     def _run(
         self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, options: dict[str, Any], *, stops: bool
     ) -> mx.array:
-        hook = partial(self._call_layer, tokens.shape, arrays, {}, stops)
+        zeros: dict[object, mx.array] = {}  # The skipped layers of this pass share their outputs.
+        hook = partial(self._call_layer, tokens.shape, arrays, zeros, stops)
         with hook_layers(self._dataflow.slots, self._hooked_layers, hook):
             logits: mx.array = self._model(tokens, cache=cache, **options)
         return logits
@@ -90,7 +92,7 @@ class PartialPass:
         `shape` is the tokens' (B, L), and `zeros` memoizes the outputs of skipped layers. With `stops`, raise
         `_LayersDone` after the last layer, so that the LM head does not run.
         """
-        call: list[Any] = [args, kwargs, None]
+        call: list[Any] = [args, kwargs, None]  # A path addresses a node in this tree. The last slot is `RESULT`.
         for path, activation in self._collected_inputs[index]:
             arrays.setdefault(activation, get_node(call, path))
         if index in self._layers:
@@ -117,13 +119,15 @@ class PartialPass:
             args, kwargs, _ = call
             layer_caches = filter(is_cache, (*args, *kwargs.values()))
             advance_placeholders(iter_leaf_caches(layer_caches), *shape)
-        for path, argument_path in flow.result_nodes.items():  # The result's other parts are arguments, or None.
-            set_node(call, path, get_node(call, argument_path) if argument_path else argument_path)
+        # Imitate the parts of the result that are not activations: each is an argument that is passed through, or None.
+        for path, argument_path in flow.result_nodes.items():
+            passed_through = get_node(call, argument_path) if argument_path else None
+            set_node(call, path, passed_through)
         for path, activation in flow.outputs.items():
-            key = (activation.axes, activation.token_shape)
-            if key not in zeros:
-                zeros[key] = activation.from_rows(mx.zeros((*shape, activation.width)))
-            set_node(call, path, arrays.get(activation, zeros[key]))
+            layout = (activation.axes, activation.token_shape)
+            if layout not in zeros:
+                zeros[layout] = activation.from_rows(mx.zeros((*shape, activation.width)))
+            set_node(call, path, arrays.get(activation, zeros[layout]))
 
     def _substitute_caches(self, cache: PromptCache) -> PromptCache:
         """Return the caches to pass to the model, with local ones in place of remote ones that cannot be advanced."""
@@ -137,7 +141,7 @@ class PartialPass:
         That is its own index, except for another rank's cache of a class that cannot be advanced. A local cache of the
         same class then replaces it, so that the model reads correct offsets.
         """
-        owners = iter(self._dataflow.cache_owners)
+        owners = iter(self._dataflow.cache_owners)  # The owning layer of each leaf cache, in order.
         remote = set[int]()
         for index, layer_cache in enumerate(cache):
             leaf_owners = [next(owners) for _ in iter_leaf_caches([layer_cache])]
@@ -146,6 +150,8 @@ class PartialPass:
         local_by_class = {type(layer_cache): index for index, layer_cache in enumerate(cache) if index not in remote}
         sources = list(range(len(cache)))
         for index in remote:
-            if not hasattr(cache[index], "caches") and not can_advance(cache[index]):
-                sources[index] = local_by_class.get(type(cache[index]), index)
+            remote_cache = cache[index]
+            is_compound = hasattr(remote_cache, "caches")  # Its members are advanced one by one.
+            if not is_compound and not can_advance(remote_cache):
+                sources[index] = local_by_class.get(type(remote_cache), index)
         return sources

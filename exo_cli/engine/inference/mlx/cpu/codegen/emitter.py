@@ -180,7 +180,7 @@ class Pointer:
     def load(self, lanes: int = 0) -> Value:
         """Load a vector, or by default a scalar."""
         value = Value(self.builder, self.builder.load(self.ir, typ=vector_type(IR_TYPES[self.dtype], lanes), align=1))
-        if self.dtype == "bfloat16":
+        if self.dtype == "bfloat16":  # Its bits are the upper half of a float32.
             return (value.convert("zext", INT) << 16).view(FLOAT, lanes)
         if self.dtype == "float16":
             return Value(self.builder, extend_float16(self.builder, value.ir))
@@ -266,13 +266,15 @@ class Emitter:
     def call_task(self, address: Value, scratch: Pointer, *args: Pointer | Value) -> None:
         """Call another kernel through its `trampoline_address`, which is known only at run time."""
         builder = self.builder
+        # A trampoline takes the kernel's arguments as one array of 64-bit integers, and then the scratch buffer.
         with builder.goto_entry_block():
-            slots = builder.alloca(LONG, len(args))
+            arg_array = builder.alloca(LONG, len(args))
         for index, arg in enumerate(args):
             value = builder.ptrtoint(arg.ir, LONG) if isinstance(arg, Pointer) else arg.ir
-            builder.store(value, builder.gep(slots, [LONG(index)]))
-        signature = ir.FunctionType(ir.VoidType(), [slots.type, scratch.ir.type])
-        builder.call(builder.inttoptr(address.ir, signature.as_pointer()), [slots, scratch.ir])
+            builder.store(value, builder.gep(arg_array, [LONG(index)]))
+        signature = ir.FunctionType(ir.VoidType(), [arg_array.type, scratch.ir.type])
+        trampoline = builder.inttoptr(address.ir, signature.as_pointer())
+        builder.call(trampoline, [arg_array, scratch.ir])
 
 
 def vector_type(element: Any, lanes: int) -> Any:

@@ -55,12 +55,14 @@ def compile_interleave(layout: Interleaving) -> CompiledKernel:
         with emitter.loop(rows, PANEL_ROWS) as first_row:
             panel = emitter.pointers[0].cast("int8") + first_row * row_bytes
             original.copy_from(panel, row_bytes * PANEL_ROWS)  # The loop below overwrites the panel.
-            with emitter.loop(row_bytes, run_bytes) as offset, emitter.loop(PANEL_ROWS) as row:
-                run = (original + row * row_bytes + offset).load(run_bytes)
+            with emitter.loop(row_bytes, run_bytes) as run_offset, emitter.loop(PANEL_ROWS) as row:
+                run = (original + row * row_bytes + run_offset).load(run_bytes)  # [parts, words, part_bytes]
                 for word in range(words):
-                    # A word takes the same piece from each part of the run.
-                    order = [(part * words + word) * part_bytes + i for part in range(parts) for i in range(part_bytes)]
-                    (panel + offset * PANEL_ROWS + (row + word * PANEL_ROWS) * word_bytes).store(run.shuffle(order))
+                    # Gather run[:, word, :], and store it at [run, word, row] of the panel.
+                    piece_starts = [(part * words + word) * part_bytes for part in range(parts)]
+                    word_indices = [start + byte for start in piece_starts for byte in range(part_bytes)]
+                    destination = panel + run_offset * PANEL_ROWS + (row + word * PANEL_ROWS) * word_bytes
+                    destination.store(run.shuffle(word_indices))
 
     return kernel
 
@@ -96,7 +98,7 @@ class InputFormat(NamedTuple):
 
 def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> InputFormat | None:
     """Return the input format of the panel kernel for these weights, or None if there is no such kernel."""
-    if not weight_format.bits:
+    if not weight_format.bits:  # The weights are not quantized.
         multiplies_bfloat16 = weight_format.dtype == "bfloat16" and "avx512bf16" in isa.features
         return InputFormat("bfloat16" if multiplies_bfloat16 else "float32")
     if weight_format.mode not in ("affine", "mxfp4"):
@@ -105,9 +107,10 @@ def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> Inp
     # Scaling 64 activations together is a fifth faster than 32, but an outlier then costs more of them their precision.
     # That error shows only with 8-bit weights, whose own error is small.
     block_columns = min(weight_format.group_size, 32 if is_8_bit else 64)
-    # Without a dot product instruction, the products with codes up to 255 must add up within an int16.
-    limit = SumLimit(1, 32767 // 255) if is_8_bit and not isa.has_dot_product else NO_LIMIT
-    return InputFormat("int8", block_columns, limit)
+    if is_8_bit and not isa.has_dot_product:
+        # The products then add up in an int16, so limit the activations' sum to the int16 maximum / the largest code.
+        return InputFormat("int8", block_columns, SumLimit(words=1, total=32767 // 255))
+    return InputFormat("int8", block_columns, NO_LIMIT)
 
 
 def select_interleaving(weight_format: WeightFormat, input_format: InputFormat, item_bytes: int) -> Interleaving:
@@ -133,7 +136,7 @@ def compile_convert(input_format: InputFormat) -> CompiledKernel:
     The output is a sequence of blocks, as `InputFormat` describes them.
     """
     columns = input_format.block_columns
-    order = _list_unpacking_order(columns)
+    unpacking_order = _list_unpacking_order(columns)
 
     @jit(2, 1)
     def kernel(emitter: Emitter) -> None:
@@ -143,12 +146,14 @@ def compile_convert(input_format: InputFormat) -> CompiledKernel:
             block = out + index * input_format.block_words
             if input_format.dtype == "bfloat16":
                 block.store(values.to_bfloat16())
-            else:
-                values = values.shuffle(order)
+            else:  # Quantize to int8, and write the block's header before the integers.
+                values = values.shuffle(unpacking_order)
                 scale = input_format.sum_limit.select_scale(values)
-                rounded = (values * (scale.like(1.0) / scale)).math("rint")
+                inverse_scale = scale.like(1.0) / scale
+                rounded = (values * inverse_scale).math("rint")
                 total = rounded.reduce(operator.add)
-                (block + SCALE_WORD).store(scale + total * 0.0)  # Propagates NaN to the outputs.
+                # An int8 cannot hold NaN. `total * 0.0` is NaN if any value is, so the scale carries it to the outputs.
+                (block + SCALE_WORD).store(scale + total * 0.0)
                 (block + SUM_WORD).store(total * scale)
                 (block + OFFSET_WORD).store((total * -FP4_ZERO_POINT).convert("fptosi", INT))
                 (block + HEADER_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
