@@ -57,22 +57,22 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
         return
 
     instances = await find_instances(context, body.model)
-    min_context_tokens = None
-    if body.num_ctx:
-        min_context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx)
-    too_small = [item for item in instances if item["context_tokens"] < (min_context_tokens or 0)]
+    min_context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx) if body.num_ctx else 0
+    too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
     large_enough = [item for item in instances if item not in too_small]
     needs_replacement = bool(too_small) and not any(item["status"] == "ready" for item in large_enough)
     options = _build_placement_options(too_small, min_context_tokens, keep_alive_seconds)
-    if keep_alive_seconds:
-        node_seconds = max(0, keep_alive_seconds)  # For the node, 0 means forever.
+    if keep_alive_seconds:  # A timeout of 0 is applied only after the request.
+        node_seconds = max(0, keep_alive_seconds)  # Ollama's forever is negative, and the node's is 0.
         await _update_keep_alive(context, _prefer_non_retiring(large_enough), node_seconds)
     try:
         yield request.with_params(rpc.RoutingParams(placement=options))
     finally:
         with suppress(ExoError):  # The response is complete, and the node may be gone.
-            replacement_tokens = min_context_tokens if needs_replacement else None
-            await _retire_instances(context, body.model, replacement_tokens, retires_all=keep_alive_seconds == 0)
+            if keep_alive_seconds == 0:
+                await _retire_all_instances(context, body.model)
+            elif needs_replacement:
+                await _retire_replaced_instances(context, body.model, min_context_tokens)
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
@@ -94,14 +94,14 @@ def _prefer_non_retiring(instances: list[rpc.Instance]) -> list[rpc.Instance]:
 
 
 def _build_placement_options(
-    too_small: list[rpc.Instance], context_tokens: int | None, keep_alive_seconds: int | None
+    too_small: list[rpc.Instance], context_tokens: int, keep_alive_seconds: int | None
 ) -> JsonObject:
     """Return the options for a new instance, which the node places if no existing one is large enough."""
     options = _inherit_options(too_small) if too_small else {}
     if context_tokens:
         options |= {"context_tokens": context_tokens, "context_is_minimum": True}
     if keep_alive_seconds:
-        options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # For the node, 0 means forever.
+        options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # Ollama's forever is negative, and the node's is 0.
     return options
 
 
@@ -115,22 +115,19 @@ def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
     return options
 
 
-async def _retire_instances(
-    context: ServerContext, name: str, replacement_tokens: int | None, *, retires_all: bool
-) -> None:
-    """Make a model's instances unload once they are idle.
+async def _retire_all_instances(context: ServerContext, name: str) -> None:
+    for item in await find_instances(context, name):
+        await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
 
-    With `retires_all`, retire every instance. Otherwise retire those with a context below `replacement_tokens`,
-    provided that an instance with at least that context is ready.
-    """
-    if not retires_all and not replacement_tokens:
-        return
+
+async def _retire_replaced_instances(context: ServerContext, name: str, min_tokens: int) -> None:
+    """Make the instances with a context below `min_tokens` unload when idle, provided that a larger one is ready."""
     instances = await find_instances(context, name)
-    min_tokens = replacement_tokens or 0
     has_replacement = any(item["status"] == "ready" and item["context_tokens"] >= min_tokens for item in instances)
+    if not has_replacement:
+        return
     for item in instances:
-        is_replaced = has_replacement and item["context_tokens"] < min_tokens
-        if retires_all or is_replaced:
+        if item["context_tokens"] < min_tokens:
             await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
 
 

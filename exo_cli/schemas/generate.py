@@ -85,6 +85,17 @@ def _build_document_schema(item_type: type, key: str) -> JsonObject:
 
 def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, description: str) -> JsonObject:
     """Build the schema of an object with `properties` and `key`, which holds an item, or an array if it is `items`."""
+    item_schema, definitions = _build_item_schema(item_type)
+    payload = {"type": "array", "items": item_schema} if key == "items" else item_schema
+    properties = {**properties, key: payload}
+    envelope: JsonObject = {"type": "object", "properties": properties, "required": list(properties)}
+    if definitions:
+        envelope["$defs"] = definitions
+    return _add_schema_header(description, envelope)
+
+
+def _build_item_schema(item_type: type) -> tuple[JsonObject, JsonObject]:
+    """Return the schema of one item, and separately its `$defs`, which belong at the top of the document."""
     model = to_pydantic(item_type)
     if options_class := _OPTION_SCOPES.get(item_type):  # These items also carry placement options as fields.
         model = create_model(model.__name__, __base__=(OptionsModel, options_class, model), __doc__=model.__doc__)
@@ -94,13 +105,7 @@ def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, de
         item_schema["additionalProperties"] = True
     for path, released in RELEASED_KEYS.get(item_type.__name__, {}).items():
         _add_released_key(item_schema, definitions, path, released.key)
-
-    payload = {"type": "array", "items": item_schema} if key == "items" else item_schema
-    properties = {**properties, key: payload}
-    envelope: JsonObject = {"type": "object", "properties": properties, "required": list(properties)}
-    if definitions:
-        envelope["$defs"] = definitions
-    return _add_schema_header(description, envelope)
+    return item_schema, definitions
 
 
 def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, released_key: str) -> None:
@@ -108,9 +113,11 @@ def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, re
     *parents, key = path.split(".")
     for parent in parents:
         schema = schema["properties"][parent]
-        while "properties" not in schema:  # Unwrap references, arrays and optional values down to the object.
-            definition_name = schema.get("$ref", "").rpartition("/")[2]
-            schema = definitions.get(definition_name) or schema.get("items") or schema["anyOf"][0]
+        while "properties" not in schema:  # Unwrap the field's schema down to the object.
+            if "$ref" in schema:
+                schema = definitions[schema["$ref"].removeprefix("#/$defs/")]
+            else:  # It is an array, or an optional value whose first alternative is the one that is not null.
+                schema = schema.get("items") or schema["anyOf"][0]
     schema["properties"][released_key] = {**schema["properties"][key], "deprecated": True}
 
 

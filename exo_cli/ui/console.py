@@ -36,6 +36,7 @@ _COMMAND_OR_ESCAPE_CODE = re.compile(r"(^ *|: +)exo |\x1b")
 # The start of an indented line: its leading columns, which end in two spaces, or else its indent and any `label:`.
 _HANGING_PREFIX = re.compile(r" +\S.*  (?=\S)| +(\w+: +)?")
 _RED, _GREEN, _CYAN = 31, 32, 36  # ANSI color codes
+_MAX_SHOWN_HINTS = 2
 SLOW_STDIN_SECONDS = 2.0
 PIPED_PROGRESS_SECONDS = 10.0
 CANCELED_LINE = "\x03"
@@ -140,7 +141,6 @@ class Console:
 
     @property
     def on_terminal(self) -> bool:
-        """Whether stdout is a terminal."""
         return self.out.isatty()
 
     @property
@@ -169,7 +169,6 @@ class Console:
             self.is_mid_line = not piece.endswith("\n")
 
     def json_line(self, value: object) -> None:
-        """Print a value as one line of JSON."""
         self.data(format_json(value))
 
     def document(self, value: object) -> None:
@@ -184,14 +183,14 @@ class Console:
         """
         if self.on_terminal:
             table = table.with_labels()
-        if self.on_terminal and not plain:
-            self._print_fitted_table(table, headers=headers)
-            return
+            if not plain:
+                self._print_fitted_table(table, headers=headers)
+                return
         rows = sanitize_table(table).rows
         lines = align_rows((table.headers, *rows) if headers else rows)
-        bold = headers and not plain and should_use_color(self.out, self.color, os.environ)
+        has_bold_header = headers and not plain and should_use_color(self.out, self.color, os.environ)
         for index, line in enumerate(lines):
-            self.data(f"\x1b[1m{line}\x1b[0m" if bold and index == 0 else line)
+            self.data(f"\x1b[1m{line}\x1b[0m" if has_bold_header and index == 0 else line)
 
     def _print_fitted_table(self, table: Table, *, headers: bool) -> None:
         """Print a table with rich, fitted to the terminal's width and with names in place of IDs."""
@@ -216,7 +215,6 @@ class Console:
 
     @property
     def stdin_is_tty(self) -> bool:
-        """Whether stdin is an open terminal."""
         return sys.stdin is not None and not sys.stdin.closed and sys.stdin.isatty()
 
     @property
@@ -301,13 +299,14 @@ class Console:
         line = sanitize(self.names.substitute(line))
         if line == self._progress_line:
             return
-        if not self.can_redraw and not self._pass_progress_rate_limit(line):
-            return
-        self._clear_progress()
         if self.can_redraw:
+            self._clear_progress()
             self.err.write(truncate(line, self._terminal_width() - 1))
-        else:
+        elif self._pass_progress_rate_limit(line):
+            self._clear_progress()
             self.err.write(f"{line}\n")
+        else:
+            return
         self.err.flush()
         self._progress_line = line
 
@@ -316,10 +315,11 @@ class Console:
 
         Each phase, which is the text before the first number, prints at most one line per interval and no duplicates.
         """
-        phase = re.split(r" \d", line, maxsplit=1)[0]
+        phase, *_ = re.split(r" \d", line, maxsplit=1)
         now = time.monotonic()
         last_line, printed_at = self._last_printed_by_phase.get(phase, ("", now))
-        is_too_soon = last_line != "" and now - printed_at < PIPED_PROGRESS_SECONDS
+        has_printed_phase = last_line != ""
+        is_too_soon = has_printed_phase and now - printed_at < PIPED_PROGRESS_SECONDS
         if line == last_line or is_too_soon:
             return False
         self._last_printed_by_phase[phase] = line, now
@@ -343,7 +343,6 @@ class Console:
         self._progress_display.start()
 
     def end_progress(self) -> None:
-        """Erase the progress line and reset the progress state."""
         self._clear_progress()
         self._progress_line = ""
         self._last_printed_by_phase.clear()
@@ -358,29 +357,34 @@ class Console:
                 payload["causes"] = causes
             print(format_json({"error": payload}), file=self.err, flush=True)
             return
-        summary, *details = error.message.split("\n")
+        lines = self._format_error_message(error.message)
+        lines += [f"{self._colorize('caused by:', _RED)} {sanitize(cause)}" for cause in causes]
+        for hint in error.hints[:_MAX_SHOWN_HINTS]:
+            lines += self._format_hint(hint)
+        print("\n".join(lines), file=self.err, flush=True)
+
+    def _format_error_message(self, message: str) -> list[str]:
+        """Label the message's first line and indent the others by two spaces. On a terminal, wrap them all."""
+        summary, *details = message.split("\n")
         lines = [f"error: {sanitize(summary)}", *(f"  {sanitize(line.removeprefix('  '))}" for line in details)]
         if self.can_redraw:
             width = self._terminal_width()
             lines = [part for line in lines for part in wrap_prose(line, width)]
         # Color the label only after wrapping, which skips lines with escape codes.
         lines[0] = self._colorize("error:", _RED) + lines[0].removeprefix("error:")
-        lines += [f"{self._colorize('caused by:', _RED)} {sanitize(cause)}" for cause in causes]
-        lines += [line for hint in error.hints[:2] for line in self._format_hint(hint)]
-        print("\n".join(lines), file=self.err, flush=True)
+        return lines
 
     def hint(self, hint: str) -> None:
-        """Print a hint to stderr."""
         self._clear_progress()
         print("\n".join(self._format_hint(hint)), file=self.err, flush=True)
 
     def _format_hint(self, hint: str) -> list[str]:
         """Color a hint's label and wrap its explanation. A command stays on one line, so that it can be copied."""
         lines = [sanitize(line) for line in format_hint(hint)]
-        command, explanation = split_hint(hint)
+        _, explanation = split_hint(hint)
         if explanation and self.can_redraw:
-            command_lines = lines[:1] if command else []  # The command is the first line, and the explanation the last.
-            lines = command_lines + wrap_prose(lines[-1], self._terminal_width())
+            *command_lines, explanation_line = lines
+            lines = command_lines + wrap_prose(explanation_line, self._terminal_width())
         return [self._colorize("hint:", _CYAN) + lines[0].removeprefix("hint:"), *lines[1:]]
 
     def _colorize(self, word: str, color: int) -> str:

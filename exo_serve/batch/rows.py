@@ -67,7 +67,7 @@ def read_rows(
     head = list(islice(lines, _MAX_TITLE_LINES))  # A title may precede the header of a CSV file.
     if not head:
         return
-    lines = chain(head, lines)
+    lines = chain(head, lines)  # Put back what was read ahead.
     input_format = input_format or _FORMAT_BY_SUFFIX.get(Path(file).suffix.lower())
     if input_format is None:
         input_format = _guess_format(head[0], placeholders)
@@ -78,7 +78,7 @@ def read_rows(
         rows = _read_csv(file, head, lines, placeholders)
     elif input_format == "jsonl":
         rows = _read_jsonl(file, lines)
-    else:
+    else:  # Each plain line is a row with the one field `line`.
         rows = ((number, {"line": text}) for number, text in lines if text.strip())
         template = template or "{line}"
 
@@ -106,10 +106,11 @@ def _list_placeholders(template: str) -> set[str]:
 def _guess_format(first_line: Line, placeholders: set[str]) -> InputFormat:
     """Guess the format from the first line and the names of the template's placeholders."""
     _, text = first_line
+    # Match `{"` or `[{`, or an opening bracket that ends the line.
     starts_like_json = re.match(r'\s*(\{\s*("|$)|\[\s*(\{|$))', text)
     if starts_like_json:
         return "jsonl"
-    template_names_columns = placeholders not in ({"prompt"}, {"line"})
+    template_names_columns = placeholders not in ({"prompt"}, {"line"})  # These are the default templates' names.
     return "csv" if template_names_columns or _find_header([first_line], placeholders) else "lines"
 
 
@@ -121,7 +122,7 @@ def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -
     substituted_texts = list[str]()
 
     def substitute(match: re.Match[str]) -> str:
-        name = match[1] or match[2]
+        name = match[1] or match[2]  # From {{NAME}} or {NAME}.
         if name is None:  # An escaped brace.
             return "{"
         value = fields[name] if name in fields else values_by_normalized_name[_normalize_name(name)]
@@ -131,7 +132,7 @@ def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -
 
     try:
         prompt = _PLACEHOLDER.sub(substitute, template or "{prompt}")
-    except KeyError as error:
+    except KeyError as error:  # `substitute` found no field for a name.
         return row_error(file, line, f"no value for {{{error.args[0]}}}; the row has: {', '.join(fields)[:200]}")
     if not "".join(substituted_texts).strip():
         return row_error(file, line, "the fields of the prompt are empty")
@@ -190,18 +191,22 @@ def _read_csv(
     table_lines = ((number, text) for number, text in lines if number >= header_line)
     records = _split_records(file, table_lines, header_line, delimiter)
     _, header_cells = next(records)
-    header = [name.strip() for name in header_cells]
-    if repeated := [name for name in header if name and header.count(name) > 1]:
-        raise row_error(file, header_line, f"the column {repeated[0]!a} appears twice")
-    while not header[-1]:  # Trailing delimiters add unnamed columns.
-        header.pop()
-
+    header = _parse_header(file, header_line, header_cells)
     for number, cells in records:
         extra_cells = cells[len(header) :]
         if any(cell.strip() for cell in extra_cells):
             yield row_error(file, number, f"more cells than the header's {len(header)}; quote text with {delimiter!a}")
-        elif any(cell.strip() for cell in cells):
+        elif any(cell.strip() for cell in cells):  # Skip blank records. A short one lacks its last fields.
             yield number, {name: cell for name, cell in zip(header, cells, strict=False) if name}
+
+
+def _parse_header(file: str, line: int, cells: list[str]) -> list[str]:
+    header = [name.strip() for name in cells]
+    if repeated := [name for name in header if name and header.count(name) > 1]:
+        raise row_error(file, line, f"the column {repeated[0]!a} appears twice")
+    while not header[-1]:  # Trailing delimiters add unnamed columns.
+        header.pop()
+    return header
 
 
 def _split_records(

@@ -78,7 +78,7 @@ async def _run(context: ServerContext, program: str, configure: Callable[[str], 
     stopping = trio.Event()
     with trio.open_signal_receiver(*_FORWARDED_SIGNALS, *_KEYBOARD_SIGNALS) as signals:
         try:
-            listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
+            listeners = await trio.open_tcp_listeners(port=0, host=LOOPBACK)  # The system picks a free port.
             _, port = listeners[0].socket.getsockname()
             settings = configure(f"http://{LOOPBACK}:{port}")
             for path, content in settings.files.items():
@@ -93,8 +93,8 @@ async def _run(context: ServerContext, program: str, configure: Callable[[str], 
                 server.start_soon(serve, context, listeners, stopping)
                 await process.wait()
                 stopping.set()
-            forwarder.cancel_scope.cancel()
-    return await process.wait()
+            forwarder.cancel_scope.cancel()  # The server has stopped, but the forwarder would run forever.
+    return await process.wait()  # The agent has exited, so this only fetches its return code.
 
 
 async def _forward_signals(signals: AsyncIterator[int], process: trio.Process) -> None:

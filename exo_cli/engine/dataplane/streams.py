@@ -44,7 +44,7 @@ MAX_COALESCED_LENGTH = 4096
 
 def coalesce_frames(frames: Iterable[Frame]) -> Iterator[Frame]:
     """Yield the frames with adjacent text chunks merged, up to `MAX_COALESCED_LENGTH`."""
-    pending: Frame | None = None
+    pending: Frame | None = None  # The latest frame, held back because the next one may be merged into it.
     for frame in frames:
         merged = merge_chunks(pending, frame, frame.sequence) if isinstance(frame, TokenChunk) else None
         if merged is not None:
@@ -179,18 +179,22 @@ class Stream:
             logprobs=logprobs,
             generated=generated,
         )
-        merged = None
         is_reader_behind = len(self._frames) > COALESCE_THRESHOLD_FRAMES
-        if is_reader_behind:
-            last = self._frames[-1]
-            if last.sequence > self._delivered_sequence:  # A frame that a reader has received must not change.
-                merged = merge_chunks(last, chunk, last.sequence)
-        if merged is None:
+        is_merged = is_reader_behind and self._try_merge_into_last_frame(chunk)
+        if not is_merged:
             self._put(chunk)
-        else:
-            self._frames[-1] = merged
-            self.buffered_bytes += estimate_frame_bytes(chunk)
         self._notify_readers()
+
+    def _try_merge_into_last_frame(self, chunk: TokenChunk) -> bool:
+        last = self._frames[-1]
+        if last.sequence <= self._delivered_sequence:  # A frame that a reader has received must not change.
+            return False
+        merged = merge_chunks(last, chunk, last.sequence)
+        if merged is None:
+            return False
+        self._frames[-1] = merged
+        self.buffered_bytes += estimate_frame_bytes(chunk)
+        return True
 
     def put_prompt_usage(self, usage: Usage) -> None:
         self._put_if_open(PromptChunk(task_id=self.task_id, sequence=self._next_sequence, usage=usage))
@@ -294,7 +298,8 @@ def collect_frames(streams: Mapping[str, Stream], after: Mapping[str, int]) -> d
     remaining_bytes = MAX_BATCH_BYTES
     for task_id, stream in streams.items():
         frames = stream.read_nowait(after[task_id])
-        if frames and (not batch or stream.buffered_bytes <= remaining_bytes):
+        has_room = not batch or stream.buffered_bytes <= remaining_bytes
+        if frames and has_room:
             batch[task_id] = frames
             remaining_bytes -= stream.buffered_bytes
     return batch
@@ -360,7 +365,7 @@ class StreamRegistry:
         """Remove finished streams after their retention time, and the oldest delivered ones beyond the limit."""
         delivered = [stream for stream in self._streams.values() if stream.is_delivered]
         oldest_first = sorted(delivered, key=lambda stream: stream.finished_at or now)
-        for stream in oldest_first[:-MAX_DELIVERED_STREAMS]:
+        for stream in oldest_first[:-MAX_DELIVERED_STREAMS]:  # All but the newest ones.
             del self._streams[stream.task_id]
         for task_id, stream in list(self._streams.items()):
             if stream.finished_at is not None and now - stream.finished_at > RETENTION_SECONDS:

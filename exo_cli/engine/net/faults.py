@@ -83,7 +83,7 @@ def parse_chaos_spec(text: str) -> tuple[NetworkFaults, int]:
     Raises:
         UsageError: a setting is unknown, repeated or invalid.
     """
-    settings: dict[str, tuple[float, float]] = {}
+    settings: dict[str, tuple[float, float]] = {}  # Each is (low, high). The ends differ only for `delay`.
     for setting in text.split(","):
         name, _, value = setting.partition("=")
         if name not in _EXPECTED_VALUES:
@@ -115,17 +115,21 @@ def _parse_setting(name: str, value: str) -> tuple[float, float] | None:
     if name == "seed":
         return (float(value), float(value)) if re.fullmatch("[0-9]{1,15}", value) else None
     if name == "delay":
-        low_text, dash, high_text = value.partition("-")
-        low = _parse_seconds(low_text)
-        high = _parse_seconds(high_text) if dash else low
-        if low is None or high is None or low > high:
-            return None
-        return low, high
-    match = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?)%", value)
-    if match is None:
+        return _parse_delay_range(value)
+    percentage = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,6})?)%", value)
+    if percentage is None:
         return None
-    probability = float(match[1]) / 100
+    probability = float(percentage[1]) / 100
     return (probability, probability) if probability <= 1 else None
+
+
+def _parse_delay_range(text: str) -> tuple[float, float] | None:
+    low_text, dash, high_text = text.partition("-")
+    low = _parse_seconds(low_text)
+    high = _parse_seconds(high_text) if dash else low
+    if low is None or high is None or low > high:
+        return None
+    return low, high
 
 
 def _parse_seconds(text: str) -> float | None:

@@ -80,7 +80,8 @@ class MemoryNetwork:
             is_unreachable = (source, transport.address) in self._cut_links or transport.secret != secret
             if is_unreachable or not transport.is_subscribed(source, topic):
                 continue
-            if not self.sampler.should_inject(self.faults.drop):
+            is_dropped = self.sampler.should_inject(self.faults.drop)
+            if not is_dropped:
                 transport.deliver(source, TopicMessage(topic, payload, source), self.sampler.sample_delay(self.faults))
 
     async def simulate_transit(self, source: str, target: str) -> None:
@@ -159,7 +160,7 @@ class MemoryTransport:
                 yield
             finally:
                 self._cancel_scopes.discard(scope)
-        if scope.cancelled_caught:
+        if scope.cancelled_caught:  # Only `aclose` cancels the scope, so the check raises.
             self._check_open()
 
     def _check_open(self) -> None:
@@ -229,11 +230,12 @@ class MemoryTransport:
     async def receive(self) -> list[TopicMessage]:
         """Wait until a queued message is due, and return all that are."""
         with self._cancel_on_close():
+            # A trio checkpoint has two halves. First check for cancellation, even if a message is already due.
             await trio.lowlevel.checkpoint_if_cancelled()
             while self._inbox.next_due > trio.current_time():
                 with trio.move_on_at(self._inbox.next_due):
-                    await self._receive_waiters.park()
-            await trio.lowlevel.cancel_shielded_checkpoint()  # cancellation here could lose messages
+                    await self._receive_waiters.park()  # `deliver` wakes this, as its message may be due sooner.
+            await trio.lowlevel.cancel_shielded_checkpoint()  # Then let other tasks run, without being cancelled.
             return self._inbox.pop_ready(trio.current_time())
 
     def reconnect(self) -> None:

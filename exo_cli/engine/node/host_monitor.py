@@ -88,17 +88,19 @@ class HostMonitor:
     def check(self, seconds: float) -> None:
         """Update the memory, CPU and disk alarms from a sample taken `seconds` after the previous one."""
         runners = self._list_runners()
-        pids = (os.getpid(), *(handle.pid for _, handle in runners))
+        all_pids = (os.getpid(), *(handle.pid for _, handle in runners))
         reads_weights = any(_reads_weights(runner) for runner, _ in runners)
-        memory_pressure = self._find_thrashing(pids, seconds, reads_weights=reads_weights)
+        memory_pressure = self._find_thrashing(all_pids, seconds, reads_weights=reads_weights)
         memory_pressure = memory_pressure or self._find_macos_pressure(seconds, reads_weights=reads_weights)
         self._alarms[ConditionKind.MEMORY_PRESSURE].update(memory_pressure)
 
+        # Sample the threads of the runners that are not idle. During a load, sample the node too, for its I/O.
         busy_pids = [handle.pid for runner, handle in runners if runner.status_name != "RunnerReady"]
         loading = {handle.pid: runner for runner, handle in runners if _is_loading(runner)}
         sampled_pids = [*busy_pids, os.getpid()] if loading else busy_pids
         usage = self._sample_threads(sampled_pids)
-        throttling = self._find_throttling(pids, has_runners=bool(runners))
+
+        throttling = self._find_throttling(all_pids, has_runners=bool(runners))
         starvation = _find_starvation([usage[pid] for pid in busy_pids if pid in usage], seconds)
         self._alarms[ConditionKind.CPU_THROTTLED].update(throttling or starvation)
 
@@ -122,22 +124,9 @@ class HostMonitor:
             before = previous.get(scope)
             if before is None or current.reclaims == before.reclaims:
                 continue  # This scope is new, or has not run out of memory since the last sample.
-            # Weights that are read from disk on purpose count as refaults, but never as swapping.
-            if reads_weights:
-                paged_in_bytes = current.swapped_in_bytes - before.swapped_in_bytes
-            else:
-                paged_in_bytes = current.refaulted_bytes - before.refaulted_bytes
-            paging_rate = paged_in_bytes / seconds
-            has_many_faults = current.major_faults - before.major_faults >= MIN_MAJOR_FAULTS_PER_SECOND * seconds
-            stall_share = None
-            if current.stall_seconds is not None:
-                stall_share = (current.stall_seconds - (before.stall_seconds or 0)) / seconds
-            is_stalled_or_unknown = stall_share is None or stall_share >= MIN_STALL_SHARE
-            name = scope if scope == MACHINE else "its cgroup, at its memory limit,"
-            if has_many_faults and paging_rate >= MIN_PAGING_BYTES_PER_SECOND and is_stalled_or_unknown:
-                return f"{name} is thrashing, and pages in {format_bytes(round(paging_rate))}/s"
-            if stall_share is not None and stall_share >= SEVERE_STALL_SHARE and not reads_weights:
-                return f"{name} waits for memory {min(stall_share, 1):.0%} of the time"
+            if symptom := _describe_paging(before, current, seconds, reads_weights=reads_weights):
+                subject = scope if scope == MACHINE else "its cgroup, at its memory limit,"
+                return f"{subject} {symptom}"
         return ""
 
     def _find_macos_pressure(self, seconds: float, *, reads_weights: bool) -> str:
@@ -146,16 +135,17 @@ class HostMonitor:
         A model that fills the RAM is enough for the warning level, so that level counts only together with paging.
         """
         level = macos_memory.pressure_level()
-        before = self._paged_in_bytes
-        self._paged_in_bytes = None
+        previous_bytes = self._paged_in_bytes
+        self._paged_in_bytes = None  # A rate needs two samples in a row, so any sample that skips it starts over.
         if level == "critical":
             return "macOS reports critical memory pressure"
-        if level == "warning" and not reads_weights:
-            with suppress(OSError, RuntimeError):
-                self._paged_in_bytes = int(psutil.swap_memory().sin)
-                rate = 0 if before is None else (self._paged_in_bytes - before) / seconds
-                if rate >= MIN_MACOS_PAGING_BYTES_PER_SECOND:
-                    return f"macOS reports memory pressure, and pages in {format_bytes(round(rate))}/s"
+        if level != "warning" or reads_weights:  # macOS counts the first read of the weights as paging too.
+            return ""
+        with suppress(OSError, RuntimeError):
+            self._paged_in_bytes = int(psutil.swap_memory().sin)
+            rate = 0 if previous_bytes is None else (self._paged_in_bytes - previous_bytes) / seconds
+            if rate >= MIN_MACOS_PAGING_BYTES_PER_SECOND:
+                return f"macOS reports memory pressure, and pages in {format_bytes(round(rate))}/s"
         return ""
 
     def _find_throttling(self, pids: Iterable[int], *, has_runners: bool) -> str:
@@ -165,17 +155,38 @@ class HostMonitor:
         is_raised = bool(self._alarms[ConditionKind.CPU_THROTTLED].detail)
         initial_cpus = self._initial_cpus
         for scope, quota in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
-            before = previous.get(scope, quota)
+            before = previous.get(scope, quota)  # A new cgroup has no periods to compare yet.
             n_periods = quota.n_periods - before.n_periods
             n_throttled = quota.n_throttled - before.n_throttled
             is_mostly_throttled = 2 * n_throttled > n_periods
             # A raised alarm lasts as long as the quota, or it would clear whenever a request ends.
             is_starving = is_mostly_throttled or is_raised
+            # A quota below `MIN_CPUS` is too small for any runner, even one that is idle and not throttled now.
             if quota.cpus < MIN_CPUS and (is_starving or has_runners):
                 return f"a cgroup quota allows {quota.cpus:.0%} of one CPU"
             if quota.cpus < MIN_CPU_SHARE * initial_cpus and is_starving:
                 return f"a cgroup quota allows {quota.cpus:g} of the {initial_cpus} CPUs that the node started with"
         return ""
+
+
+def _describe_paging(before: PagingCounters, current: PagingCounters, seconds: float, *, reads_weights: bool) -> str:
+    """Describe the thrashing or the severe memory stalls between two samples, or return "" if there are none."""
+    if reads_weights:  # Weights that are read from disk on purpose count as refaults, but never as swapping.
+        paged_in_bytes = current.swapped_in_bytes - before.swapped_in_bytes
+    else:
+        paged_in_bytes = current.refaulted_bytes - before.refaulted_bytes
+    paging_rate = paged_in_bytes / seconds
+    fault_count = current.major_faults - before.major_faults
+    is_paging = fault_count >= MIN_MAJOR_FAULTS_PER_SECOND * seconds and paging_rate >= MIN_PAGING_BYTES_PER_SECOND
+    thrashing = f"is thrashing, and pages in {format_bytes(round(paging_rate))}/s" if is_paging else ""
+    if current.stall_seconds is None:  # The kernel does not report stalls, so the paging alone decides.
+        return thrashing
+    stall_share = (current.stall_seconds - (before.stall_seconds or 0)) / seconds
+    if is_paging and stall_share >= MIN_STALL_SHARE:
+        return thrashing
+    if stall_share >= SEVERE_STALL_SHARE and not reads_weights:
+        return f"waits for memory {min(stall_share, 1):.0%} of the time"
+    return ""
 
 
 def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:

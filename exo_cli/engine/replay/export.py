@@ -135,7 +135,6 @@ class ExportFold(LogFold):
     """Replay a native log and copy its lines to an export."""
 
     def __init__(self, writer: ExportWriter) -> None:
-        """Start from an empty state and export to `writer`."""
         super().__init__()
         self._writer = writer
         self._last_header = _DEFAULT_HEADER
@@ -143,20 +142,24 @@ class ExportFold(LogFold):
     def feed(self, line: SegmentLine, size: int = 0) -> None:
         """Apply a log line and export it if it is in range."""
         if isinstance(line, Record):
+            # A record is written before it is applied, because a snapshot header needs the state that precedes it.
             if not self.is_done and line.index <= self._stop_index:
                 self._writer.write_record(line, self.state, self._last_header)
             super().feed(line, size)
-            return
+        else:
+            self._feed_header_or_footer(line, size)
 
-        # A header or footer is applied before it is written, to learn whether its state hash matches.
-        was_done = self.is_done
+    def _feed_header_or_footer(self, line: SegmentHeader | SegmentFooter, size: int) -> None:
+        """Apply the line first, to learn whether its state hash matches. Then export it if it is in range."""
+        is_after_range = self.is_done
         had_diverged = self.diverged
         super().feed(line, size)
         diverges_here = self.diverged and not had_diverged
         if isinstance(line, SegmentHeader):
             self._last_header = line
+        # An export from `first` on gets its first header only together with that record.
         is_before_range = self._writer.first is not None and not self._writer.has_header
-        if was_done or is_before_range:
+        if is_before_range or is_after_range:
             return
         if isinstance(line, SegmentHeader):
             self._writer.write_header(line, self.state, diverged=diverges_here)
@@ -168,7 +171,6 @@ class UpstreamExportFold(UpstreamFold):
     """Replay an upstream log and export its events as native records."""
 
     def __init__(self, writer: ExportWriter) -> None:
-        """Start from an empty state and export to `writer`."""
         super().__init__()
         self._writer = writer
         self._header_template = _DEFAULT_HEADER.model_copy(update={"timed": False})

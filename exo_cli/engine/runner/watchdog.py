@@ -113,7 +113,7 @@ class Watchdog:
             # Other ranks report no steps. If one of them stalls, rank 0 stalls too.
             self._is_follower = shard is not None and shard.rank > 0
             self._is_rpc_server = self._is_follower and command.instance.uses_rpc
-        if type(command) in _SETUP_PHASES:
+        if type(command) in _SETUP_PHASES:  # This includes Assign.
             self._pending_setup = type(command)
         elif isinstance(command, Ping):
             self._pong = None
@@ -136,15 +136,18 @@ class Watchdog:
                 return
         self._silent_seconds = 0.0
         self._n_reports += 1
-        if isinstance(report, Step):
+        if isinstance(report, Step):  # A task's first token ends its prefill.
             self._decoding.update(text.task_id for text in report.texts if text.tokens)
         elif isinstance(report, StatusReport):
-            self._is_ready = isinstance(report.status, RunnerReady)
-            self._awaiting_accept = False
-            if self._pending_setup:
-                completing_status, _, _ = _SETUP_PHASES[self._pending_setup]
-                if isinstance(report.status, completing_status):
-                    self._pending_setup = None
+            self._record_status(report.status)
+
+    def _record_status(self, status: RunnerStatus) -> None:
+        self._is_ready = isinstance(status, RunnerReady)
+        self._awaiting_accept = False
+        if self._pending_setup:
+            completing_status, _, _ = _SETUP_PHASES[self._pending_setup]
+            if isinstance(status, completing_status):
+                self._pending_setup = None
 
     def tick(self, seconds: float) -> str | None:
         """Advance the stall timer by `seconds`. Return an error message if the phase has timed out, or else None."""
@@ -166,7 +169,7 @@ class Watchdog:
             return phase, math.inf if awaits_rank0 else get_timeout(self._timeouts)
         if self._tasks and self._awaiting_accept:
             return "accepting a request", self._timeouts.accepting
-        if self._is_follower or not self._tasks:
+        if self._is_follower or not self._tasks:  # A follower reports no steps that could be timed.
             return None, 0.0
         are_all_decoding = self._tasks.keys() <= self._decoding
         if are_all_decoding:

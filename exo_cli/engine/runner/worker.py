@@ -125,7 +125,9 @@ class Inbox:
         if not isinstance(entry, _RequestPlaceholder):
             return entry
         with self._lock:
-            return self._skipped.popleft() if self._skipped else self._waiting.seat_next()
+            if self._skipped:  # A withdrawn request has left its placeholder behind.
+                return self._skipped.popleft()
+            return self._waiting.seat_next()
 
     def has_request(self, n_free_seats: int, n_spare_seats: int) -> bool:
         """Return whether the next entry can be handled during a batch. This never blocks.
@@ -136,10 +138,10 @@ class Inbox:
         if self._peeked is None:
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
-        if not isinstance(self._peeked, _RequestPlaceholder):
-            return isinstance(self._peeked, SkippedTask | LimitCache)
-        with self._lock:
-            return bool(self._skipped) or self._waiting.can_seat(n_free_seats, n_spare_seats)
+        if isinstance(self._peeked, _RequestPlaceholder):
+            with self._lock:
+                return bool(self._skipped) or self._waiting.can_seat(n_free_seats, n_spare_seats)
+        return isinstance(self._peeked, SkippedTask | LimitCache)
 
     def is_idle(self) -> bool:
         return not self._open_tasks
@@ -149,7 +151,6 @@ class Inbox:
         return self._stopping.is_set() or self.is_disconnecting
 
     def is_cancelled(self, task_id: str) -> bool:
-        """Return whether a task was cancelled or the runner is stopping."""
         return self.is_stopping() or self._open_tasks.get(task_id, False)
 
     def fail(self, error: Exception) -> None:
@@ -203,7 +204,7 @@ class Inbox:
                 self._entries.put(command)
 
     def _cancel(self, task_id: str) -> None:
-        """Cancel a queued task immediately, or flag a running task to stop at its next step."""
+        """Withdraw a waiting task at once if this rank may, or else flag the task to stop at its next step."""
         with self._lock:
             can_withdraw = self.may_reject and task_id in self._waiting
             if can_withdraw:
@@ -228,7 +229,7 @@ class Inbox:
         if rejected_id:
             error = f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting), and this client has its share"
             self._send_done(Done(task_id=rejected_id, reason="error", code="busy", error=error))
-        self._entries.put(_RequestPlaceholder())
+        self._entries.put(_RequestPlaceholder())  # A rejected task keeps its slot too, so that all ranks skip it.
 
     def _withdraw_waiting_task(self, task_id: str) -> None:
         """Remove a waiting task, whose slot is then skipped. The caller holds the lock."""
@@ -244,13 +245,12 @@ class Inbox:
         """Reject a malformed request. Any other malformed command is a bug in the node and fails the runner."""
         first_error = error.errors(include_url=False, include_input=False)[0]
         message = f"{'.'.join(map(str, first_error['loc']))}: {first_error['msg']}"
-        try:
+        with suppress(ValueError, KeyError, TypeError, RecursionError):  # The line has no readable type or task ID.
             fields = cast("dict[str, object]", json.loads(line))
             if fields["type"] == "Generate":
-                self._reject_request(_TASK_ID.validate_python(fields["task_id"]), "bad_request", message)
+                task_id = _TASK_ID.validate_python(fields["task_id"])
+                self._reject_request(task_id, "bad_request", message)
                 return
-        except (ValueError, KeyError, TypeError, RecursionError):
-            pass
         self._entries.put(MalformedCommand(message))
 
 
@@ -332,23 +332,26 @@ class Worker:
         Raises:
             GroupLostError: a rank was lost; the task's Done has been sent.
         """
-        self._running_digests[command.task_id] = ""  # This marks the task as running.
-        self._next_report_at = 0.0
+        self._running_digests[command.task_id] = ""  # Mark it as running first, so that any error can finish it.
+        self._next_report_at = 0.0  # Report the next step without delay.
         try:
-            if command.params is None:  # Only rank 0 receives them.
+            if command.params is None:  # Only rank 0 receives them. The other ranks follow its commands.
                 self._follow_rank0()
                 self._finish_task(command.task_id, GenerationResult("stop"))
                 return
-            self._running_digests[command.task_id] = _prompt_digest(command.params)
-            if self._rank != 0:
-                raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
-            with convert_panics():
-                self._engine.add_request(command.task_id, command.params, lambda: self._is_cancelled(command.task_id))
+            self._submit_to_engine(command.task_id, command.params)
         except Exception as error:
             self._finish_task(command.task_id, error)
             if isinstance(error, GroupLostError):
                 raise
         self._check_health()
+
+    def _submit_to_engine(self, task_id: str, params: GenerationParams) -> None:
+        self._running_digests[task_id] = _prompt_digest(params)
+        if self._rank != 0:
+            raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
+        with convert_panics():
+            self._engine.add_request(task_id, params, lambda: self._is_cancelled(task_id))
 
     def step(self) -> None:
         """Run one engine step, or decode steps until a report is due, and send the outputs of all tasks as one frame.
@@ -358,37 +361,40 @@ class Worker:
         """
         try:
             with convert_panics():
-                outputs: list[tuple[str, EngineOutput]] = []
-                try:
-                    may_continue = self._step_engine(outputs)
-                    while may_continue and time.monotonic() < self._next_report_at:
-                        may_continue = self._step_engine(outputs)
-                finally:
-                    self._send_outputs(outputs)
+                self._step_and_report()
         except Exception as error:
             # The error is not specific to one task, so fail them all.
             for task_id in list(self._running_digests):
                 self._finish_task(task_id, error)
             if isinstance(error, GroupLostError):
-                self._judge.release()
+                self._judge.release()  # Send the failures that it holds back for a health check.
                 raise
         self._check_health()
+
+    def _step_and_report(self) -> None:
+        outputs: list[tuple[str, EngineOutput]] = []
+        try:
+            may_continue = self._step_engine(outputs)
+            while may_continue and time.monotonic() < self._next_report_at:
+                may_continue = self._step_engine(outputs)
+        finally:  # Even if a step fails, send the outputs of the earlier ones.
+            self._send_outputs(outputs)
 
     def _check_health(self) -> None:
         if not self._running_digests:
             self._judge.check_if_due(self._inbox.is_stopping)
 
     def _step_engine(self, outputs: list[tuple[str, EngineOutput]]) -> bool:
-        """Run one engine step and append its outputs. Return whether another step may run before they are sent.
-
-        That requires outputs that are only tokens, and a next step that will be quick: either every running task has
-        just decoded, so none is prefilling, or a step only collects what a server has computed meanwhile.
-        """
+        """Run one engine step and append its outputs. Return whether another step may run before they are sent."""
         step_outputs = list(self._engine.step())
         outputs.extend(step_outputs)
-        if not all(isinstance(output, TextDelta) and output.tokens for _, output in step_outputs):
+        are_only_tokens = all(isinstance(output, TextDelta) and output.tokens for _, output in step_outputs)
+        if not are_only_tokens:  # Any other output is sent at once.
             return False
-        return self._has_server or {task_id for task_id, _ in step_outputs} == set(self._running_digests)
+        if self._has_server:  # The next step is quick: it only collects what the server has computed meanwhile.
+            return True
+        # The next step is quick if every running task has just decoded, so that none is prefilling.
+        return {task_id for task_id, _ in step_outputs} == set(self._running_digests)
 
     def _is_cancelled(self, task_id: str) -> bool:
         # After a failed step the engine may still hold tasks that have already been reported as failed.
@@ -401,20 +407,7 @@ class Worker:
 
     def _send_outputs(self, outputs: list[tuple[str, EngineOutput]]) -> None:
         """Send the text, progress and images in `outputs` as one Step, then a Done for each task that has ended."""
-        texts: list[StepText] = []
-        images: list[StepImage] = []
-        results: list[tuple[str, GenerationResult | Exception]] = []
-        for task_id, output in outputs:
-            if isinstance(output, TextDelta | ToolCall):
-                texts.append(_to_step_text(task_id, output))
-                if isinstance(output, TextDelta) and output.prefill and self._reports_prefill:
-                    texts.append(StepText(task_id=task_id, progress=output.prefill))
-            elif isinstance(output, ImageProgress):
-                texts.append(StepText(task_id=task_id, progress=output))
-            elif isinstance(output, Image):
-                images.append(StepImage(task_id=task_id, image=output))
-            else:
-                results.append((task_id, output))
+        texts, images, results = self._split_outputs(outputs)
         if self._inbox.is_stopping():
             # Drop the text: a stopping engine flushes partial stop strings and tool calls, but the task may resume.
             texts = []
@@ -430,6 +423,25 @@ class Worker:
                 self._judge.release()
         self._send_results(results)
 
+    def _split_outputs(
+        self, outputs: list[tuple[str, EngineOutput]]
+    ) -> tuple[list[StepText], list[StepImage], list[tuple[str, GenerationResult | Exception]]]:
+        texts: list[StepText] = []
+        images: list[StepImage] = []
+        results: list[tuple[str, GenerationResult | Exception]] = []
+        for task_id, output in outputs:
+            if isinstance(output, TextDelta | ToolCall):
+                texts.append(_to_step_text(task_id, output))
+                if isinstance(output, TextDelta) and output.prefill and self._reports_prefill:
+                    texts.append(StepText(task_id=task_id, progress=output.prefill))
+            elif isinstance(output, ImageProgress):
+                texts.append(StepText(task_id=task_id, progress=output))
+            elif isinstance(output, Image):
+                images.append(StepImage(task_id=task_id, image=output))
+            else:
+                results.append((task_id, output))
+        return texts, images, results
+
     def _send_results(self, results: list[tuple[str, GenerationResult | Exception]]) -> None:
         for task_id, result in results:
             # A step that fails after a task has finished reports that task twice.
@@ -438,36 +450,40 @@ class Worker:
             else:
                 self._judge.note_late_output(result)
 
-    def _finish_task(self, task_id: str, result: GenerationResult | Exception) -> None:
+    def _finish_task(self, task_id: str, outcome: GenerationResult | Exception) -> None:
         """Close a task, add its tokens to the cache counters, and pass its Done to the health judge to send."""
-        error = result if isinstance(result, Exception) else None
-        if isinstance(result, Exception):
-            oneshot.print_redacted_traceback(result)
-            code = result.code if isinstance(result, EngineError) else DEFAULT_ERROR_CODE
-            result = GenerationResult("error", error=format_exception(result), code=code)
+        error: Exception | None = None
+        if isinstance(outcome, Exception):
+            error = outcome
+            oneshot.print_redacted_traceback(error)
+            code = error.code if isinstance(error, EngineError) else DEFAULT_ERROR_CODE
+            result = GenerationResult("error", error=format_exception(error), code=code)
+        else:
+            result = outcome
         has_run_prefill = result.usage.tokens or result.usage.first_token_seconds is not None
         if has_run_prefill:  # A request that only counts tokens must not appear as a cache miss.
             self.prompt_tokens += result.usage.prompt_tokens
             self.cached_tokens += result.usage.cached_tokens
         digest = self._running_digests.pop(task_id)
         self._inbox.finish(task_id)
-        self._judge.report(
-            Done(
-                task_id=task_id,
-                reason=result.reason,
-                # A message may quote a lone surrogate, which cannot be encoded.
-                error=result.error and result.error.encode(errors="replace").decode(),
-                code=result.code or (DEFAULT_ERROR_CODE if result.reason == "error" else None),
-                usage=result.usage,
-                seed=result.seed,
-                digest=digest or None,
-                stopped_by=result.stopped_by,
-                queue_seconds=result.queue_seconds,
-                embeddings=result.embeddings,
-                prompt_checksums=result.prompt_checksums,
-            ),
-            error,
-        )
+        self._judge.report(_to_done(task_id, result, digest), error)
+
+
+def _to_done(task_id: str, result: GenerationResult, digest: str) -> Done:
+    return Done(
+        task_id=task_id,
+        reason=result.reason,
+        # A message may quote a lone surrogate, which cannot be encoded.
+        error=result.error and result.error.encode(errors="replace").decode(),
+        code=result.code or (DEFAULT_ERROR_CODE if result.reason == "error" else None),
+        usage=result.usage,
+        seed=result.seed,
+        digest=digest or None,
+        stopped_by=result.stopped_by,
+        queue_seconds=result.queue_seconds,
+        embeddings=result.embeddings,
+        prompt_checksums=result.prompt_checksums,
+    )
 
 
 def _to_step_text(task_id: str, output: TextDelta | ToolCall) -> StepText:

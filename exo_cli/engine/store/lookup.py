@@ -145,7 +145,9 @@ class ModelLookup:
                 if not missing_files(folder, selection) and _folder_matches_card(folder, card):
                     return load_path(folder)
             return None
-        # What remains is a local model that has not been pinned.
+        return self._find_unpinned_local_model(card)
+
+    def _find_unpinned_local_model(self, card: ModelCard) -> Path | None:
         path = Path(card.path) if card.path and card.path.startswith("/") else None
         if card.source == "gguf":
             # The card may come from a node that has the same file at a different path.
@@ -154,28 +156,21 @@ class ModelLookup:
         return path if path and not missing_files(path) else None
 
     def model_path(self, card: ModelCard, layers: range | None = None) -> Path:
-        """Return the directory or GGUF file that a runner loads.
-
-        Raises:
-            NotFoundError: required files are missing.
-        """
+        """Return the directory or GGUF file that a runner loads. Raises NotFoundError if required files are missing."""
         if path := self.find(card, layers):
             return path
-
         details: dict[str, object] = {**PERMANENT}
         if is_hub_model(card):
-            location = self.format_search_paths()
             hint = Hint(f"exo place {quote(card.model_id)}", "downloads it")
+            raise NotFoundError(f"{card.model_id} is not in {self.format_search_paths()}", hint, details=details)
+        if card.source == "gguf":
+            hint = Hint(f"exo models import FILE {quote(card.model_id)}", "on each machine that runs a shard")
         else:
-            location = str(card.path)
-            if card.source == "gguf":
-                hint = Hint(f"exo models import FILE {quote(card.model_id)}", "on each machine that runs a shard")
-            else:
-                hint = Hint.advice("copy it to the same path on each machine that runs a shard")
-            if card.path:
-                fault = check_readable(Path(card.path))
-                details |= {"cause": fault.cause if fault else FailureCause.FILE_MISSING, "path": card.path}
-        raise NotFoundError(f"{card.model_id} is not in {location}", hint, details=details)
+            hint = Hint.advice("copy it to the same path on each machine that runs a shard")
+        if card.path:  # Tell an unreadable path from missing files.
+            fault = check_readable(Path(card.path))
+            details |= {"cause": fault.cause if fault else FailureCause.FILE_MISSING, "path": card.path}
+        raise NotFoundError(f"{card.model_id} is not in {card.path}", hint, details=details)
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of an incomplete download or replica, or None for any other model."""
@@ -191,11 +186,11 @@ class ModelLookup:
         Without a manifest of the card's revision, both are the model's size if it is complete, and 0 otherwise.
         """
         complete_path = self.find(card, layers)
-        folder = complete_path
-        if folder is None and card.revision:
-            folder = self.download_folder(card)
-        manifest = read_manifest(folder) if folder else None
-        if folder and manifest and manifest.commit == card.revision:
+        if complete_path is None and not card.revision:  # Without a revision, there is no download to measure.
+            return 0, 0
+        folder = complete_path or self.download_folder(card)
+        manifest = read_manifest(folder)
+        if manifest and manifest.commit == card.revision:
             required = manifest.select(file_selection(card, layers))
             return count_downloaded_bytes(folder, required), required.total_bytes
         return (card.storage_bytes, card.storage_bytes) if complete_path else (0, 0)
@@ -215,11 +210,13 @@ class ModelLookup:
         """
         if card.digest:
             folder, manifest = self.pinned.replica(card)
-        else:
-            path = self.find(card, layers)
-            if path and path.is_dir():
-                return path, integrity.describe_folder(path, card.model_id, card.commit or "")
-            folder = path.parent if path else self.download_folder(card)  # Here `path` can only be a GGUF file.
+        elif (path := self.find(card, layers)) is None:  # The download is incomplete.
+            folder = self.download_folder(card)
+            manifest = read_manifest(folder)
+        elif path.is_dir():  # For a complete directory, a missing manifest is built from the files.
+            return path, integrity.describe_folder(path, card.model_id, card.commit or "")
+        else:  # The path is a GGUF file.
+            folder = path.parent
             manifest = read_manifest(folder)
         return (folder, manifest) if manifest and manifest.commit == card.revision else None
 

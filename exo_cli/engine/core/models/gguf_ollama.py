@@ -36,13 +36,14 @@ def may_be_ollama_file(head: bytes) -> bool:
 
 def detect_ollama_file(headers: Sequence[Header]) -> OllamaFile | None:
     """Return the first thing that marks a model as one that only Ollama can run, or None if nothing does."""
-    metadata = headers[0].metadata
+    metadata = headers[0].metadata  # Of a model in several files, the first has the metadata.
     architecture = str(metadata.get("general.architecture"))
     family, ollama_format = _VARIANTS.get(architecture, (None, None))
+    # Strip the layer's prefix, `blk.N.`, because the records name tensors without it.
     tensor_names = {re.sub(r"^blk\.\d+\.", "", tensor.name) for header in headers for tensor in header.tensors}
     if any(name.startswith(_ENCODER_PREFIXES) for name in tensor_names):
         return OllamaFile("an embedded vision or audio encoder", family)
-    if ollama_format is None:
+    if ollama_format is None:  # No family records an Ollama variant of this architecture.
         return None
     if ollama_format.is_private:  # Only Ollama uses this architecture name.
         return OllamaFile(f"architecture {architecture!a}", family)

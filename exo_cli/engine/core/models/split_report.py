@@ -28,14 +28,17 @@ class SplitReport(FrozenModel):
     def apply(self, card: ModelCard) -> ModelCard:
         """Return the card with where a pipeline may cut the model, or why it cannot, and with the measured sizes."""
         update: dict[str, object] = {"splittable": self.refusal is None, "split_refusal": self.refusal}
-        if self.refusal is None and len(self.cuts) < card.n_layers - 1:  # Unset, `cuts` allows every layer.
+        has_forbidden_cuts = len(self.cuts) < card.n_layers - 1
+        if self.refusal is None and has_forbidden_cuts:  # Left unset, `cuts` allows a cut between any two layers.
             update["cuts"] = self.cuts
-        if card.layout is not None and len(self.layers) == card.n_layers:
-            layer_bytes = sum(layer.weight_bytes for layer in self.layers)
-            if layer_bytes + self.outer_bytes > card.weight_bytes:
-                update["loaded_bytes"] = layer_bytes + self.outer_bytes
+        is_fully_measured = len(self.layers) == card.n_layers
+        if card.layout is not None and is_fully_measured:
+            loaded_bytes = sum(layer.weight_bytes for layer in self.layers) + self.outer_bytes
+            if loaded_bytes > card.weight_bytes:  # Never lower the card's estimate.
+                update["loaded_bytes"] = loaded_bytes
             pairs = zip(card.layout.layers, self.layers, strict=True)
-            update["layout"] = ModelLayout.from_layers([_correct_layer(card, *pair) for pair in pairs])
+            corrected_layers = [_correct_layer(card, estimate, measured) for estimate, measured in pairs]
+            update["layout"] = ModelLayout.from_layers(corrected_layers)
         return card.model_copy(update=update)
 
 
@@ -43,19 +46,19 @@ def _correct_layer(card: ModelCard, estimate: LayerSpec, measured: MeasuredLayer
     """Scale a layer's estimated sizes to its measured weights. For an unlisted architecture, use its measured cache."""
     update: dict[str, object] = {
         name: size * measured.weight_bytes // max(1, estimate.weight_bytes)
-        for name, size in estimate
+        for name, size in estimate  # A pydantic model yields its fields.
         if name.endswith("_bytes")
     }
     update["weight_bytes"] = measured.weight_bytes
     if card.family not in ARCHITECTURES:  # A listed architecture's estimate has more detail.
         attention = AttentionSpec(
             n_heads=card.n_heads,
-            n_kv_heads=1,
+            n_kv_heads=1,  # The measured size covers all heads together.
             kv_size=measured.kv_size,
             window=measured.window,
             expanded_size=measured.expanded_size,
         )
-        # A layer without any cache may attend to that of another.
+        # Only a recurrent state rules out attention: a layer without any cache may attend to that of another.
         is_recurrent = not measured.kv_size and measured.conv_size + measured.state_size > 0
         update["attention"] = None if is_recurrent else attention
         update |= {"conv_size": measured.conv_size, "state_size": measured.state_size}

@@ -97,7 +97,7 @@ class Ledger:
     """The budgets and reservations in one state."""
 
     def __init__(self, state: State, model_id: str | None = None) -> None:
-        """With `model_id`, the limits that were learned for that model apply besides those for all."""
+        """Sum each node's reservations by pool. Learned limits apply if they are for `model_id` or for all models."""
         self._state = state
         self._limits = [limit for limit in state.memory_limits if limit.model_id in (None, model_id)]
         self._facts = {node_id: node.facts for node_id, node in state.all_nodes().items()}
@@ -107,8 +107,9 @@ class Ledger:
         self._reserved = {node_id: Counter[str]() for node_id in self._facts}
         for instance, shard in _reserved_shards(state):
             if shard.node_id in self._facts:
-                self._reserved[shard.node_id].update(self.list_charges(self.read_claim(instance, shard)))
-        self._accounts = dict[str, dict[str, _Account]]()
+                claim = self.read_claim(instance, shard)
+                self._reserved[shard.node_id].update(self.list_charges(claim))
+        self._accounts = dict[str, dict[str, _Account]]()  # This and `_budgets` are caches, by node ID.
         self._budgets = dict[str, Budget]()
 
     def host_id(self, node_id: str) -> str:
@@ -125,19 +126,19 @@ class Ledger:
     def read_claim(self, instance: Instance, shard: Shard) -> Claim:
         """Return the memory that a placed shard takes: its reservation, plus any excess GPU use that was reported."""
         total_bytes = shard_bytes(instance, shard)
-        devices = shard.devices
-        device = default_device(instance.engine, self._facts[shard.node_id])
-        if device and not devices and shard.offload is None:  # A shard from before format 5 names no device.
-            whole_on_gpu = DeviceReservation(device_id=device.device_id, memory_bytes=total_bytes, n_layers=0)
+        default_gpu = default_device(instance.engine, self._facts[shard.node_id])
+        names_no_device = not shard.devices and shard.offload is None
+        if default_gpu and names_no_device:  # A shard from before format 5 is wholly on the engine's default GPU.
+            whole_on_gpu = DeviceReservation(device_id=default_gpu.device_id, memory_bytes=total_bytes, n_layers=0)
             return Claim(shard.node_id, total_bytes, (whole_on_gpu,))
         excess_by_device = count_excess_bytes(self._state, shard)
-        if any(excess_by_device):
-            total_bytes += sum(excess_by_device)
-            devices = tuple(
-                copy_with(reservation, {"memory_bytes": reservation.memory_bytes + excess})
-                for reservation, excess in zip(devices, excess_by_device, strict=True)
-            )
-        return Claim(shard.node_id, total_bytes, devices)
+        if not any(excess_by_device):
+            return Claim(shard.node_id, total_bytes, shard.devices)
+        enlarged_reservations = tuple(
+            copy_with(reservation, {"memory_bytes": reservation.memory_bytes + excess})
+            for reservation, excess in zip(shard.devices, excess_by_device, strict=True)
+        )
+        return Claim(shard.node_id, total_bytes + sum(excess_by_device), enlarged_reservations)
 
     def list_charges(self, claim: Claim) -> dict[str, int]:
         """Return the bytes that a shard takes from each pool. What is on a discrete GPU is not charged to the RAM."""
@@ -176,10 +177,12 @@ class Ledger:
         """Return a node's budget for one shard of an engine, over the pools that `list_pools` names."""
         accounts = self._get_accounts(node_id)
         pools = self.list_pools(node_id, engine, card)
-        if card is None or not is_offloaded(engine, card):  # The whole shard counts in each pool.
+        is_spread_over_pools = card is not None and is_offloaded(engine, card)
+        if not is_spread_over_pools:  # The whole shard counts in each pool, so the tightest one decides.
             return min((accounts[pool].memory for pool in pools), key=lambda memory: memory.usable_bytes)
         # llama.cpp spreads a shard over its pools, so they add up. A GPU that shares the RAM adds nothing to it.
-        parts = [accounts[pool].memory for pool in pools if pool == RAM or not self._shares_ram(node_id, pool)]
+        distinct_pools = [pool for pool in pools if pool == RAM or not self._shares_ram(node_id, pool)]
+        parts = [accounts[pool].memory for pool in distinct_pools]
         total = NodeMemory(
             free_bytes=sum(part.free_bytes for part in parts),
             margin_bytes=sum(part.margin_bytes for part in parts),
@@ -220,12 +223,17 @@ class Ledger:
         facts = self._facts[node_id]
         if facts.host is None:  # An older node reports only its own figures.
             return facts.memory_available_bytes if facts.model_memory_bytes is None else facts.model_memory_bytes
-        neighbors = [self._facts[other] for other in self.neighbors(node_id)]
-        reports = [(neighbor.memory_bytes, neighbor.host) for neighbor in neighbors if neighbor.host]
+        free_reports = list[int]()
+        runner_bytes = 0
+        for neighbor_id in self.neighbors(node_id):
+            neighbor = self._facts[neighbor_id]
+            if neighbor.host:
+                runner_bytes += neighbor.host.runner_bytes
+                # A neighbor with less total memory was put under a cgroup limit, and reports only that cgroup.
+                if neighbor.memory_bytes >= facts.memory_bytes:
+                    free_reports.append(neighbor.host.free_bytes)
         # Nodes report at different times. The lowest free figure is the one that has seen every load.
-        # Skip a neighbor with less total memory: it was put under a cgroup limit, and reports only that cgroup.
-        free_bytes = min(host.free_bytes for memory_bytes, host in reports if memory_bytes >= facts.memory_bytes)
-        runner_bytes = sum(host.runner_bytes for _, host in reports)
+        free_bytes = min(free_reports)
         return min(free_bytes + runner_bytes, facts.memory_bytes)
 
     def _measure_device(self, node_id: str, device: Device) -> int:
@@ -247,10 +255,12 @@ class Ledger:
     def _build_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
         """Build a node's view of a pool: its size under any learned limit, less what other nodes have reserved."""
         if self._limits and (limit := self.find_limit(node_id, pool)):
+            # The limit caps the reservations, so the headroom comes on top of it.
             size_bytes = min(size_bytes, limit.limit_bytes + margin_bytes)
         own_reserved = self._reserved[node_id][pool]
         host_reserved = self.count_reserved(node_id, pool)
-        free_bytes = max(0, size_bytes - (host_reserved - own_reserved))
+        others_reserved = host_reserved - own_reserved
+        free_bytes = max(0, size_bytes - others_reserved)
         memory = NodeMemory(free_bytes, margin_bytes, reserved_bytes=own_reserved)
         unreserved_bytes = max(0, size_bytes - margin_bytes - host_reserved)
         return _Account(self._apply_node_limit(node_id, memory), unreserved_bytes)
@@ -273,28 +283,32 @@ class Ledger:
 
     def budget(self, node_id: str, earlier: Iterable[Claim] = ()) -> Budget:
         """Return the bytes that a new shard may take from each pool of a node, after the plan's `earlier` shards."""
-        accounts = self._get_accounts(node_id)
+        full_budget = self._get_full_budget(node_id)
         neighbors = self.neighbors(node_id)
-        if node_id not in self._budgets:  # Cache the budget without earlier shards.
-            usable = {pool: account.memory.usable_bytes for pool, account in accounts.items()}
-            if (allowance := self._remaining_node_limit(node_id)) is not None:
-                usable[NODE_LIMIT] = max(0, allowance)
-            self._budgets[node_id] = usable
-
-        # Deduct the earlier shards that are on the same host.
         host_claims = [claim for claim in earlier if claim.node_id in neighbors]
         if not host_claims:
-            return self._budgets[node_id]
-        budget = dict(self._budgets[node_id])
+            return full_budget
+        budget = dict(full_budget)
         charged_on_host = Counter[str]()
         for claim in host_claims:
             charges = self.list_charges(claim)
             charged_on_host.update(charges)
-            if claim.node_id == node_id:  # It also counts against the node's own limits.
+            if claim.node_id == node_id:  # Only the node's own shards count against its own limits.
                 budget = {pool: max(0, size - charges.get(pool, 0)) for pool, size in budget.items()}
-        for pool, account in accounts.items():
-            budget[pool] = max(0, min(budget[pool], account.unreserved_bytes - charged_on_host[pool]))
+        # The shards of all the host's nodes count against the pools that those nodes share.
+        for pool, account in self._get_accounts(node_id).items():
+            left_on_host = account.unreserved_bytes - charged_on_host[pool]
+            budget[pool] = max(0, min(budget[pool], left_on_host))
         return budget
+
+    def _get_full_budget(self, node_id: str) -> Budget:
+        """Return a node's budget before any shard of the plan. The result is cached."""
+        if node_id not in self._budgets:
+            usable = {pool: account.memory.usable_bytes for pool, account in self._get_accounts(node_id).items()}
+            if (allowance := self._remaining_node_limit(node_id)) is not None:
+                usable[NODE_LIMIT] = max(0, allowance)
+            self._budgets[node_id] = usable
+        return self._budgets[node_id]
 
     def share(self, pools_by_node: Mapping[str, Collection[str]]) -> dict[str, Budget]:
         """Return a budget for each node, given the pools that its rank uses, such that all ranks fit together.
@@ -304,13 +318,13 @@ class Ledger:
         budgets = {node_id: self.budget(node_id) for node_id in pools_by_node}
         nodes_by_host_pool = defaultdict[tuple[str, str], list[str]](list)
         for node_id, pools in pools_by_node.items():
-            if len(self.neighbors(node_id)) > 1:
+            if len(self.neighbors(node_id)) > 1:  # A node that is alone on its host keeps its whole budget.
                 for pool in pools:
                     nodes_by_host_pool[self.host_id(node_id), pool].append(node_id)
         for (_, pool), node_ids in nodes_by_host_pool.items():
             total_bytes = min(self._get_accounts(node_id)[pool].unreserved_bytes for node_id in node_ids)
             limits = [budgets[node_id][pool] for node_id in node_ids]
-            sizes = water_fill(total_bytes, [1.0] * len(limits), limits)
+            sizes = water_fill(total_bytes, weights=[1.0] * len(limits), limits=limits)
             for node_id, size in zip(node_ids, sizes, strict=True):
                 budgets[node_id] = {**budgets[node_id], pool: int(size)}
         return budgets
@@ -414,4 +428,5 @@ def has_failed_permanently(state: State, instance: Instance) -> bool:
     if failures is not None and failures.terminal:
         return True
     failed = (download for download in state.downloads_of(instance) if download.kind == DownloadKind.FAILED)
+    # A passing cause, such as a full disk, may end at any time, so the instance keeps its reservation.
     return any(download.permanent and download.cause not in PASSING_CAUSES for download in failed)

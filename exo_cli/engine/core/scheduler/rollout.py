@@ -59,11 +59,11 @@ def plan_rollout(
     eviction_order = _sort_for_eviction(state, requests, obsolete)
     # A step that avoids an eviction may take the node that a later one needs. Then more must be deleted at the start.
     for n_upfront in range(len(eviction_order)):
-        upfront = eviction_order[:n_upfront]
-        steps = _simulate(without_instances(state, upfront), requests, eviction_order[n_upfront:], baseline)
+        upfront, deferred = eviction_order[:n_upfront], eviction_order[n_upfront:]
+        steps = _simulate(without_instances(state, upfront), requests, obsolete=deferred, baseline=baseline)
         if not isinstance(steps, RolloutFailure):
             return _evict_first(steps, upfront)
-    return _evict_first(baseline, eviction_order)
+    return _evict_first(baseline, eviction_order)  # No deletion can wait.
 
 
 def _sort_for_eviction(
@@ -80,7 +80,6 @@ def _sort_for_eviction(
 
 
 def _evict_first(steps: list[RolloutStep], evicted: Sequence[Instance]) -> list[RolloutStep]:
-    """Add evictions to the first step."""
     if not steps:
         return []
     first, *later = steps
@@ -93,7 +92,10 @@ def _simulate(
     obsolete: Sequence[Instance] = (),
     baseline: Sequence[RolloutStep] = (),
 ) -> list[RolloutStep] | RolloutFailure:
-    """Place the requests in turn. First evict the `obsolete` instances that keep each from matching `baseline`."""
+    """Place the requests in turn, each in the state that the earlier ones leave.
+
+    Before each, evict the `obsolete` instances that keep its plan from being about as good as its step of `baseline`.
+    """
     steps = list[RolloutStep]()
     planned_ids = list[str]()
     for position, request in enumerate(requests):
@@ -104,6 +106,7 @@ def _simulate(
             return RolloutFailure(position, state, planned_ids)
         plan = default_context_plan(plan)
         steps.append(RolloutStep(plan, evicted))
+        # Add a simulated instance, so that the later requests see its reservation.
         instance = plan.to_instance(f"rollout-{position}")
         state = replace(state, instances=state.instances | {instance.instance_id: instance})
         planned_ids.append(instance.instance_id)

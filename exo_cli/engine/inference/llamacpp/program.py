@@ -63,6 +63,22 @@ class ProgramBackend(Backend):
         environment = self._build_environment()
         help_text = self._read_help(environment)
         options = frozenset(re.findall(r"--[a-z][a-z0-9-]*", help_text))
+        self._adapt_to_build(options)
+
+        arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
+        _check_options(self._program, arguments, options)
+        draft_type = self.settings.draft_type
+        if draft_type and draft_type not in help_text:  # It is a value of --spec-type, so it is not among `options`.
+            raise _draft_error(self._program, draft_type)
+
+        argv = build_command(self._program, "--host", str(self.folder.socket_path), *arguments)
+        process = self._launch(self._network.wrap_command(argv), environment, cancelled)
+        self._report_fallbacks(list(process.log))
+        self.device_bytes = count_buffer_bytes(list(process.log), list(self.settings.gpu_layers or ()))
+        process.supervise(self._on_exit)
+
+    def _adapt_to_build(self, options: frozenset[str]) -> None:
+        """Turn off the default lookup speculation if the build's `options` lack it, and record what else it can do."""
         if self.settings.plan.defaults_to_lookup and LOOKUP_OPTION not in options:
             self.settings = replace(self.settings, speculates=False)
             remedy = Hint.advice("update llama.cpp, or place the model with --draft none")
@@ -73,17 +89,6 @@ class ProgramBackend(Backend):
         self.saves_expired_cells = is_old_build
         self.aborts_on_repeat = is_old_build and self.settings.has_checkpoints
         self.has_slot_files = has_slot_files(self.settings, options)
-
-        arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
-        _check_options(self._program, arguments, options)
-        if (draft_type := self.settings.draft_type) and draft_type not in help_text:
-            raise _draft_error(self._program, draft_type)
-
-        argv = build_command(self._program, "--host", str(self.folder.socket_path), *arguments)
-        process = self._launch(self._network.wrap_command(argv), environment, cancelled)
-        self._report_fallbacks(list(process.log))
-        self.device_bytes = count_buffer_bytes(list(process.log), list(self.settings.gpu_layers or ()))
-        process.supervise(self._on_exit)
 
     def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
         """Start the server and wait until it is healthy. Raises EngineError if it exits first.
@@ -96,7 +101,9 @@ class ProgramBackend(Backend):
             if process.wait_until(self._is_healthy, cancelled):
                 return process
             error = load_error(self.settings.file_names, list(process.log), process.describe_exit())
-            if not str(error).endswith(describe_exit_code(1)):  # The log has a cause, or the exit code differs.
+            # The error ends with the description of the exit only if the log has no cause.
+            is_unexplained_exit = str(error).endswith(describe_exit_code(1))
+            if not is_unexplained_exit:
                 break
         raise error
 
@@ -161,13 +168,14 @@ def _draft_error(program: Path, missing: str) -> EngineError:
 def _check_options(program: Path, arguments: list[str], options: frozenset[str]) -> None:
     """Raise EngineError if the build's `options` lack a flag in `arguments`, or show that the build is too old."""
     missing = [argument for argument in arguments if argument.startswith("--") and argument not in options]
-    has_version_marker = bool(options & VERSION_MARKERS)
-    if missing and all(option.startswith("--spec-") for option in missing) and has_version_marker:
+    is_supported_version = bool(options & VERSION_MARKERS)  # Every supported build has one of these options.
+    lacks_only_draft_options = bool(missing) and all(option.startswith("--spec-") for option in missing)
+    if is_supported_version and lacks_only_draft_options:
         raise _draft_error(program, missing[0])
     if missing == [EXPERT_CACHE_OPTION]:
         raise EngineError(f"{program} cannot follow --expert-cache: run exo engine install", "no_backend")
-    if missing or not has_version_marker:
-        option = missing[0] if missing else min(VERSION_MARKERS)
+    if missing or not is_supported_version:
+        option = missing[0] if missing else min(VERSION_MARKERS)  # Any marker serves as the example.
         reason = f"{program} is unsupported (it has no {option})"
         remedy = f"install llama.cpp b{OLDEST_BUILD} or later, or start the node with --llama-server wheel"
         raise EngineError(f"{reason}: {remedy}", "no_backend")

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache
     from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler
     from exo_cli.engine.inference.mlx.loading.shard_loader import LeaderShard
-    from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
+    from exo_cli.engine.inference.mlx.parallel.channels import Channel, TlsChannel
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, LeaderRank, Ring
 
 _CPU_WARMUP_CHUNK_TOKENS = 2
@@ -72,32 +72,39 @@ class MlxEngine:
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Join the ring, unless this is the only rank: over TLS if preferred and keyed, else RDMA, else MLX's TCP."""
+        """Join the ring of ranks, unless this is the only one."""
         if len(ring) != self._config.shard.world_size:
             raise EngineError(f"got {len(ring)} ring addresses for {self._config.shard.world_size} ranks", "no_ring")
-        if len(ring) > 1:
-            from exo_cli.engine.inference.mlx.parallel.authentication import authenticate_group
-            from exo_cli.engine.inference.mlx.parallel.channels import Channel, TlsChannel
-            from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
-            from exo_cli.engine.inference.mlx.parallel.ring import Ring
-            from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
+        if len(ring) <= 1:
+            return
+        from exo_cli.engine.inference.mlx.parallel.authentication import authenticate_group
+        from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
-            channel: Channel | None = None
-            instance = self._config.instance
-            resources = self._config.resources
-            key = resources.ring_key
-            if key and instance.prefers_tls and instance.shares:  # Only tensor parallelism has `shares`.
-                channel = TensorChannel(ring, rank, key, resources.is_interrupted)
-            elif key and instance.prefers_tls:
-                channel = self._tls_channel = TlsChannel(ring, rank, key, resources.is_interrupted)
-            elif devices := resources.rdma_devices:
-                channel = JacclChannel(ring[0], devices, rank)
-            if self._ring is not None and channel is not None:
-                self._ring.replace_channel(channel)
-            else:
-                self._ring = Ring(ring, rank, channel=channel)
-            if key and self._ring.group is not None:
-                authenticate_group(self._ring.group, key)
+        channel = self._open_channel(ring, rank)
+        if self._ring is not None and channel is not None:  # The rank is rejoining, and its shard refers to this ring.
+            self._ring.replace_channel(channel)
+        else:
+            self._ring = Ring(ring, rank, channel=channel)
+        key = self._config.resources.ring_key
+        if key and self._ring.group is not None:  # MLX's TCP and RDMA groups accept any peer.
+            authenticate_group(self._ring.group, key)
+
+    def _open_channel(self, ring: Sequence[str], rank: int) -> "Channel | None":
+        """Connect over TLS if it is preferred and there is a key, else over RDMA. Return None to use MLX's TCP."""
+        from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
+        from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
+        from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
+
+        instance = self._config.instance
+        resources = self._config.resources
+        if resources.ring_key and instance.prefers_tls:
+            if instance.shares:  # Only tensor parallelism has `shares`.
+                return TensorChannel(ring, rank, resources.ring_key, resources.is_interrupted)
+            self._tls_channel = TlsChannel(ring, rank, resources.ring_key, resources.is_interrupted)
+            return self._tls_channel
+        if resources.rdma_devices:
+            return JacclChannel(ring[0], resources.rdma_devices, rank)
+        return None
 
     @property
     def awaits_ring(self) -> bool:
@@ -115,7 +122,7 @@ class MlxEngine:
         self._tls_channel.close()
         self._scheduler = None
         self._reset_task_state()
-        rank = self._follower or cast("LeaderRank", self._loaded.model_runner)
+        rank = self._follower or cast("LeaderRank", self._loaded.model_runner)  # Rank 0 has no `_follower`.
         rank.reset()
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
@@ -159,11 +166,11 @@ class MlxEngine:
             # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
             # kernels to compile, and in a group, where it sets the message size.
             warmup_config = replace(warmup_config, chunk_tokens=_CPU_WARMUP_CHUNK_TOKENS)
-        self._tasks_received += 1
+        self._tasks_received += 1  # The other ranks count the warm-up as a task.
         try:
             run_warmup(model_runner, leader.tokenizer, warmup_config, cancelled)
         finally:
-            model_runner.finish_tasks(self._tasks_received)
+            model_runner.finish_tasks(self._tasks_received)  # Releases them from `follow`.
         if cancelled():
             raise OperationCancelledError("warm-up")
         if can_batch(model_runner, leader.supports_batching):
@@ -182,22 +189,25 @@ class MlxEngine:
                 raise EngineError(
                     f"the mlx engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
                 )
-            sampling = params.sampling.with_defaults(self._loaded.default_sampling)
-            suppression = [(token, -math.inf) for token in self._loaded.suppressed_tokens]
-            logit_bias = (*params.logit_bias, *suppression)
-            resolved_params = params.model_copy(update={"sampling": sampling, "logit_bias": logit_bias})
+            resolved_params = self._apply_model_defaults(params)
             if params.tokenizer_query is not None:  # It needs no forward pass. The next `step` yields the answer.
                 answer = answer_tokenizer_query(params, self._loaded.tokenizer, self._config.instance.context_tokens)
                 self._tokenizer_answers += ((task_id, output) for output in answer)
-            elif resolved_params.json_schema is None and not resolved_params.enabled_tools:
+            elif resolved_params.json_schema is not None or resolved_params.enabled_tools:
+                self._grammar_queue.add(task_id, resolved_params, cancelled)
+            else:
                 self._active_scheduler.add_request(task_id, resolved_params, cancelled)
                 profiler = self._loaded.profiler
                 if params.benchmark and profiler:
                     profiler.add_request(task_id)
-            else:
-                self._grammar_queue.add(task_id, resolved_params, cancelled)
-        finally:
+        finally:  # The other ranks follow every task, even one that was refused or needs no forward pass.
             self._release_ranks_if_idle()
+
+    def _apply_model_defaults(self, params: ChatParams) -> ChatParams:
+        """Fill in the model's default sampling settings, and ban the tokens that it suppresses."""
+        sampling = params.sampling.with_defaults(self._loaded.default_sampling)
+        suppression = [(token, -math.inf) for token in self._loaded.suppressed_tokens]
+        return params.model_copy(update={"sampling": sampling, "logit_bias": (*params.logit_bias, *suppression)})
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one scheduler step and yield (task ID, output) pairs. An unexplained error calls for a health check."""
@@ -238,7 +248,7 @@ class MlxEngine:
             raise EngineError("no model is loaded on this rank", "not_ready")
         self._tasks_received += 1
         while self._tasks_finished < self._tasks_received:
-            self._tasks_finished, failure = self._follower.follow()
+            self._tasks_finished, failure = self._follower.follow()  # Rank 0 sends its count when it goes idle.
             check_kv_range()
             if failure is not None:
                 raise failure

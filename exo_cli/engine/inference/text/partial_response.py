@@ -24,7 +24,7 @@ def attach_tokens(outputs: Sequence[ParsedOutput], *tokens: GeneratedToken) -> l
     """
     first = outputs[0] if outputs else None
     if isinstance(first, TextDelta):
-        delta = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, tokens)
+        delta = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, generated=tokens)
         return [delta, *outputs[1:]]
     return [TextDelta("", 0, generated=tokens), *outputs]
 
@@ -37,12 +37,13 @@ def merge_replayed(outputs: Iterable[ParsedOutput]) -> list[ParsedOutput]:
     merged: list[ParsedOutput] = []
     visible = filter(is_visible, outputs)
     for kind, group in groupby(visible, lambda output: output.kind if isinstance(output, TextDelta) else None):
-        if kind is None:
+        if kind is None:  # A run of tool calls.
             merged += group
             continue
         deltas = [output for output in group if isinstance(output, TextDelta)]
         logprobs = tuple(logprob for delta in deltas for logprob in delta.logprobs)
-        merged.append(TextDelta("".join(delta.text for delta in deltas), 0, kind, logprobs))
+        text = "".join(delta.text for delta in deltas)
+        merged.append(TextDelta(text, tokens=0, kind=kind, logprobs=logprobs))
     return merged
 
 

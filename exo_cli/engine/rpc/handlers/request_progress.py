@@ -31,15 +31,16 @@ class RequestProgress:
     async def emit(self, event: rpc.GenerationEvent) -> None:
         """Send an event to the client. An event that the user sees postpones the next `waiting` notice."""
         event_type = event["type"]
-        if event_type == "waiting":
+        if event_type == "waiting":  # Later notices repeat its text, until the next task starts.
             self._status = event["text"]
             self._task_id = None
             self._instance = self._find_instance(event.get("instance_id", "")) or self._instance
         # Clients show no prefill in the middle of a response.
         is_hidden_prefill = event_type == "prefill" and self._has_output
-        if event_type not in _INVISIBLE_EVENTS and not is_hidden_prefill:
-            if event_type not in {"waiting", "prefill"}:
-                self._has_output = True
+        is_hidden = event_type in _INVISIBLE_EVENTS or is_hidden_prefill
+        if not is_hidden:
+            is_output = event_type not in {"waiting", "prefill"}
+            self._has_output |= is_output
             self._has_new_frame = False
             self.notifier.reset()
         await self.notifier.send(event)
@@ -61,8 +62,9 @@ class RequestProgress:
 
     def _build_notice(self, seconds: float) -> rpc.GenerationEvent:
         """Return a `waiting` event. Raise instead if the request is stalled and this node cannot apply the log."""
-        if not self._has_new_frame and not self._can_finish_on_stale_state():
-            require_enabled(self._node)
+        can_progress = self._has_new_frame or self._can_finish_on_stale_state()
+        if not can_progress:
+            require_enabled(self._node)  # If the node's state is stale, the request would wait forever.
         instances = [self._instance] if self._instance else []
         status = self._describe_task(self._instance) if self._instance and self._task_id else self._status
         self._has_new_frame = False

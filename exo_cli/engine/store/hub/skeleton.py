@@ -10,6 +10,7 @@ from exo_cli.engine.store.hub.metadata import list_files
 from exo_cli.engine.store.hub.retry import TransientError
 from exo_cli.engine.system.filesystem.files import parse_json_object
 
+_LENGTH_PREFIX_BYTES = 8
 _FIRST_READ_BYTES = 1 << 18
 """Enough for the headers of 2,000 tensors, so that a weight file nearly always takes one request."""
 
@@ -39,26 +40,29 @@ def download_skeleton(hub: HubEndpoint, name: str, folder: Path) -> dict[str, ob
 
 def _fetch_header(hub: HubEndpoint, name: str, url: str, size: int) -> bytes:
     """Download the length prefix and header of a safetensors file of `size` bytes. Raises ValueError if invalid."""
-
-    def read_start(n_bytes: int) -> bytes:
-        head = bytearray()
-        with hub.get(name, url, f"0-{n_bytes - 1}") as response:
-            for chunk in response.iter_bytes():
-                head += chunk
-                if len(head) > n_bytes:  # Some mirrors ignore the range.
-                    break
-        if len(head) < n_bytes:
-            raise TransientError("the connection was closed")
-        return bytes(head[:n_bytes])
-
-    head = hub.with_retries(name, lambda: read_start(min(size, _FIRST_READ_BYTES))) if size else b""
-    header_end = 8 + int.from_bytes(head[:8], "little")  # The header follows its 8-byte length.
+    head = b""
+    if size:  # An empty file has no range to request.
+        head = hub.with_retries(name, lambda: _fetch_start(hub, name, url, min(size, _FIRST_READ_BYTES)))
+    header_end = _LENGTH_PREFIX_BYTES + int.from_bytes(head[:_LENGTH_PREFIX_BYTES], "little")
     if header_end > min(size, MAX_HEADER_BYTES):
         raise ValueError("it has no safetensors header")
-    if len(head) < header_end:
-        head = hub.with_retries(name, lambda: read_start(header_end))
+    if len(head) < header_end:  # A long header takes a second request.
+        head = hub.with_retries(name, lambda: _fetch_start(hub, name, url, header_end))
     head = head[:header_end]
-    expected_size = header_end + safetensors_data_bytes(parse_json_object(head[8:], "header"))
+    header = parse_json_object(head[_LENGTH_PREFIX_BYTES:], "header")
+    expected_size = header_end + safetensors_data_bytes(header)
     if expected_size > size:
         raise ValueError(f"it has {size} of {expected_size} bytes")
     return head
+
+
+def _fetch_start(hub: HubEndpoint, name: str, url: str, n_bytes: int) -> bytes:
+    head = bytearray()
+    with hub.get(name, url, f"0-{n_bytes - 1}") as response:
+        for chunk in response.iter_bytes():
+            head += chunk
+            if len(head) > n_bytes:  # Some mirrors ignore the range.
+                break
+    if len(head) < n_bytes:
+        raise TransientError("the connection was closed")
+    return bytes(head[:n_bytes])

@@ -77,15 +77,16 @@ def list_visible_uuids(cards: Sequence[NvidiaCard]) -> list[str]:
             return in_cuda_order
 
     visible_devices = os.environ.get(VISIBLE_DEVICES_ENV)
-    if visible_devices is None:
-        return uuids
+    return uuids if visible_devices is None else _parse_visible_devices(visible_devices, uuids)
+
+
+def _parse_visible_devices(value: str, uuids: Sequence[str]) -> list[str]:
+    """Return the UUIDs that a comma-separated list selects. An entry is an index or the start of a UUID."""
     visible: list[str] = []
-    for entry in map(str.strip, visible_devices.split(",")):
-        # An entry is an index or the start of a UUID.
-        matches = [
-            uuid for index, uuid in enumerate(uuids) if entry and (entry == str(index) or uuid.startswith(entry))
-        ]
-        if len(matches) != 1 or matches[0] in visible:
+    for entry in map(str.strip, value.split(",")):
+        matches = [uuid for index, uuid in enumerate(uuids) if entry == str(index) or uuid.startswith(entry)]
+        names_one_new_card = entry != "" and len(matches) == 1 and matches[0] not in visible
+        if not names_one_new_card:
             break  # CUDA ignores everything from the first invalid entry on.
         visible += matches
     return visible

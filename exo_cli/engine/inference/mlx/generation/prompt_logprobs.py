@@ -45,6 +45,7 @@ class PromptScorer:
         Return the last position's logits [1, V] if `is_last`, else None. Raises EngineError for non-finite logits.
         """
         hidden = model_runner.prefill_hidden(cache_id, tokens)
+        # No token follows the prompt's last position, so the last chunk has one target fewer than positions.
         targets = self._prompt[self._num_scored : self._num_scored + len(hidden)]
         for start in range(0, len(targets), _BLOCK_POSITIONS):
             block = targets[start : start + _BLOCK_POSITIONS]
@@ -61,11 +62,12 @@ class PromptScorer:
     def _score(self, logits: mx.array, targets: Sequence[int]) -> list[SampledTokenLogprob]:
         """Return the logprob of each target token under its row of `logits` [L, V], with the top candidates."""
         rows = localize(logits.astype(mx.float32))
-        xp = namespace(rows)
+        xp = namespace(rows)  # NumPy or MLX, whichever holds the rows.
         normalizers = logsumexp(rows)
         if not xp.isfinite(normalizers).all():
             raise EngineError(NON_FINITE_LOGITS)
-        token_ids = xp.array(list(targets), xp.uint32)[:, None]  # Each row's target, followed by its candidates.
+        # Each row of `token_ids` has the target, followed by the `num_top` likeliest tokens in any order.
+        token_ids = xp.array(list(targets), xp.uint32)[:, None]
         num_top = min(self._num_top, rows.shape[-1])
         if num_top == 1:
             token_ids = xp.concatenate([token_ids, rows.argmax(axis=-1, keepdims=True)], axis=-1)
@@ -73,9 +75,10 @@ class PromptScorer:
             token_ids = xp.concatenate([token_ids, xp.argpartition(rows, -num_top, axis=-1)[:, -num_top:]], axis=-1)
         logprobs = xp.maximum(xp.take_along_axis(rows, token_ids, axis=-1) - normalizers, MIN_LOGPROB)
         entries = []
-        for (token, *top_ids), (logprob, *top_logprobs) in zip(token_ids.tolist(), logprobs.tolist(), strict=True):
-            top = sorted(zip(top_ids, top_logprobs, strict=True), key=lambda pair: -pair[1])
-            entries.append(self._build_entry(token, logprob, top))
+        for row_ids, row_logprobs in zip(token_ids.tolist(), logprobs.tolist(), strict=True):
+            (target, target_logprob), *candidates = zip(row_ids, row_logprobs, strict=True)
+            likeliest_first = sorted(candidates, key=lambda pair: -pair[1])
+            entries.append(self._build_entry(target, target_logprob, likeliest_first))
         return entries
 
     def _build_entry(self, token: int, logprob: float, top: Sequence[tuple[int, float]]) -> SampledTokenLogprob:

@@ -46,6 +46,7 @@ def choose_formats(modules: Mapping[str, Any]) -> dict[str, Format]:
     # Outside the layers, whatever computes the logits gets more bits: the LM head, or an embedding that is tied to it.
     head_shapes = {module.weight.shape for module in outer_modules.values() if not isinstance(module, nn.Embedding)}
     for path, module in outer_modules.items():
+        # An embedding is untied if the model has a separate head of the same shape.
         is_untied_embedding = isinstance(module, nn.Embedding) and module.weight.shape in head_shapes
         formats[path] = BASE_FORMAT if is_untied_embedding else _HEAD_FORMAT
     return formats
@@ -56,17 +57,24 @@ def _spend_budget(modules: Mapping[str, Any]) -> dict[str, Format]:
     sizes = {path: module.weight.size for path, module in modules.items()}
     formats = {path: Format(_WIDTHS[0], _choose_group_size(path, module)) for path, module in modules.items()}
     spare_bits = sum((LAYER_BITS_PER_WEIGHT - formats[path].bits_per_weight) * size for path, size in sizes.items())
-    upgrades = []
-    for path, sensitivity in _estimate_sensitivities(modules).items():
-        for bits, new_bits in itertools.pairwise(_WIDTHS):
-            gain = sensitivity * (4.0**-bits - 4.0**-new_bits)
-            upgrades.append(_Upgrade(gain / ((new_bits - bits) * sizes[path]), path, bits, new_bits))
-    for _, path, bits, new_bits in sorted(upgrades, key=lambda upgrade: -upgrade.gain_per_bit):
+    for _, path, bits, new_bits in _rank_upgrades(sizes):
         cost_bits = (new_bits - bits) * sizes[path]
-        if formats[path].bits == bits and cost_bits <= spare_bits:
+        follows_current_width = formats[path].bits == bits  # It does not if an earlier upgrade was too costly.
+        if follows_current_width and cost_bits <= spare_bits:
             formats[path] = Format(new_bits, formats[path].group_size)
             spare_bits -= cost_bits
     return formats
+
+
+def _rank_upgrades(sizes: Mapping[str, int]) -> list[_Upgrade]:
+    """List each matrix's steps from one width to the next, those that remove the most error per added bit first."""
+    upgrades = []
+    for path, sensitivity in _estimate_sensitivities(sizes).items():
+        for bits, new_bits in itertools.pairwise(_WIDTHS):
+            gain = sensitivity * (4.0**-bits - 4.0**-new_bits)  # Each bit divides the squared error by four.
+            cost_bits = (new_bits - bits) * sizes[path]
+            upgrades.append(_Upgrade(gain / cost_bits, path, bits, new_bits))
+    return sorted(upgrades, key=lambda upgrade: -upgrade.gain_per_bit)
 
 
 def _estimate_sensitivities(paths: Iterable[str]) -> dict[str, float]:
