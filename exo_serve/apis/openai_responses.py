@@ -196,9 +196,9 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
         case CallTurn():
             arguments = item.arguments if item.type == "function_call" else {"input": item.input}
             call = build_tool_call(item.call_id, _qualify(item.namespace, item.name), arguments)
-            return build_message("assistant", "", None, [call])
+            return build_message("assistant", "", calls=[call])
         case ReasoningTurn() if reasoning := item.text:
-            return build_message("assistant", "", reasoning)
+            return build_message("assistant", "", reasoning=reasoning)
         case OpaqueItem(type="compaction"):
             reason = "the earlier conversation is in a compaction item that only its provider can decrypt"
             raise field_error("input", f"{reason}; resend the full history, or start a new conversation")
@@ -212,7 +212,8 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
 def _convert_input(items: Sequence[InputItem]) -> list[JsonObject]:
     """Convert input items to node messages, merging consecutive assistant reasoning, text and tool calls."""
     messages = list[JsonObject]()
-    fallbacks = choose_fallbacks([item.role if isinstance(item, Turn) else "" for item in items])
+    roles = [item.role if isinstance(item, Turn) else "" for item in items]
+    fallbacks = choose_fallbacks(roles)  # What to do with each item's unreadable parts: reject, replace or skip.
     for item, fallback in zip(items, fallbacks, strict=True):
         message = _convert_item(item, fallback)
         if message is None:
@@ -228,7 +229,6 @@ def _convert_input(items: Sequence[InputItem]) -> list[JsonObject]:
 
 
 def _can_merge(first: JsonObject, second: JsonObject) -> bool:
-    """Whether both messages are the assistant's, and at most one of them has text."""
     both_have_text = bool(first["content"] and second["content"])
     return bool(first["role"] == second["role"] == "assistant") and not both_have_text
 
@@ -303,17 +303,15 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         return self.model_copy(update={"input": items})
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        if self.max_output_tokens == 0:
+        if self.max_output_tokens == 0:  # The field's type admits 0, and turns -1 into None.
             raise field_error("max_output_tokens", "should be greater than or equal to 1")
         system = [{"role": "system", "content": self.instructions}] if self.instructions else []
         messages = system + _convert_input(self.items)
         if not messages:
             raise field_error("input", "contains no messages")
-        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
-            max_tokens=self.max_output_tokens, seed=self.seed, top_k=self.top_k
-        )
-        # In this API, the model does not continue a final assistant message, but starts a new one.
-        template_defaults = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
+
+        sampling = build_sampling_params(self.temperature, self.top_p)
+        sampling = sampling | drop_none(max_tokens=self.max_output_tokens, seed=self.seed, top_k=self.top_k)
         top_logprobs = self.top_logprobs or 0
         wants_logprobs = top_logprobs > 0 or "message.output_text.logprobs" in (self.include or ())
         streams_calls = bool(self.stream and self.flatten_tools())
@@ -328,6 +326,9 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
             **build_schema_params(self.text.format if self.text else None),
         )
         params |= self._build_tool_params() | self.build_budget_params()
+
+        # In this API, the model does not continue a final assistant message, but starts a new one.
+        template_defaults = {"add_generation_prompt": True} if messages[-1]["role"] == "assistant" else {}
         params |= build_template_params(self.reasoning, template_defaults | (self.chat_template_kwargs or {}))
         return NodeRequest(rpc.chat, [params])
 
@@ -474,18 +475,19 @@ class ResponsesApiSerializer(ResponseSerializer):
         )
 
     def _close_item(self, status: str) -> bytes:
-        """Encode the events that end the open item, if there is one.
-
-        A text item gets `status`. A call that is still open was truncated or malformed, so it ends as `incomplete`.
-        """
+        """Encode the events that end the open item, if there is one. `status` applies only to a text item."""
         call = self._open_call
-        if call is not None:
+        if call is not None:  # A call that is still open was truncated or malformed.
             self._open_call = None
             return self._finish_item(self._format_call(call, "incomplete"))
-        if self._open_block is None:
-            return b""
+        if self._open_block is not None:
+            return self._close_text_item(self._open_block, status)
+        return b""
+
+    def _close_text_item(self, open_block: rpc.GenerationEvent, status: str) -> bytes:
+        """Encode three `done` events, each with the whole text: for the text, its content part and the item."""
         text = "".join(self._text_deltas)
-        block: rpc.GenerationEvent = {"type": self._open_block["type"], "text": text, "logprobs": self._logprobs}
+        block: rpc.GenerationEvent = {"type": open_block["type"], "text": text, "logprobs": self._logprobs}
         done_events = self._encode_text_event("done", self._logprobs, text=text)
         part = _format_content_part(block)
         done_events += self._encode_event("response.content_part.done", **self._open_item_location, part=part)
@@ -493,36 +495,38 @@ class ResponsesApiSerializer(ResponseSerializer):
         return done_events + self._finish_item(self._format_item(len(self._output), block, status))
 
     def _encode_call_event(self, event: rpc.GenerationEvent) -> bytes:
-        """Encode a tool call event: open an item if the call is new, send its new arguments, and close it if done."""
+        """Encode a tool call event. If it starts a new call, first close the open item and add one for the call."""
         call = self._open_call
-        encoded = b""
-        if call is None or not call.is_continued_by(event):
-            encoded = self._close_item("completed")
-            _, tool = self._tools.get(event["name"], (None, None))
-            call = StreamedCall(event, is_custom=isinstance(tool, FreeformTool))
-            self._open_call = call
-            item = self._format_call(call, "in_progress")
-            encoded += self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
+        if call is not None and call.is_continued_by(event):
+            return self._extend_call(call, event)
+        close_events = self._close_item("completed")
+        _namespace, tool = self._tools.get(event["name"], (None, None))
+        call = StreamedCall(event, is_custom=isinstance(tool, FreeformTool))
+        self._open_call = call
+        item = self._format_call(call, "in_progress")
+        added_event = self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
+        return close_events + added_event + self._extend_call(call, event)
 
+    def _extend_call(self, call: StreamedCall, event: rpc.GenerationEvent) -> bytes:
+        """Encode the arguments that `event` adds to the open call, and close the call if `event` completes it."""
         delta = call.add_event(event)
         is_complete = event["type"] == "call"
         item = self._format_call(call, "completed" if is_complete else "in_progress")
         field = "input" if call.is_custom else "arguments"
-        event_prefix = f"response.{item['type']}_{field}"
+        event_prefix = f"response.{item['type']}_{field}"  # Such as `response.function_call_arguments`.
         location = {"item_id": item["id"], "output_index": len(self._output)}
-        if delta:
-            encoded += self._encode_event(f"{event_prefix}.delta", **location, delta=delta)
+        delta_event = self._encode_event(f"{event_prefix}.delta", **location, delta=delta) if delta else b""
         if not is_complete:
-            return encoded
+            return delta_event
 
         self._open_call = None
-        done_event = self._encode_event(f"{event_prefix}.done", **location, name=item["name"], **{field: item[field]})
-        return encoded + done_event + self._finish_item(item)
+        whole_call = {"name": item["name"], field: item[field]}
+        done_event = self._encode_event(f"{event_prefix}.done", **location, **whole_call)
+        return delta_event + done_event + self._finish_item(item)
 
     def _format_call(self, call: StreamedCall, status: str) -> JsonObject:
-        return self._format_item(
-            len(self._output), {**call.header, "type": "call", "arguments": call.arguments}, status
-        )
+        block: rpc.GenerationEvent = {**call.header, "type": "call", "arguments": call.arguments}
+        return self._format_item(len(self._output), block, status)
 
     def _finish_item(self, item: JsonObject) -> bytes:
         self._output.append(item)
@@ -536,20 +540,12 @@ class ResponsesApiSerializer(ResponseSerializer):
         return {"item_id": item_id, "output_index": index, "content_index": 0}
 
     def _format_item(self, index: int, block: rpc.GenerationEvent, status: str) -> JsonObject:
-        """Format a block as the output item at `index`: a tool call, reasoning or a message."""
         id_suffix = str(self._response["id"]).removeprefix("resp_")
         if index:
             id_suffix += f"_{index}"
         match block["type"]:
             case "call":
-                namespace, tool = self._tools.get(block["name"], (None, None))
-                name = tool.name if tool else block["name"]
-                call = drop_none(status=status, call_id=block["id"], name=name, namespace=namespace)
-                if isinstance(tool, FreeformTool):
-                    # Withhold incomplete input: a truncated patch or script could still be valid, and be run.
-                    text = extract_custom_input(block["arguments"]) if status == "completed" else ""
-                    return {"id": f"ctc_{id_suffix}", "type": "custom_tool_call", **call, "input": text}
-                return {"id": f"fc_{id_suffix}", "type": "function_call", **call, "arguments": block["arguments"]}
+                return self._format_call_block(block, id_suffix, status)
             case "reasoning":
                 item: JsonObject = {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": []}
                 is_finished = status in {"completed", "incomplete"}
@@ -560,13 +556,24 @@ class ResponsesApiSerializer(ResponseSerializer):
                 message = {"id": f"msg_{id_suffix}", "type": "message", "role": "assistant", "status": status}
                 return message | {"content": [_format_content_part(block)]}
 
-    def _finish_response(self, item: rpc.Generation, output: Sequence[JsonObject]) -> JsonObject:
+    def _format_call_block(self, block: rpc.GenerationEvent, id_suffix: str, status: str) -> JsonObject:
+        """Format a call as an output item, with the tool's namespace and name as the request gave them."""
+        namespace, tool = self._tools.get(block["name"], (None, None))
+        name = tool.name if tool else block["name"]
+        call = drop_none(status=status, call_id=block["id"], name=name, namespace=namespace)
+        if isinstance(tool, FreeformTool):
+            # Withhold incomplete input: a truncated patch or script could still be valid, and be run.
+            text = extract_custom_input(block["arguments"]) if status == "completed" else ""
+            return {"id": f"ctc_{id_suffix}", "type": "custom_tool_call", **call, "input": text}
+        return {"id": f"fc_{id_suffix}", "type": "function_call", **call, "arguments": block["arguments"]}
+
+    def _finish_response(self, generation: rpc.Generation, output: Sequence[JsonObject]) -> JsonObject:
         """Build the final response object, and store the conversation unless the request opted out."""
         if self._store is not None:
             history = [turn.model_dump(exclude_none=True, warnings=False) for turn in self._input]
             self._store.add_response(self._response["id"], history, output)
-        status = _response_status(item)
-        counts = item["usage"]
+        status = _response_status(generation)
+        counts = generation["usage"]
         return {
             **self._response,
             "status": status,
@@ -579,15 +586,14 @@ class ResponsesApiSerializer(ResponseSerializer):
                 "output_tokens_details": {"reasoning_tokens": counts.get("reasoning_tokens", 0)},
                 "total_tokens": counts["prompt_tokens"] + counts["tokens"],
             },
-            **format_warning(item),
+            **format_warning(generation),
         }
 
     # -- events -------------------------------------------------------------------------------------------------------
 
     def _encode_status(self, name: str) -> bytes:
-        return self._encode_event(
-            name, response={**self._response, "status": "in_progress", "output": [], "usage": None}
-        )
+        response = {**self._response, "status": "in_progress", "output": [], "usage": None}
+        return self._encode_event(name, response=response)
 
     def _encode_text_event(self, suffix: str, logprobs: Sequence[rpc.Logprob], **fields: object) -> bytes:
         """Encode the open text item's `delta` or `done` event (`suffix`). Reasoning events carry no logprobs."""

@@ -47,22 +47,23 @@ class HandshakeReaper:
         pending = self._find_pending(fds, authenticated_ports)
         self._first_seen = {key: self._first_seen.get(key, now) for key in pending}
         expired = {key for key, since in self._first_seen.items() if now - since >= HANDSHAKE_TIMEOUT_SECONDS}
-        oldest_first = sorted(pending.keys() - expired, key=self._first_seen.__getitem__)
+        oldest_first = sorted(pending.keys() - expired, key=lambda key: self._first_seen[key])
         excess = _select_excess(oldest_first)
 
+        # Scan again early if the process opens enough descriptors for the pending connections to exceed the limit.
         n_other_fds = len(fds) - len(pending)
         self._rescan_above_fd_count = n_other_fds + MAX_PENDING_HANDSHAKES
         self._schedule_next_scan(now, has_pending=bool(pending), is_overloaded=bool(excess))
 
-        closed = list[_ConnectionKey]()
-        for key in (*expired, *excess):
-            if _shut_down_connection(pending[key], key):
-                closed.append(key)
+        closed = [key for key in (*expired, *excess) if _shut_down_connection(pending[key], key)]
+        self._warn_once_per_host(closed)
+        return len(closed)
+
+    def _warn_once_per_host(self, closed: list[_ConnectionKey]) -> None:
         for _, host, _ in closed:
             if host not in self._logged_hosts and len(self._logged_hosts) < _MAX_LOGGED_HOSTS:
                 self._logged_hosts.add(host)
                 _LOG.warning("closing connections from %s that do not complete the handshake (logged once)", host)
-        return len(closed)
 
     def _find_pending(self, fds: Collection[int], authenticated_ports: Collection[int]) -> dict[_ConnectionKey, int]:
         """Return the descriptor of each connection to this node's ports that has not authenticated."""

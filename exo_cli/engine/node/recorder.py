@@ -92,7 +92,6 @@ class Recorder:
                 file.close()
 
     def _run_and_record(self, event: StepInput, now: Now, run_step: Callable[[], Effects]) -> Effects:
-        """Run one replica step, and record its input with its effects or its exception."""
         n_streams = self._replica.context.open_streams
         try:
             effects = run_step()
@@ -116,7 +115,6 @@ class Recorder:
             self._write_line(line)
 
     def _write_line(self, line: bytes) -> None:
-        """Append a line, or end the recording if it would exceed a size limit or the write fails."""
         assert self._file is not None, "the recording is closed"
         if len(line) > MAX_RECORDING_LINE_BYTES or self._size + len(line) > self._limit_bytes:
             self._abort(f"size limit reached ({self._size} bytes written, next line is {len(line)} bytes)")

@@ -105,18 +105,18 @@ def _diff_logs(paths: Sequence[str], skip_policy: SkipPolicy) -> tuple[LogDiff, 
     Return their differences, and the failures that a node's journal has but the authoritative records lack.
     """
     with ExitStack() as stack:
-        sources = [stack.enter_context(LogSource(path)) for path in paths]
-        if len({source.is_upstream for source in sources}) > 1:
+        current_sources = [stack.enter_context(LogSource(path)) for path in paths]
+        if len({source.is_upstream for source in current_sources}) > 1:
             raise UsageError("cannot compare native logs with upstream exo logs", "exo replay --help")
         current_logs = [LogSummary(path) for path in paths]
-        abandoned_dirs = [directory for source in sources for directory in list_abandoned_logs(source)]
-        sources += [stack.enter_context(LogSource(str(directory))) for directory in abandoned_dirs]
-        abandoned_logs = [LogSummary(str(directory), is_current=False) for directory in abandoned_dirs]
+        abandoned_paths = [str(directory) for source in current_sources for directory in list_abandoned_logs(source)]
+        abandoned_sources = [stack.enter_context(LogSource(path)) for path in abandoned_paths]
+        abandoned_logs = [LogSummary(path, is_current=False) for path in abandoned_paths]
 
-        diff = LogDiff([*current_logs, *abandoned_logs])
+        diff = LogDiff(current_logs + abandoned_logs)
         unreported = UnreportedFailures([failure for path in paths for failure in _iter_journal_failures(path)])
         record_streams: list[Iterator[ComparableRecord]] = []
-        for summary, source in zip(diff.logs, sources, strict=True):
+        for summary, source in zip(diff.logs, current_sources + abandoned_sources, strict=True):
             if source.is_upstream:
                 record_streams.append(_iter_upstream_records(source))
             else:
@@ -138,7 +138,7 @@ def _iter_native_records(summary: LogSummary, source: LogSource, skip_policy: Sk
             record = entry.line
             if isinstance(record.event, TermStarted):
                 summary.cluster_id = record.event.cluster_id
-            content = (record.term, record.at, record.by, record.cause, record.event)
+            content = (record.term, record.at, record.by, record.cause, record.event)  # It must match across logs.
             text = record.event.model_dump_json(exclude={"type"})
             yield ComparableRecord(record.index, record.term, content, record.event.type, text, record.at, record.event)
 
@@ -169,7 +169,6 @@ def _iter_upstream_records(source: LogSource) -> Iterator[ComparableRecord]:
 
 
 def _serialize_upstream_event(entry: RawUpstreamEvent) -> str:
-    """Serialize an event's fields with sorted keys, for comparison."""
     try:
         return json.dumps(entry.fields, default=str, sort_keys=True)
     except TypeError:  # msgpack allows non-string keys

@@ -35,16 +35,18 @@ def follow_log(
         NotFoundError, BadDataError: see `replay`.
     """
     directory, files = _locate_followable_log(path)
-    query.resolve_indexes(path, None)
+    query.resolve_indexes(path, at=None)
     last_record_index = read_last_index(path)
     head_index = -1 if last_record_index is None else last_record_index
     if query.first is None:
         query.first = max(0, head_index + 1 - BACKLOG_RECORDS)
+
     fold = LogFold(check=True)
-    query.attach(fold, None)
+    query.attach(fold, at=None)
     reporter = _FindingReporter(fold, head_index, on_finding)
+    # A log without a directory is a single file.
     start_file = files[0] if directory is None else _find_start_segment(list_segments(directory), query.first)
-    for line, size in tail_log(start_file, directory, lambda: _on_idle(fold, reporter, wait)):
+    for line, size in tail_log(start_file, directory, wait=lambda: _on_idle(fold, reporter, wait)):
         try:
             fold.feed(line, size)
         except BadLineError as error:
@@ -54,15 +56,18 @@ def follow_log(
 
 def _locate_followable_log(path: str) -> tuple[Path | None, list[Path]]:
     """Return a log's directory, if it has one, and its files. Raises UsageError if it cannot be tailed."""
-    if not (is_pipe(path) or is_url(path)):
-        with LogSource(path) as source:
-            is_plain_native_log = not (source.is_upstream or source.is_encoded)
-            if source.directory is not None or is_plain_native_log:
-                return source.directory, source.files
-    raise UsageError(
-        "--follow requires a native log directory or uncompressed log file in UTF-8 without a BOM",
-        f"exo replay {quote(path)}",
-    )
+    if is_pipe(path) or is_url(path):
+        raise _cannot_follow_error(path)
+    with LogSource(path) as source:
+        is_plain_native_log = not source.is_upstream and not source.is_encoded
+        if source.directory is not None or is_plain_native_log:
+            return source.directory, source.files
+    raise _cannot_follow_error(path)
+
+
+def _cannot_follow_error(path: str) -> UsageError:
+    message = "--follow requires a native log directory or uncompressed log file in UTF-8 without a BOM"
+    return UsageError(message, f"exo replay {quote(path)}")
 
 
 def _find_start_segment(segments: list[Path], first: int) -> Path:

@@ -28,7 +28,6 @@ class ProgressTracker:
         self.next_heartbeat_at = float("-inf")
 
     def publish_heartbeats(self, now: Now, effects: Effects) -> None:
-        """Publish this node's peer heartbeat, preceded by the master heartbeat if it is master."""
         context = self._context
         self.next_heartbeat_at = now.seconds + HEARTBEAT_INTERVAL_SECONDS
         self.reported_busy_instances = context.reconciler.busy_instances
@@ -107,7 +106,8 @@ class ProgressTracker:
             voter_indexes = sorted((match_indexes.get(voter, -1) for voter in voters), reverse=True)
             return voter_indexes[len(voters) // 2]  # a majority has at least this index
         peer_indexes = [head for node_id, head in match_indexes.items() if node_id != self._context.node_id]
-        return min(self._context.state.index, max(peer_indexes)) if peer_indexes else self._context.state.index
+        own_index = self._context.state.index
+        return min(own_index, max(peer_indexes)) if peer_indexes else own_index
 
     def _min_match_index(self) -> int:
         """Return the highest index that every member has, or -1 if one has not reported in this master's term."""
@@ -123,18 +123,20 @@ class ProgressTracker:
         The previous change must be replicated first, or two voter sets could both have a majority (Raft thesis, 4.1).
         """
         state = self._context.state
-        match_indexes = self.match_indexes(now)
-        if self._context.log.unstable or self._config_change_index > self.replicated_index(now):
-            return None  # an append or the previous change is still in progress
+        if self._context.log.unstable:
+            return None  # an append is still in progress
+        if self._config_change_index > self.replicated_index(now):
+            return None  # the previous change is not replicated yet
         desired = self._desired_voters(state, now)
         missing = [voter for voter in desired if voter not in state.voters]
         extra = [voter for voter in state.voters if voter not in desired]
         if not missing and not extra:
             return None
         self.mark_config_change()
-        if missing:
+        if missing:  # add voters before removing any
             return VotersChanged(voters=(*state.voters, missing[0]))
-        unreachable = [voter for voter in extra if voter not in match_indexes]
+        live_nodes = self.match_indexes(now)
+        unreachable = [voter for voter in extra if voter not in live_nodes]
         removed = unreachable[0] if unreachable else extra[0]
         return VotersChanged(voters=tuple(voter for voter in state.voters if voter != removed))
 

@@ -32,8 +32,10 @@ def water_fill(total: float, weights: Sequence[float], limits: Sequence[int]) ->
     shares = [0.0] * len(weights)
     remaining = total
     remaining_weight = sum(weights)
+    # The parts that reach their limits go first, so that the later ones divide the excess.
     tightest_first = sorted(range(len(weights)), key=lambda index: limits[index] / weights[index])
     for index in tightest_first:
+        # Rounding errors can leave `remaining_weight` below this part's own weight.
         proportional_share = remaining * weights[index] / max(remaining_weight, weights[index])
         shares[index] = min(limits[index], proportional_share)
         remaining -= shares[index]

@@ -64,27 +64,15 @@ class CardDimensions(NamedTuple):
 
 
 def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> ModelLayout:
-    """Describe each layer's weights and cache, given the language model's config.
-
-    The files' size is known only in total, so each layer gets a part in proportion to its estimated bits.
-    """
+    """Describe each layer's weights and cache, given the language model's config."""
     config = _Config(card, fields)
     blocks = [config.blocks(index) for index in range(card.n_layers)]
-    mixer_bits = config.layer_bits(_MIXER_MATRIX, n_matrices=4)
-    mlp_bits = config.layer_bits(_MLP_MATRIX, n_matrices=3)
-    bits_per_layer = [
-        max(1, int(mixer.n_weights * mixer_bits[index] + mlp.n_weights * mlp_bits[index]))
-        for index, (mixer, mlp) in enumerate(blocks)
-    ]
-    # The card's figure omits the scales and biases of a quantized embedding.
-    embedding_bytes = int(card.embedding_bytes * config.stored_bits(card.bits) / max(1, card.bits or 16))
-    all_layers_bytes = max(0, card.storage_bytes - embedding_bytes)
-    total_bits = sum(bits_per_layer)
+    bytes_per_layer = _divide_storage(card, config, blocks)
     # An unlisted architecture runs its own forward pass, which computes logits for every position.
     logits_size = 0 if config.is_known else card.vocab_size
     layers = []
-    for (mixer, mlp), layer_bits in zip(blocks, bits_per_layer, strict=True):
-        weight_bytes = all_layers_bytes * layer_bits // total_bits
+    for (mixer, mlp), weight_bytes in zip(blocks, bytes_per_layer, strict=True):
+        # Each kind of weight gets a part of the layer's bytes in proportion to its count.
         n_weights = max(1, mixer.n_weights + mlp.n_weights)
         layers.append(
             LayerSpec(
@@ -101,6 +89,22 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
             )
         )
     return ModelLayout.from_layers(layers)
+
+
+def _divide_storage(card: CardDimensions, config: "_Config", blocks: list[tuple[_Block, _Block]]) -> list[int]:
+    """Return each layer's bytes. Only the files' total size is known, so it is divided by the estimated bits."""
+    mixer_bits = config.layer_bits(_MIXER_MATRIX, n_matrices=4)
+    mlp_bits = config.layer_bits(_MLP_MATRIX, n_matrices=3)
+    bits_per_layer = [
+        max(1, int(mixer.n_weights * mixer_bits[index] + mlp.n_weights * mlp_bits[index]))
+        for index, (mixer, mlp) in enumerate(blocks)
+    ]
+    # Scale up the card's figure, which omits the scales and biases of a quantized embedding.
+    nominal_bits = max(1, card.bits or 16)
+    embedding_bytes = int(card.embedding_bytes * config.stored_bits(card.bits) / nominal_bits)
+    all_layers_bytes = max(0, card.storage_bytes - embedding_bytes)
+    total_bits = sum(bits_per_layer)
+    return [all_layers_bytes * layer_bits // total_bits for layer_bits in bits_per_layer]
 
 
 def list_blocks(fields: Mapping[str, object]) -> list[str]:
@@ -152,13 +156,17 @@ class _Config:
         Mixed quantization overrides the default for some matrices. An override of True keeps the default.
         """
         default_bits = self.stored_bits(self._card.bits)
-        extra_bits = defaultdict[int, list[float]](list)
+        deltas_by_layer = defaultdict[int, list[float]](list)  # Each overridden matrix's bits, minus the default.
         for path, override in as_mapping(self._fields.get("quantization")).items():
             if pattern.search(path) and override is not True:
                 bits = self.stored_bits(read_size(as_mapping(override), "bits"))
-                extra_bits[parse_layer_index(path)].append(bits - default_bits)
-        per_layer = (extra_bits[index] for index in range(self._card.n_layers))
-        return [default_bits + sum(extra) / max(n_matrices, len(extra)) for extra in per_layer]
+                deltas_by_layer[parse_layer_index(path)].append(bits - default_bits)
+        mean_bits = list[float]()
+        for index in range(self._card.n_layers):
+            deltas = deltas_by_layer[index]
+            n_layer_matrices = max(n_matrices, len(deltas))  # A layer with experts may match more than `n_matrices`.
+            mean_bits.append(default_bits + sum(deltas) / n_layer_matrices)
+        return mean_bits
 
     def blocks(self, index: int) -> tuple[_Block, _Block]:
         """Return a layer's token mixer and MLP."""
@@ -199,11 +207,11 @@ class _Config:
         if self._layout.window_period is None:
             return False
         layer_types = as_sequence(self._fields.get("layer_types"))
-        ignores_layer_types = find_family(self._card.family).config.layer_interval_key
-        if index < len(layer_types) and not ignores_layer_types:
+        always_uses_period = bool(find_family(self._card.family).config.layer_interval_key)
+        if index < len(layer_types) and not always_uses_period:
             return layer_types[index] == "sliding_attention"
         period = self._size("sliding_window_pattern", default=self._layout.window_period)
-        return (index + 1) % period != 0
+        return (index + 1) % period != 0  # The last layer of each period has full attention.
 
     def _head_shape(self, index: int) -> HeadShape:
         """Return a layer's head counts and head size. A layer that reuses an earlier one's cache has no KV heads."""
@@ -249,10 +257,14 @@ class _Config:
             kv_size = key_dim + rope_dim + value_dim
             attention = AttentionSpec(n_heads=n_heads, n_kv_heads=n_heads, kv_size=kv_size, kv_group_size=group_size)
 
-        n_replicated = self._hidden * (q_rank + kv_rank + rope_dim + index_dim)
-        n_replicated += q_rank * self._size("index_n_heads") * index_dim
-        up_weights_per_head = (q_rank or self._hidden) * (key_dim + rope_dim) + kv_rank * (key_dim + value_dim)
-        n_weights = n_replicated + n_heads * (up_weights_per_head + value_dim * self._hidden)
+        down_weights = self._hidden * (q_rank + kv_rank + rope_dim + index_dim)
+        indexer_query_weights = q_rank * self._size("index_n_heads") * index_dim
+        n_replicated = down_weights + indexer_query_weights
+        # These are per head. Without a `q_rank`, the queries are projected straight from the hidden state.
+        query_weights = (q_rank or self._hidden) * (key_dim + rope_dim)
+        kv_weights = kv_rank * (key_dim + value_dim)
+        output_weights = value_dim * self._hidden
+        n_weights = n_replicated + n_heads * (query_weights + kv_weights + output_weights)
         activation_size = n_heads * (key_dim + rope_dim + value_dim)
         return _Block(n_weights, activation_size, n_replicated, attention=attention)
 
@@ -267,16 +279,16 @@ class _Config:
         n_heads = self._size("mamba_num_heads")
         state_dim = self._size("ssm_state_size")
         inner = n_heads * self._size("mamba_head_dim")
-        scan_size = 4 * n_heads * _SSM_BLOCK_TOKENS
+        scan_size = 4 * n_heads * _SSM_BLOCK_TOKENS  # An estimate of the scan's temporary values per token.
         return self._recurrent(inner, state_dim, self._size("n_groups"), self._size("conv_kernel"), scan_size)
 
     def _recurrent(self, inner: int, state_dim: int, n_groups: int, kernel: int, scan_size: int = 0) -> _Block:
         """Describe a Mamba-2 or gated delta block of width `inner`, whose convolution spans `kernel` positions."""
-        conv_dim = inner + 2 * n_groups * state_dim
+        conv_dim = inner + 2 * n_groups * state_dim  # The values, and each group's keys and queries (Mamba's B and C).
         return _Block(
-            n_weights=self._hidden * (conv_dim + 2 * inner),
+            n_weights=self._hidden * (conv_dim + 2 * inner),  # Project to the convolution, the gate and the output.
             activation_size=3 * (conv_dim + inner) + scan_size,
-            conv_size=((kernel or 4) - 1) * conv_dim,
+            conv_size=((kernel or 4) - 1) * conv_dim,  # The cache keeps all of the kernel's positions but the newest.
             state_size=inner * state_dim,
         )
 
@@ -296,21 +308,27 @@ class _Config:
         )
 
     def _mlp(self, index: int, *, is_moe: bool, n_matrices: int = 3) -> _Block:
-        """Describe a dense MLP, or a router with its routed and shared experts. Each MLP has `n_matrices`."""
-        hidden = self._hidden
+        """Describe a layer's dense MLP or its experts. Each MLP has `n_matrices` weight matrices."""
         inner = self._size("intermediate_size", default=4 * self._hidden)
-        if self._fields.get("use_double_wide_mlp") and index >= self._card.n_layers - self._n_kv_shared:
+        shares_cache = index >= self._card.n_layers - self._n_kv_shared
+        if shares_cache and self._fields.get("use_double_wide_mlp"):
             inner *= 2
-        if not is_moe:
-            return _Block(n_matrices * hidden * inner, mlp_activation_size(hidden, inner))
+        if is_moe:
+            return self._experts(inner, n_matrices)
+        return _Block(n_matrices * self._hidden * inner, mlp_activation_size(self._hidden, inner))
 
-        expert_inner = self._size("moe_intermediate_size", default=inner)
+    def _experts(self, dense_inner: int, n_matrices: int) -> _Block:
+        """Describe a router with its routed and shared experts. `dense_inner` is the width of a dense MLP."""
+        hidden = self._hidden
+        expert_inner = self._size("moe_intermediate_size", default=dense_inner)
+        shared_experts_inner = self._size("n_shared_experts") * expert_inner
         shared_inner = self._size(
             "shared_expert_intermediate_size",
             "moe_shared_expert_intermediate_size",
             "share_expert_dim",
-            default=inner if self._layout.has_mlp_beside_experts else self._size("n_shared_experts") * expert_inner,
+            default=dense_inner if self._layout.has_mlp_beside_experts else shared_experts_inner,
         )
+        # The size of one matrix, such as the up projection, summed over the routed experts.
         routed_matrix_weights = self._n_experts * self._size("moe_latent_size", default=hidden) * expert_inner
         n_active_experts = self._size("num_experts_per_tok", "moe_top_k", "top_k_experts", default=8)
         router_weights = self._n_experts * hidden

@@ -23,17 +23,18 @@ def _compare(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> str:
     """Explain a choice between two replicas by the phase in which the chosen one was predicted to gain the most."""
     if chosen.seconds == next_best.seconds:
         return f"it was predicted to be as quick as {next_best.instance_id}"
-    if chosen.seconds > next_best.seconds:
+    if chosen.seconds > next_best.seconds:  # The router passes over a quicker replica only if its queue is full.
         return f"the queue of {next_best.instance_id} was full"
     is_only_chosen_untimed = next_best.is_observed and not chosen.is_observed
     speed_reason = "it had not been timed yet" if is_only_chosen_untimed else "it is faster"
     prefill_reason = "it held more of the prompt" if chosen.cached_tokens > next_best.cached_tokens else speed_reason
     decode_reason = "it was less busy" if chosen.n_requests < next_best.n_requests else speed_reason
-    _seconds_saved, reason = max(
+    savings_by_phase = (
         (next_best.queue_seconds - chosen.queue_seconds, "its queue was shorter"),
         (next_best.prefill_seconds - chosen.prefill_seconds, prefill_reason),
         (next_best.decode_seconds - chosen.decode_seconds, decode_reason),
     )
+    _seconds_saved, reason = max(savings_by_phase)
     times = f"{format_latency(chosen.seconds)} against {format_latency(next_best.seconds)} on {next_best.instance_id}"
     return f"{reason} (predicted {times})"
 

@@ -34,27 +34,34 @@ def decide_cordon(state: State, command: CordonNode) -> Decision:
     cordon = state.cordons.get(command.node_id)
     if cordon is None and command.node_id not in state.nodes:
         return _reject_unknown_node(command.node_id)
-    if cordon is not None and command.ends_after_seconds in (None, cordon.ends_after_seconds):
-        return ()  # The deadline does not change.
-    return (NodeCordoned(node_id=command.node_id, ends_after_seconds=command.ends_after_seconds),)
+    deadline = command.ends_after_seconds
+    if cordon is not None and deadline in (None, cordon.ends_after_seconds):
+        return ()  # The node is already cordoned, and the command gives no deadline or the same one.
+    return (NodeCordoned(node_id=command.node_id, ends_after_seconds=deadline),)
 
 
 def decide_uncordon(state: State, command: UncordonNode) -> Decision:
-    """Uncordon a node, and delete the unready replacements of its instances that no other cordon still needs."""
-    # The command may also clear the memory limits that were learned from the node's failures.
+    """Uncordon a node and stop its drain. The command may also clear the memory limits learned from its failures."""
     resets_limits = command.resets_limits and any(limit.node_id == command.node_id for limit in state.memory_limits)
     uncordon_event = NodeUncordoned(node_id=command.node_id, resets_limits=resets_limits)
-    if command.node_id not in state.cordons:
-        if resets_limits:
-            return (uncordon_event,)
-        return () if command.node_id in state.nodes else _reject_unknown_node(command.node_id)
-    other_cordons = state.cordons.keys() - {command.node_id}
+    if command.node_id in state.cordons:
+        return (*_delete_unneeded_replacements(state, command.node_id), uncordon_event)
+    if resets_limits:
+        return (uncordon_event,)
+    return () if command.node_id in state.nodes else _reject_unknown_node(command.node_id)
+
+
+def _delete_unneeded_replacements(state: State, uncordoned_id: str) -> list[Event]:
+    """Return the events that delete the replacements of a node's instances, except those that already serve."""
+    other_cordons = state.cordons.keys() - {uncordoned_id}
     events: list[Event] = []
-    for instance in instances_on_node(state, command.node_id):
+    for instance in instances_on_node(state, uncordoned_id):
+        if other_cordons.intersection(instance.node_ids):
+            continue  # Another of its nodes is cordoned, so it still has to move.
         replacement = find_replacement(state, instance.instance_id)
-        if replacement and other_cordons.isdisjoint(instance.node_ids) and not is_serving(state, replacement):
+        if replacement and not is_serving(state, replacement):
             events += deletion_events(state, replacement.instance_id, DeleteReason.EVICTED)
-    return (*events, uncordon_event)
+    return events
 
 
 def _reject_unknown_node(node_id: str) -> Rejection:
@@ -74,10 +81,11 @@ def decide_migration_step(state: State, command: MoveInstance, command_id: str, 
         if isinstance(plan, Rejection):
             return plan
         updates = {"replaces": command.instance_id, "placement": _relax_constraints(instance.placement, plan)}
-        return creation_events(state, copy_with(plan.to_instance(command_id, instance), updates))
-    if not is_serving(state, replacement) or is_in_use(state, instance, busy):
-        return ()
-    return deletion_events(state, command.instance_id, DeleteReason.MOVED)
+        new_instance = copy_with(plan.to_instance(command_id, instance), updates)
+        return creation_events(state, new_instance)
+    if is_serving(state, replacement) and not is_in_use(state, instance, busy):
+        return deletion_events(state, command.instance_id, DeleteReason.MOVED)
+    return ()  # Wait until the replacement serves and the original is idle.
 
 
 def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | None:
@@ -101,13 +109,15 @@ def plan_replacement(state: State, instance: Instance) -> Plan | Rejection:
     """Plan a replacement, preferring the original's strategy and node count. Return a rejection if nothing fits."""
     command = replacement_command(instance)
     plan = choose_plan(state, command)
-    if not _is_feasible(plan) and command.min_nodes > 1:
+    if not _is_feasible(plan) and command.min_nodes > 1:  # Retry with any number of nodes and any strategy.
         strategy = "tensor" if command.transport == "rdma" else None  # RDMA requires tensor parallelism.
         fallback = choose_plan(state, copy_with(command, {"strategy": strategy, "min_nodes": 1}))
-        plan = fallback if _is_feasible(fallback) else plan
-    if isinstance(plan, Rejection) or not plan.missing_bytes:
-        return plan
-    return Rejection("infeasible", explain_plan(plan).lines[0], "exo node list", ExitCode.INFEASIBLE)
+        if _is_feasible(fallback):
+            return fallback
+    if isinstance(plan, Plan) and plan.missing_bytes:  # Even the best plan lacks memory.
+        summary = explain_plan(plan).lines[0]
+        return Rejection("infeasible", summary, "exo node list", ExitCode.INFEASIBLE)
+    return plan
 
 
 def _is_feasible(plan: Plan | Rejection) -> bool:
@@ -182,22 +192,24 @@ class DrainTracker:
             return
         draining = [instance for instance in state.instances.values() if is_draining(state, instance)]
         busy_ids = get_busy() if draining else ()
-        idle_since = dict[str, float]()
+        # Forget the instances that no longer drain. Index -1 stands for no placement attempt yet.
         self._last_planned_index = {
             instance.instance_id: self._last_planned_index.get(instance.instance_id, -1) for instance in draining
         }
+        still_idle = dict[str, float]()  # It replaces `_idle_since`, so a busy instance restarts its grace period.
         for instance in draining:
             instance_id = instance.instance_id
-            replacement = find_replacement(state, instance.instance_id)
+            replacement = find_replacement(state, instance_id)
             is_due = is_drain_overdue(state, instance, at)
             if replacement is None:
                 is_due |= self._try_planning_replacement(state, instance)
             elif is_serving(state, replacement) and not is_in_use(state, instance, busy_ids):
-                idle_since[instance_id] = self._idle_since.get(instance_id, now)
-                is_due |= now - idle_since[instance_id] >= DRAIN_GRACE_SECONDS
+                still_idle[instance_id] = self._idle_since.get(instance_id, now)
+                idle_seconds = now - still_idle[instance_id]
+                is_due |= idle_seconds >= DRAIN_GRACE_SECONDS
             if is_due:
                 yield MoveInstance(instance_id=instance_id, at=at)
-        self._idle_since = idle_since
+        self._idle_since = still_idle
 
     def _try_planning_replacement(self, state: State, instance: Instance) -> bool:
         """Return whether a replacement fits, or False for a stopped instance or a log index that was already tried."""

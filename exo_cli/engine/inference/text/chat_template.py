@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 from typing import Any, ClassVar, NoReturn
 
 import jinja2
@@ -90,21 +91,7 @@ class ChatTemplate:
             "tools": to_openai_tools(tools) or None,
             "add_generation_prompt": not prefill,
         }
-
-        def render_turns(turns: Sequence[ChatMessage], **defaults: object) -> str:
-            # Try images as content parts first, then plain content, then call arguments as JSON text.
-            try:
-                text_messages = to_template_messages(turns)
-                image_messages = with_image_parts(text_messages)
-                if image_messages != text_messages:
-                    with suppress(Exception):  # The templates of some fine-tunes accept only strings.
-                        return render_function({**defaults, **variables, "messages": image_messages})
-                try:
-                    return render_function({**defaults, **variables, "messages": text_messages})
-                except TypeError:  # DeepSeek's templates concatenate a call's arguments.
-                    return render_function({**defaults, **variables, "messages": with_string_arguments(text_messages)})
-            except Exception as error:  # Templates can raise any exception.
-                raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
+        render_turns = partial(_render_turns, render_function, variables)
 
         turns = normalize_conversation(messages, render_turns, prefill=prefill) if normalize else list(messages)
         if prefill:  # Mark where the prefill ends, to cut off what the template writes after it.
@@ -121,6 +108,28 @@ class ChatTemplate:
         if source not in self._compiled:
             self._compiled[source] = _adapt_inputs(_compile(source), self._variables)
         return self._compiled[source]
+
+
+def _render_turns(
+    render: RenderFunction, variables: dict[str, Any], turns: Sequence[ChatMessage], **defaults: object
+) -> str:
+    """Render `turns`, with `defaults` for the variables that are not set. Raises EngineError if that fails."""
+    try:
+        return _render_accepted_form(render, {**defaults, **variables}, to_template_messages(turns))
+    except Exception as error:  # Templates can raise any exception.
+        raise EngineError(f"the chat template rejected the messages: {error}", "bad_request") from error
+
+
+def _render_accepted_form(render: RenderFunction, variables: dict[str, Any], messages: list[dict[str, Any]]) -> str:
+    """Try the messages with images as content parts, then as they are, then with call arguments as JSON text."""
+    image_messages = with_image_parts(messages)
+    if image_messages != messages:
+        with suppress(Exception):  # The templates of some fine-tunes accept only strings.
+            return render({**variables, "messages": image_messages})
+    try:
+        return render({**variables, "messages": messages})
+    except TypeError:  # DeepSeek's templates concatenate a call's arguments.
+        return render({**variables, "messages": with_string_arguments(messages)})
 
 
 def thinking_defaults(
@@ -158,13 +167,7 @@ def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> Ren
         return render({**variables, "tools": variables["tools"] or []})
 
     def render_with_parts(variables: dict[str, Any]) -> str:
-        turns = [
-            {**turn, "content": [{"type": "text", "text": turn["content"]}]}
-            if isinstance(turn["content"], str)
-            else turn
-            for turn in variables["messages"]
-        ]
-        return render({**variables, "messages": turns})
+        return render({**variables, "messages": [_with_content_parts(turn) for turn in variables["messages"]]})
 
     def render_with_reasoning(variables: dict[str, Any]) -> str:
         return render({**variables, "messages": [{"reasoning_content": "", **turn} for turn in variables["messages"]]})
@@ -177,8 +180,13 @@ def _adapt_inputs(render: RenderFunction, defaults: Mapping[str, object]) -> Ren
     return render
 
 
+def _with_content_parts(turn: dict[str, Any]) -> dict[str, Any]:
+    if isinstance(turn["content"], str):
+        return {**turn, "content": [{"type": "text", "text": turn["content"]}]}
+    return turn
+
+
 def _compile(source: str) -> RenderFunction:
-    """Compile a template in the sandbox. Raises EngineError if it is missing or invalid."""
     if not source:
         raise EngineError("the model has no chat template, so it supports only text completion", "bad_template")
     edits_lists = bool(_LIST_EDIT.search(source))
@@ -237,7 +245,6 @@ class _GenerationTag(Extension):
     tags: ClassVar = {"generation"}  # type: ignore[misc]  # jinja2 types this class attribute as an instance one
 
     def parse(self, parser: Parser) -> list[nodes.Node]:
-        """Return the block's body unchanged."""
         next(parser.stream)
         return parser.parse_statements(("name:endgeneration",), drop_needle=True)
 

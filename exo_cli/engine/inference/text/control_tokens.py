@@ -33,15 +33,14 @@ class ControlTokens:
     """The tokens of a vocabulary that give a prompt its structure."""
 
     def __init__(self, special: Iterable[str] = (), added: Iterable[str] = (), template: str = "") -> None:
-        """Select the control tokens: the `special` ones, and `added` tags like `<|x|>` or that occur in `template`.
-
-        Qwen and DeepSeek do not flag all of their control tokens, and Gemma adds ordinary text such as `<table>`.
-        """
-        template += _COMMON_TAGS
-        flagged = frozenset(token for token in special if len(token) > 1 and _PUNCTUATION.search(token))
+        # Skip single characters and words without punctuation, which also occur in ordinary text.
+        special_tokens = frozenset(token for token in special if len(token) > 1 and _PUNCTUATION.search(token))
+        # Qwen and DeepSeek do not flag all of their control tokens as special, but Gemma adds ordinary text such as
+        # `<table>`. So an added tag counts only if it has bars, like `<|x|>`, is a common tag, or is in the template.
+        known_tags = template + _COMMON_TAGS
         added_tags = (token for token in added if _TAG.fullmatch(token))
-        unflagged = {token for token in added_tags if _BARRED_TAG.fullmatch(token) or token in template}
-        self.tokens = flagged | unflagged
+        control_tags = {tag for tag in added_tags if _BARRED_TAG.fullmatch(tag) or tag in known_tags}
+        self.tokens = special_tokens | control_tags
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:
@@ -116,7 +115,7 @@ def encode_escaped(text: str, encode: Callable[[str], list[int]]) -> list[int]:
         anchored = encode(_ANCHOR + piece)
         if anchored[: len(anchor)] == anchor:
             tokens += anchored[len(anchor) :]
-        else:
+        else:  # The digit merged with the start of the piece, so its tokens cannot be dropped.
             tokens += encode(piece)
     return tokens
 

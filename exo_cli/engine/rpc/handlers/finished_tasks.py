@@ -7,10 +7,12 @@ from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import InstanceCreated, Record, TaskCreated, TaskStatusUpdated
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.task_json import find_model_and_nodes, finished_task_item
+from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask
 from exo_cli.engine.rpc.context import RpcContext
 
 _WINDOW_RECORDS = 256
+_TaskEnd = tuple[TaskStatusUpdated, Record]
 
 
 class FinishedTaskHandlers:
@@ -25,9 +27,28 @@ class FinishedTaskHandlers:
         state = self._node.state.copy()
         if not 1 <= limit <= rpc.MAX_FINISHED_TASKS:
             raise UsageError(f"last must be between 1 and {rpc.MAX_FINISHED_TASKS}", "exo tasks --help")
-        task_ends = dict[str, tuple[TaskStatusUpdated, Record]]()
+        task_ends, tasks = await self._scan_log(state, limit)
+        items = list[rpc.FinishedTask]()
+        for task_id, (end, record) in reversed(task_ends.items()):
+            if task_id in tasks:
+                model, node_ids = find_model_and_nodes(state, tasks[task_id].instance_id)
+                hosts = [state.nodes[key].facts.name if key in state.nodes else key for key in node_ids]
+                items.append(finished_task_item(tasks[task_id], end, record.at, model, hosts))
+        response: rpc.ListResult[rpc.FinishedTask] = {"revision": state.index, "items": items}
+        if len(items) < limit and (first_index := self._node.event_log.first_index):
+            response["note"] = (
+                f"requests before record {first_index} are not listed: this node has archived or never had them"
+            )
+        return response
+
+    async def _scan_log(self, state: State, limit: int) -> tuple[dict[str, _TaskEnd], dict[str, GenerationTask]]:
+        """Return the ends of the last `limit` tasks, newest first, and those tasks whose creation is in the log.
+
+        Also restore their deleted instances into `state`, which must be a copy.
+        """
+        task_ends = dict[str, _TaskEnd]()
         tasks = dict[str, GenerationTask]()
-        missing_instance_ids = set[str]()  # Deleted instances, which are restored from the log into the state's copy.
+        missing_instance_ids = set[str]()
         # Going backwards, a task's end comes first, then its creation, and then that of its instance.
         async with aclosing(self._read_backwards(state.index)) as records:
             async for record in records:
@@ -47,19 +68,7 @@ class FinishedTaskHandlers:
                         pass
                 if len(tasks) == limit and not missing_instance_ids:
                     break
-
-        items = list[rpc.FinishedTask]()
-        for task_id, (end, record) in reversed(task_ends.items()):
-            if task_id in tasks:
-                model, node_ids = find_model_and_nodes(state, tasks[task_id].instance_id)
-                hosts = [state.nodes[key].facts.name if key in state.nodes else key for key in node_ids]
-                items.append(finished_task_item(tasks[task_id], end, record.at, model, hosts))
-        response: rpc.ListResult[rpc.FinishedTask] = {"revision": state.index, "items": items}
-        if len(items) < limit and (first_index := self._node.event_log.first_index):
-            response["note"] = (
-                f"requests before record {first_index} are not listed: this node has archived or never had them"
-            )
-        return response
+        return task_ends, tasks
 
     async def _read_backwards(self, last_index: int) -> AsyncGenerator[Record, None]:
         """Yield the log's records from `last_index` down, reading them forwards in windows."""

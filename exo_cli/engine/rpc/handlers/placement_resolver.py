@@ -39,20 +39,10 @@ from exo_cli.engine.core.placement_options import (
     options_of,
 )
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import (
-    PlaceInstance,
-)
-from exo_cli.engine.core.scheduler.instances import (
-    find_existing_instance,
-    plan_with_evictions,
-)
+from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
-from exo_cli.engine.core.scheduler.placement_request import (
-    PlacementRequest,
-    Variant,
-    choose_variant,
-    plan_request,
-)
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
 from exo_cli.engine.core.scheduler.tuning import apply_tuning
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import (
@@ -66,12 +56,7 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers, list_unmeasured_nodes
-from exo_cli.engine.rpc.names import (
-    find_preset,
-    resolve_model_name,
-    resolve_model_source,
-    resolve_node,
-)
+from exo_cli.engine.rpc.names import find_preset, resolve_model_name, resolve_model_source, resolve_node
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.store.ollama_files import check_gguf_format
 from exo_cli.engine.store.presets import Preset
@@ -82,7 +67,6 @@ _T = TypeVar("_T")
 _MAX_STAND_IN_CONTEXT = 1 << 17
 _OPTIONS = options_of(PlacementOptions)
 _PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
-_UNRESOLVED = {"draft": None, "adapter": None}
 
 
 def build_place_command(
@@ -100,8 +84,9 @@ def build_place_command(
         UsageError: an option is invalid; the message names its flag.
         ConflictError: a node in a saved plan no longer exists.
     """
-    fields = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
-    fields |= {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
+    defaults = {key: option.default for key, option in _OPTIONS.items()} | {"keep_alive_seconds": keep_alive_seconds}
+    given = {key: params[key] for key in _PARAM_FLAGS if params.get(key) is not None}
+    fields = defaults | given
     fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None  # 0 means no idle timeout.
     node_names = fields.get("nodes")
     if isinstance(node_names, list):
@@ -114,13 +99,14 @@ def build_place_command(
             details={"context_length": card.context_length},
         )
     try:
-        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine} | _UNRESOLVED)
+        unresolved = {"draft": None, "adapter": None}
+        return PlaceInstance.model_validate({**fields, "model_card": card, "engine": engine, **unresolved})
     except ValidationError as error:
         problem = error.errors()[0]
         field = str(problem["loc"][0])
-        option = _PARAM_FLAGS.get(field, field)
+        flag = _PARAM_FLAGS.get(field, field)
         reason = problem["msg"].removeprefix("Value error, ")
-        raise UsageError(f"{option}: {reason} (got {problem['input']!a:.60})", "exo place --help") from None
+        raise UsageError(f"{flag}: {reason} (got {problem['input']!a:.60})", "exo place --help") from None
 
 
 def check_same_files(card: ModelCard, existing: Instance) -> None:
@@ -129,9 +115,11 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
     A local model is named after the last component of its path, so two paths can collide.
     """
     placed_card = existing.served_card if card.lora else existing.model_card
-    if not card.path or not placed_card.path or card.origin != placed_card.origin:
-        return
-    with suppress(OSError):
+    if not card.path or not placed_card.path:
+        return  # Only local models have a path.
+    if card.origin != placed_card.origin:
+        return  # The paths are on different nodes, so they cannot be compared.
+    with suppress(OSError):  # A path that cannot be read proves no conflict.
         if not Path(card.path).samefile(placed_card.path):
             raise ConflictError(
                 f"a model named {card.model_id} is already placed from {placed_card.path}",
@@ -195,13 +183,15 @@ def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None
     The choice used the catalog's size estimates, which the real files may exceed.
     """
     request = resolved.request
-    if len(request.formats) == 1 or find_existing_instance(state, resolved.command):
+    if len(request.formats) == 1:
         return None
-    if can_wait(resolved.params):
+    if find_existing_instance(state, resolved.command):
+        return None  # The chosen format is already placed.
+    if can_wait(resolved.params):  # Judge the fit as it will be once the other models are evicted.
         state = without_other_models(state, [resolved.command.model_card.model_id])
     chosen_only = replace(request, formats=request.formats[:1])
     if plan_request(state, chosen_only):
-        return None
+        return None  # The chosen format fits.
     plan = plan_request(state, request)
     return plan.problem.card.model_id if plan else None
 
@@ -221,11 +211,14 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
     """Return a note if only its image projector keeps a GGUF file off the mlx engine, which is faster there."""
     request = resolved.request
     card = resolved.command.model_card
-    if resolved.command.engine != "llamacpp" or not card.projector_bytes or request.capability == "vision":
+    has_unrequested_projector = card.projector_bytes and request.capability != "vision"
+    if resolved.command.engine != "llamacpp" or not has_unrequested_projector:
         return None
+    # Choose the engine again, as if the file had no projector.
     model = request.formats[0]
-    text_only = replace(model, card=model.card.model_copy(update={"projector_bytes": None, "capabilities": None}))
-    if _choose_variant(state, replace(request, formats=[text_only]), resolved.params).command.engine != "mlx":
+    text_only_card = model.card.model_copy(update={"projector_bytes": None, "capabilities": None})
+    text_only_request = replace(request, formats=[replace(model, card=text_only_card)])
+    if _choose_variant(state, text_only_request, resolved.params).command.engine != "mlx":
         return None
     return f"{card.model_id} runs on llama.cpp to read images; for text alone, `exo place --engine mlx` is faster"
 
@@ -237,51 +230,57 @@ class PlacementResolver:
         self._node = node
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
-        """Turn a `place` request into a command: apply any preset, choose the format and engine, and add saved tuning.
-
-        Nodes whose unknown speed matters to the plan are measured first. Raises ExoError if a model cannot be loaded.
-        """
+        """Turn a `place` request into a command. Raises ExoError if a model cannot be loaded."""
         name = await resolve_model_source(self._node, params.get("model") or "")
         if preset := await find_preset(self._node, name):
             name = preset.model
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
+        resolved = await self._resolve_with_speeds(name, params)
+        if warning := await plan_in_thread(self._node, _describe_conversion, resolved):
+            resolved.notes["conversion_warning"] = warning
+        if projector_note := await plan_in_thread(self._node, _describe_projector_cost, resolved):
+            earlier_note = resolved.notes.get("format_note")
+            resolved.notes["format_note"] = f"{earlier_note}; {projector_note}" if earlier_note else projector_note
+        tuned_command, tuning_note = await plan_in_thread(self._node, apply_tuning, resolved.command)
+        if tuning_note:
+            resolved.notes["tuning_note"] = tuning_note
+        return resolved._replace(command=tuned_command, preset=preset)
+
+    async def _resolve_with_speeds(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Resolve a model, and measure the nodes whose unknown speed matters to its plan."""
         resolved = await self._resolve_model(name, params)
         lists_all = bool(params.get("all"))
         ids_to_measure = await plan_in_thread(self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all)
-        if ids_to_measure:
-            # Clients written for 0.1.0, which do not send `retry_hashing`, may wait only 15 seconds for the response.
-            timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
-            still_unmeasured = await SpeedHandlers(self._node).measure_nodes(ids_to_measure, timeout_seconds)
-            if len(still_unmeasured) < len(ids_to_measure):  # The new speeds may favor another engine or format.
-                resolved = await self._resolve_model(name, params)
-            if still_unmeasured:
-                resolved.notes["unmeasured_nodes"] = still_unmeasured
-        if warning := await plan_in_thread(self._node, _describe_conversion, resolved):
-            resolved.notes["conversion_warning"] = warning
-        if note := await plan_in_thread(self._node, _describe_projector_cost, resolved):
-            resolved.notes["format_note"] = "; ".join(filter(None, (resolved.notes.get("format_note"), note)))
-        command, note = await plan_in_thread(self._node, apply_tuning, resolved.command)
-        if note:
-            resolved.notes["tuning_note"] = note
-        return resolved._replace(command=command, preset=preset)
+        if not ids_to_measure:
+            return resolved
+        # Clients written for 0.1.0, which do not send `retry_hashing`, may wait only 15 seconds for the response.
+        timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
+        still_unmeasured = await SpeedHandlers(self._node).measure_nodes(ids_to_measure, timeout_seconds)
+        if len(still_unmeasured) < len(ids_to_measure):  # The new speeds may favor another engine or format.
+            resolved = await self._resolve_model(name, params)
+        if still_unmeasured:
+            resolved.notes["unmeasured_nodes"] = still_unmeasured
+        return resolved
 
     async def _resolve_model(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Choose a format by the catalog's estimates and read its files. If they do not fit, try the other format."""
         chosen_name, note = await self._resolve_format(name, params)
-        resolved = await self._resolve_files(chosen_name, params, typed_name=name)
-        if other_id := await plan_in_thread(self._node, _find_better_format, resolved):
-            try:
-                note = f"{name} is {other_id} here, because {resolved.command.model_card.model_id} does not fit"
-                resolved = await self._resolve_files(other_id, params, typed_name=name)
-            except (AuthError, NotFoundError, UnavailableError) as error:
-                if error.code == "hashing":  # Only a delay: hashing or the load check is still running.
-                    raise
-                # The other format cannot be obtained, so it is no candidate.
-                chosen_only = replace(resolved.request, formats=resolved.request.formats[:1])
-                return resolved._replace(request=chosen_only)
-        if note:
-            resolved.notes["format_note"] = note
-        return resolved
+        chosen = await self._resolve_files(chosen_name, params, typed_name=name)
+        other_id = await plan_in_thread(self._node, _find_better_format, chosen)
+        if not other_id:
+            if note:
+                chosen.notes["format_note"] = note
+            return chosen
+        try:
+            other = await self._resolve_files(other_id, params, typed_name=name)
+        except (AuthError, NotFoundError, UnavailableError) as error:
+            if error.code == "hashing":  # Only a delay: hashing or the load check is still running.
+                raise
+            # The other format cannot be obtained, so drop it from the request.
+            return chosen._replace(request=replace(chosen.request, formats=chosen.request.formats[:1]))
+        chosen_id = chosen.command.model_card.model_id
+        other.notes["format_note"] = f"{name} is {other_id} here, because {chosen_id} does not fit"
+        return other
 
     async def _resolve_files(self, name: str, params: rpc.PlaceParams, *, typed_name: str) -> ResolvedPlacement:
         """Read the model, adapter and draft of one format, choose an engine, and check that it can load them.
@@ -291,14 +290,16 @@ class PlacementResolver:
         engine = self._node.engine_name(params.get("engine"))
         resolve_card = partial(self._resolve_card, engine=engine, context_tokens=params.get("context_tokens"))
         name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
-        for other in desired_instances(self._node.state):
-            if adapter and other.served_card.model_id == adapter.model_id:
-                await trio.to_thread.run_sync(check_same_files, adapter, other)
+        for instance in desired_instances(self._node.state):  # Reject an adapter whose name is taken by other files.
+            if adapter and instance.served_card.model_id == adapter.model_id:
+                await trio.to_thread.run_sync(check_same_files, adapter, instance)
 
+        # Build a request that has only this format.
         model_format = await self._read_format(card, engine)
         warning = await warning_field(self._node, card)
         keep_alive_seconds = self._find_default_keep_alive((adapter or card).model_id, params)
-        command = build_place_command(params, card, engine, await self._list_nameable_nodes(params), keep_alive_seconds)
+        nodes = await self._list_nameable_nodes(params)
+        command = build_place_command(params, card, engine, nodes, keep_alive_seconds)
         draft = await self._resolve_draft(params.get("draft"), engine, card)
         draft_format = await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None
         request = PlacementRequest(
@@ -309,26 +310,26 @@ class PlacementResolver:
             capability=params.get("capability"),
         )
 
+        # Choose the engine, and run its load check.
         variant = await plan_in_thread(self._node, _choose_variant, request, params)
         if variant.error:
             raise variant.error
-        command = await self._check_models(variant.command, client_retries=bool(params.get("retry_hashing")))
+        checked_command = await self._check_models(variant.command, client_retries=bool(params.get("retry_hashing")))
         if not model_format.headers:  # Not a GGUF file, so the load check may have added measured sizes to the card.
-            model_format = replace(model_format, card=command.model_card)
+            model_format = replace(model_format, card=checked_command.model_card)
         request = await add_related_formats(self._node, typed_name, replace(request, formats=[model_format]))
         notes: rpc.PlacementNotes = {"warning": warning["warning"]} if warning else {}
-        return ResolvedPlacement(name, request, command, params, notes)
+        return ResolvedPlacement(name, request, checked_command, params, notes)
 
     def _find_default_keep_alive(self, model_id: str, params: rpc.PlaceParams) -> int | None:
-        """Return the keep-alive for a request that gives none: the node's default, or that of the last instance.
-
-        A model placed again on demand inherits it, unless a user deleted that instance or had it unloaded when idle.
-        """
+        """Return the keep-alive for a request that gives none. A model placed again on demand inherits its last one."""
+        node_default = self._node.options.keep_alive_seconds
         deletion = self._node.state.latest_tombstone(model_id) if params.get("again") else None
-        if deletion is None or deletion.reason is DeleteReason.REQUESTED:
-            return self._node.options.keep_alive_seconds
-        was_unloaded = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
-        return self._node.options.keep_alive_seconds if was_unloaded else deletion.keep_alive_seconds
+        if deletion is None:
+            return node_default
+        was_deleted_by_user = deletion.reason is DeleteReason.REQUESTED
+        was_told_to_unload = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
+        return node_default if was_deleted_by_user or was_told_to_unload else deletion.keep_alive_seconds
 
     async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
         """Check that the mlx engine can load the model and its draft, and raise if it cannot.
@@ -365,12 +366,13 @@ class PlacementResolver:
             return ResolvedName(name)
 
         async def build_command(card: ModelCard) -> PlaceInstance:
-            # Bypass the context check: only the real files tell the maximum. A catalog draft exists in both formats,
-            # so it is left out of the choice.
+            # Leave the context out of the validation, because only the real files tell its maximum.
             options = {**params, "context_tokens": None}
             command = build_place_command(options, card, engine, await self._list_nameable_nodes(params))
-            draft = await self._resolve_draft(params.get("draft"), engine, None)
-            context_tokens = max(0, params.get("context_tokens") or 0) or None
+            # Without a target, a catalog draft resolves to None. It exists in both formats, so it favors neither.
+            draft = await self._resolve_draft(params.get("draft"), engine, target=None)
+            requested_tokens = params.get("context_tokens") or 0
+            context_tokens = requested_tokens if requested_tokens > 0 else None
             return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
 
         return await resolve_catalog_name(self._node, name, build_command, can_wait=can_wait(params))
@@ -384,37 +386,46 @@ class PlacementResolver:
             return cast("Draft | None", name)
         name = await resolve_model_name(self._node, name)
         entry = await find_entry(self._node, name)
-        if entry and entry.gguf:
+        if entry and entry.gguf:  # The catalog has the draft in both formats.
             if target is None:
                 return None
             has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
-            if target.source == "gguf" and engine != "mlx" and has_llamacpp:
+            target_may_run_on_llamacpp = target.source == "gguf" and engine != "mlx" and has_llamacpp
+            if target_may_run_on_llamacpp:
                 name = entry.gguf
         return await self._resolve_card(name, engine)
 
     async def _list_nameable_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
         """List the nodes that the `nodes` option may name: members, and lost nodes that a placement is pinned to."""
-        state = self._node.state
-        items = node_items(self._node)
+        members = node_items(self._node)
         requested = params.get("nodes")
-        if not isinstance(requested, list) or params.get("planned_at") is not None:
-            return items
+        is_saved_plan = params.get("planned_at") is not None  # A saved plan is stale once one of its nodes is lost.
+        if not isinstance(requested, list) or is_saved_plan:
+            return members
         requested_names = {str(name) for name in cast("list[object]", requested)}
-        unknown_names = requested_names - {item["name"] for item in items}
+        member_names = {member["name"] for member in members}
+        return members + await self._find_lost_pinned_nodes(requested_names - member_names)
+
+    async def _find_lost_pinned_nodes(self, names_or_ids: set[str]) -> list[rpc.Node]:
+        """Return those of the given nodes that are no longer members, but that a placement is still pinned to."""
+        state = self._node.state
+        # Lost nodes have their names in the list of known peers, and in the placements that wait for them.
         names_by_id = dict[str, str]()
-        if unknown_names - state.nodes.keys():  # Some are not the IDs of members either.
+        if names_or_ids - state.nodes.keys():  # Members' IDs need no lookup.
             names_by_id = await self._node.discovery.known_peers.lost_peers()
         for pending in state.pending_placements.values():
             names_by_id |= zip(pending.instance.node_ids, pending.node_names, strict=False)
+
         pinned_ids = set[str]()
         for instance in desired_instances(state):
             if instance.placement:
                 pinned_ids.update(instance.placement.nodes)
-        for node_id, name in names_by_id.items():
-            is_requested = node_id in unknown_names or name in unknown_names
-            if is_requested and node_id in pinned_ids and node_id not in state.nodes:
-                items.append({"node_id": node_id, "name": name})
-        return items
+        lost_pinned_ids = pinned_ids - state.nodes.keys()
+        return [
+            {"node_id": node_id, "name": name}
+            for node_id, name in names_by_id.items()
+            if node_id in lost_pinned_ids and (node_id in names_or_ids or name in names_or_ids)
+        ]
 
     async def _resolve_card(self, name: str, engine: str, context_tokens: int | None = None) -> ModelCard:
         """Return a model's card, or a placeholder if the engine reads no model files (as the scripted one does).
@@ -425,7 +436,8 @@ class PlacementResolver:
         if stand_in is not None:
             if error := validate_model_name(name):
                 raise UsageError(error, "exo place smollm2")
-            context_length = max(stand_in.context_length, min(context_tokens or 0, _MAX_STAND_IN_CONTEXT))
+            requested_tokens = min(context_tokens or 0, _MAX_STAND_IN_CONTEXT)
+            context_length = max(stand_in.context_length, requested_tokens)  # A placeholder grows to fit the request.
             return stand_in.model_copy(update={"model_id": name, "context_length": context_length})
         card = await self._node.store.resolve(name)
         if card.revision:

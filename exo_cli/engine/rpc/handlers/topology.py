@@ -48,8 +48,9 @@ class TopologyHandlers:
             else:
                 reply = await call_peer(node, peer_address(node, node_id), rpc.measure_links(), seconds)
             revision = reply.get("revision")
-            if isinstance(revision, int):
-                while node.state.index < revision:
-                    await node.wait_changed(0.2)
-                return True
-        return False
+            if not isinstance(revision, int):
+                return False  # The measurement timed out on that node.
+            while node.state.index < revision:
+                await node.wait_changed(0.2)
+            return True
+        return False  # The call failed, or the results did not arrive in time.

@@ -54,8 +54,10 @@ def list_gpus(root: Path = ROOT) -> list[Gpu]:
         return [Gpu("metal", "Apple", name, "metal", shares_ram=True)]
     by_address = {gpu.pci_address: gpu for gpu in _scan_pci_bus(root)}
     nvidia_cards = list_nvidia_cards(root)
-    if nvidia_cards:  # Mark all NVIDIA cards from sysfs as hidden. The loop below replaces those that nvidia-smi lists.
-        by_address |= {key: replace(gpu, is_hidden=True) for key, gpu in by_address.items() if gpu.vendor == "NVIDIA"}
+    # Once nvidia-smi lists any card, those that it omits are hidden. The next loop overwrites the ones that it lists.
+    for address, gpu in by_address.items():
+        if nvidia_cards and gpu.vendor == "NVIDIA":
+            by_address[address] = replace(gpu, is_hidden=True)
     visible_uuids = list_visible_uuids(nvidia_cards)
     for card in nvidia_cards:
         by_address[card.pci_address] = Gpu(
@@ -107,12 +109,7 @@ def _scan_pci_bus(root: Path) -> Iterator[Gpu]:
             continue
         vram_bytes = _read_size(folder / "mem_info_vram_total")
         gtt_bytes = _read_size(folder / "mem_info_gtt_total")  # The host RAM that an AMD GPU may map.
-
-        # An AMD APU, recognized by its northbridge voltage sensor, has as "VRAM" the RAM that the firmware took from
-        # the host. It counts as sharing RAM only if it can map more host RAM than that. The GTT limit alone does not
-        # tell, because it may be set above the RAM that the host has left.
-        is_apu = any(read_text(label) == "vddnb" for label in folder.glob("hwmon/*/in1_label"))
-        uses_gtt = is_apu and vram_bytes < min(gtt_bytes, host_memory_bytes(root)[0])
+        uses_gtt = _is_apu_using_gtt(folder, vram_bytes, gtt_bytes, root)
         is_intel_integrated = vendor == "Intel" and folder.name == _INTEL_INTEGRATED_ADDRESS
         shares_ram = uses_gtt or is_intel_integrated
 
@@ -130,6 +127,16 @@ def _scan_pci_bus(root: Path) -> Iterator[Gpu]:
             pci_address=folder.name,
             is_hidden=is_passed_through or lacks_device_file,
         )
+
+
+def _is_apu_using_gtt(folder: Path, vram_bytes: int, gtt_bytes: int, root: Path) -> bool:
+    """Return whether a GPU is an AMD APU that can map more host RAM than the firmware set aside as its "VRAM"."""
+    is_apu = any(read_text(label) == "vddnb" for label in folder.glob("hwmon/*/in1_label"))  # Only APUs have it.
+    if not is_apu:
+        return False
+    host_bytes, _ = host_memory_bytes(root)
+    mappable_bytes = min(gtt_bytes, host_bytes)  # The GTT limit may be set above the RAM that the host has left.
+    return mappable_bytes > vram_bytes
 
 
 def _read_size(file: Path) -> int:

@@ -182,7 +182,6 @@ class Paths:
 
     @property
     def lock(self) -> Path:
-        """The lock file held by the running node."""
         return self.data / "lock"
 
     @property
@@ -322,7 +321,6 @@ def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
 
 
 def _platform_paths(temporary: Path) -> Paths:
-    """Resolve the standard directories of a system other than Linux, using platformdirs."""
     from platformdirs import PlatformDirs
 
     dirs = PlatformDirs(APP_NAME, appauthor=False)

@@ -38,16 +38,17 @@ class TensorCache:
         self._used: set[str] = set()
         self._evictable: list[Path] = []
         self._room_bytes = 0
-        self._is_full = False
+        self._has_stopped_storing = False
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock = os.open(self._folder, os.O_RDONLY)
             fcntl.flock(self._lock, fcntl.LOCK_SH)
-            os.utime(self._folder)
+            os.utime(self._folder)  # Mark it as the most recently used.
             folders = sorted(root.iterdir(), key=os.path.getmtime)
             self._evictable = [folder for folder in folders if folder != self._folder]
             used_bytes = sum(map(_count_bytes, folders))
-            limit_bytes = min(max_bytes, (used_bytes + shutil.disk_usage(root).free) // 2)
+            free_bytes_without_cache = used_bytes + shutil.disk_usage(root).free
+            limit_bytes = min(max_bytes, free_bytes_without_cache // 2)
             self._room_bytes = limit_bytes - used_bytes
         except OSError as error:
             self._stop_storing(str(error))
@@ -87,7 +88,7 @@ class TensorCache:
         report_fallback(FallbackKind.TENSOR_CACHE, f"cannot use {self._folder.parent}: {reason}")
         self._room_bytes = 0
         self._evictable = []
-        self._is_full = True
+        self._has_stopped_storing = True
 
     def close(self) -> None:
         """Release the folder's lock. If storing had to stop, first delete the blocks that this load did not use."""
@@ -95,8 +96,8 @@ class TensorCache:
             return
         self._lock = None
         with suppress(OSError):
-            if self._is_full:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if self._has_stopped_storing:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # It raises if another load is using the folder.
                 for file in self._folder.iterdir():
                     if file.name not in self._used:  # Such as the layers of an earlier split.
                         file.unlink()

@@ -77,14 +77,14 @@ class PrefixIndex:
     def shrink(self) -> Trim:
         """Trim the tail of the next entry to evict, or remove the entry if it is demoted or would be too short."""
         cache_id, entry = next(iter(self.entries.items()))
-        limit = len(entry.tokens) - max(CACHE_GROWTH_TOKENS, len(entry.tokens) // _TRIM_DIVISOR)
-        length = 0 if entry.is_demoted else entry.usable_length(limit)
+        n_tokens_to_cut = max(CACHE_GROWTH_TOKENS, len(entry.tokens) // _TRIM_DIVISOR)
+        length = 0 if entry.is_demoted else entry.usable_length(len(entry.tokens) - n_tokens_to_cut)
         if length < MIN_PREFIX_TOKENS:
             del self.entries[cache_id]
             return Trim(cache_id)
         checkpoints = {position: saved for position, saved in entry.checkpoints.items() if position <= length}
         self.entries[cache_id] = replace(entry, tokens=entry.tokens[:length], checkpoints=checkpoints)
-        checkpoint_id = 0 if entry.is_trimmable else checkpoints[length]
+        checkpoint_id = 0 if entry.is_trimmable else checkpoints[length]  # Otherwise `length` is at a checkpoint.
         return Trim(cache_id, length, checkpoint_id)
 
     def plan_eviction(self) -> Iterator[list[Trim]]:

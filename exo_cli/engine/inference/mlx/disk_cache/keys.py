@@ -56,10 +56,13 @@ def fingerprint_model(
 ) -> str:
     """Hash what determines KV values: the model and adapter files, library versions and compute mode."""
     if adapter is not None:
-        compute_mode += f", adapter {fingerprint_model(adapter, str(adapter), None, identify)}"
+        adapter_hash = fingerprint_model(adapter, compute_mode=str(adapter), identify=identify)
+        compute_mode += f", adapter {adapter_hash}"
     libraries = [version(name) for name in ("mlx", "mlx-lm")]
-    # Our fixes to mlx-lm change KV values. A model that their first version leaves alone keeps its older key.
-    if _CORRECTIONS_VERSION > 1 or may_need_correction(load_optional_model_json(model, "config.json")):
+    # Our fixes to mlx-lm change KV values, so their version is part of the key. Version 1 is left out for the models
+    # that it does not affect, which thus keep the prefixes that they saved before it.
+    corrections_affect_all_models = _CORRECTIONS_VERSION > 1
+    if corrections_affect_all_models or may_need_correction(load_optional_model_json(model, "config.json")):
         libraries.append(f"corrections {_CORRECTIONS_VERSION}")
     return _hash([identify(model), libraries, compute_mode])
 

@@ -20,7 +20,7 @@ class TimeSlicer:
 
     def __init__(self, n_stages: int) -> None:
         self._n_stages = n_stages
-        self._slice_tokens = self._n_pipelined_chunks = self._n_draining_steps = 0
+        self._prefill_slice_tokens = self._n_pipelined_chunks = self._n_draining_steps = 0
         self._decode_credit_seconds = 0.0
 
     def allows_prefill(self, chunk_tokens: int, *, is_decoding: bool) -> bool:
@@ -30,11 +30,13 @@ class TimeSlicer:
             self._n_draining_steps = 0
             self._decode_credit_seconds = 0.0
             return True
-        if not self._slice_tokens:  # A decode slice is running. It lasts until its credit is spent.
-            return self._decode_credit_seconds <= 0 and not self._n_draining_steps
+        is_decode_slice = self._prefill_slice_tokens == 0
+        if is_decode_slice:  # It lasts until its credit is spent and the pipeline has drained.
+            return self._decode_credit_seconds <= 0 and self._n_draining_steps == 0
         # A prefill slice is running. In a pipeline it lasts several chunks, to amortize the bubble at its end.
-        is_filling_pipeline = 0 < self._n_pipelined_chunks < _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
-        return self._slice_tokens < chunk_tokens or is_filling_pipeline
+        max_pipelined_chunks = _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
+        is_filling_pipeline = 0 < self._n_pipelined_chunks < max_pipelined_chunks
+        return self._prefill_slice_tokens < chunk_tokens or is_filling_pipeline
 
     def record_prefill(self, n_tokens: int, seconds: float, *, delays_others: bool, is_last: bool) -> None:
         """Record a prefill pass of `n_tokens` that took `seconds` on this rank.
@@ -42,17 +44,20 @@ class TimeSlicer:
         `delays_others` means that other clients are decoding. `is_last` marks a prompt's final chunk; any other chunk
         is still running on the later stages of a pipeline.
         """
-        self._slice_tokens += n_tokens
+        self._prefill_slice_tokens += n_tokens
         if delays_others:
             self._decode_credit_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
         is_pipelined = delays_others and not is_last and self._n_stages > 1
-        self._n_pipelined_chunks = self._n_pipelined_chunks + 1 if is_pipelined else 0
-        # The decode passes that are already in flight return first, and the next one waits behind the chunks.
-        self._n_draining_steps = self._n_stages + 1 if is_pipelined else 0
+        if is_pipelined:
+            self._n_pipelined_chunks += 1
+            # The decode passes that are already in flight return first, and the next one waits behind the chunks.
+            self._n_draining_steps = self._n_stages + 1
+        else:
+            self._n_pipelined_chunks = self._n_draining_steps = 0
 
     def record_decode(self, seconds: float) -> None:
         """Record a decode step, which spends credit. A step that waits behind prefill chunks earns credit instead."""
-        self._slice_tokens = self._n_pipelined_chunks = 0
+        self._prefill_slice_tokens = self._n_pipelined_chunks = 0
         if self._n_draining_steps:
             self._n_draining_steps -= 1
             self._decode_credit_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND

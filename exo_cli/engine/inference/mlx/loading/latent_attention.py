@@ -34,10 +34,11 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
 def _forward_best_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
     """Run the absorbed form if the CPU kernels apply or it is cheaper, and otherwise mlx-lm's own `inner`."""
     arguments = dict(zip(self.argument_names, args, strict=False)) | kwargs
-    # For one position, mlx-lm's sparse attention reads only the selected keys.
-    uses_kernels = self.has_kernels and (x.shape[1] > 1 or not hasattr(self, "indexer"))
     layer_cache = arguments.get("cache")
-    if uses_kernels or _uses_sparse_kernels(self, layer_cache) or _is_absorbed_cheaper(self, x.shape[1], layer_cache):
+    length = x.shape[1]
+    # The dense kernels leave a sparse layer's decode step to mlx-lm, which then reads only the selected keys.
+    uses_dense_kernels = self.has_kernels and (length > 1 or not hasattr(self, "indexer"))
+    if uses_dense_kernels or _uses_sparse_kernels(self, layer_cache) or _is_absorbed_cheaper(self, length, layer_cache):
         return _forward_absorbed(self, x, **arguments)
     return inner(x, **arguments)
 
@@ -56,8 +57,9 @@ def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
     kv_len = length + (0 if layer_cache is None else layer_cache.size())
     rank = module.kv_lora_rank
     expanded_dim = module.qk_nope_head_dim + module.v_head_dim
-    absorbed_cost = length * rank * (expanded_dim + 2 * kv_len)
-    expanded_cost = kv_len * expanded_dim * (rank + length)
+    # Each cost is a projection, of the new positions or of the whole cache, plus the attention itself.
+    absorbed_cost = length * rank * expanded_dim + length * kv_len * 2 * rank
+    expanded_cost = kv_len * rank * expanded_dim + length * kv_len * expanded_dim
     return length > 1 and absorbed_cost < expanded_cost  # For one position, mlx-lm's own code already absorbs.
 
 
@@ -73,47 +75,54 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
     latents, rope_keys = mx.split(module.kv_a_proj_with_mqa(x)[:, None], [module.kv_lora_rank], axis=-1)
 
     # Let a sparse attention indexer select the keys. Its layer has two caches: that of the latents, and the indexer's.
-    caches = cache
-    is_sparse = _uses_sparse_kernels(module, cache)
-    if is_sparse:
-        cache = caches[0]
-        selected = module.indexer(x, compressed_queries, None, cache=caches[1])
-    elif (indexer := getattr(module, "indexer", None)) is not None:
-        cache, index_cache = (None, None) if cache is None else (cache[0], cache[1])
-        selected = indexer(x, compressed_queries, _to_array_mask(mask, length, cache), cache=index_cache)
+    kv_cache = cache
+    uses_sparse_kernels = _uses_sparse_kernels(module, cache)
+    if uses_sparse_kernels:
+        kv_cache = cache[0]
+        selected = module.indexer(x, compressed_queries, None, cache=cache[1])
+    elif (indexer := getattr(module, "indexer", None)) is not None:  # Its selection becomes a mask for dense attention.
+        kv_cache, index_cache = (None, None) if cache is None else (cache[0], cache[1])
+        selected = indexer(x, compressed_queries, _to_array_mask(mask, length, kv_cache), cache=index_cache)
         if selected is not None:
-            mask = _select_keys(selected, _to_array_mask(mask, length, cache), length + (cache.size() if cache else 0))
+            mask = _to_array_mask(mask, length, kv_cache)
+            mask = _select_keys(selected, mask, kv_len=length + (kv_cache.size() if kv_cache else 0))
 
     # Apply RoPE, and map the queries into the latent space.
     if "rope" in module:
-        offset = 0 if cache is None else cache.offset
+        offset = 0 if kv_cache is None else kv_cache.offset
         rope_queries = module.rope(rope_queries, offset)
         rope_keys = module.rope(rope_keys, offset)
     queries = module.embed_q(queries)
     latents = module.kv_a_layernorm(latents)
 
     # Attend to the latents, which serve as both keys and values.
-    if is_sparse:
+    if uses_sparse_kernels:
         from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import attend_to_selected
 
         queries = mx.concatenate([queries, rope_queries], axis=-1)
-        out = attend_to_selected(queries, latents, rope_keys, selected, caches, scale=module.scale)
+        out = attend_to_selected(queries, latents, rope_keys, selected, cache, scale=module.scale)
     elif module.has_kernels:
         from exo_cli.engine.inference.mlx.cpu.layers.attention_layers import attend
 
         queries = mx.concatenate([queries, rope_queries], axis=-1)
-        out = attend(queries, latents, rope_keys, cache, mask, scale=module.scale, is_latent=True)
+        out = attend(queries, latents, rope_keys, kv_cache, mask, scale=module.scale, is_latent=True)
     else:
-        mask = _to_array_mask(mask, length, cache)
-        latents, rope_keys = cache.update_and_fetch(latents, rope_keys)
-        # The scores of the RoPE features enter the fused attention as an additive mask.
-        scores = (rope_queries * module.scale) @ rope_keys.swapaxes(-1, -2)
-        scores = mx.where(mask, scores, mx.array(mx.finfo(scores.dtype).min, scores.dtype))
-        # As positions of a single head, all queries share one pass over the cache.
-        queries, scores = (array.reshape(batch_size, 1, -1, array.shape[-1]) for array in (queries, scores))
-        out = mx.fast.scaled_dot_product_attention(queries, latents, latents, scale=module.scale, mask=scores)
-        out = out.reshape(batch_size, -1, length, out.shape[-1])
+        mask = _to_array_mask(mask, length, kv_cache)
+        latents, rope_keys = kv_cache.update_and_fetch(latents, rope_keys)
+        out = _attend_fused(queries, rope_queries, latents, rope_keys, mask, scale=module.scale)
     return module.o_proj(module.unembed_out(out).swapaxes(1, 2).reshape(batch_size, length, -1))
+
+
+def _attend_fused(queries: Any, rope_queries: Any, latents: Any, rope_keys: Any, mask: Any, *, scale: float) -> Any:
+    """Attend from `queries` [B, H, L, R] to `latents` [B, 1, S, R] with MLX's fused attention. Return [B, H, L, R]."""
+    batch_size, _, length, _ = queries.shape
+    # The scores of the RoPE features enter the fused attention as an additive mask.
+    scores = (rope_queries * scale) @ rope_keys.swapaxes(-1, -2)
+    scores = mx.where(mask, scores, mx.array(mx.finfo(scores.dtype).min, scores.dtype))
+    # As positions of a single head, all queries share one pass over the cache.
+    queries, scores = (array.reshape(batch_size, 1, -1, array.shape[-1]) for array in (queries, scores))
+    out = mx.fast.scaled_dot_product_attention(queries, latents, latents, scale=scale, mask=scores)
+    return out.reshape(batch_size, -1, length, out.shape[-1])
 
 
 def _to_array_mask(mask: Any, length: int, layer_cache: Any) -> Any:

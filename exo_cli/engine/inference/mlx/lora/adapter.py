@@ -2,7 +2,7 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, cast
 
@@ -54,6 +54,7 @@ class Adapter:
         # Fine-tuning may have changed the chat template or the special tokens.
         has_tokenizer = all((folder / name).is_file() for name in ("tokenizer.json", "tokenizer_config.json"))
         self.tokenizer_path = folder if has_tokenizer else base.path
+        # Without a tokenizer, the adapter must have either no template ("") or that of the base model.
         if not has_tokenizer and _read_chat_template(folder) not in ("", _read_chat_template(base.path)):
             raise EngineError(
                 f"{folder.name} has its own chat template but no complete tokenizer: "
@@ -85,7 +86,7 @@ class Adapter:
         modules = dict(model.named_modules())
         parts = get_model_parts(model)
         embedding = getattr(parts.backbone, parts.architecture.embedding_name)
-        while self._updates:
+        while self._updates:  # Popping releases each update's original arrays once it is materialized.
             path, update = self._updates.popitem()
             update = _materialize(update)
             attach_update(modules[path], update)
@@ -98,7 +99,7 @@ class Adapter:
             self._tied_head_updates.clear()
             attach_head_updates(head, head_updates)
             self.size_bytes += sum(update.a.nbytes + update.b.nbytes for update in head_updates)
-        if head is not embedding:
+        if head is not embedding:  # The adapter untied the head, but the model still asks the embedding for logits.
             embedding.as_linear = head.as_linear
         mx.clear_cache()
 
@@ -117,15 +118,8 @@ class Adapter:
         # The modules of other ranks are placeholders, which are not instances of nn.Module.
         is_first_rank = isinstance(getattr(parts.backbone, embedding_name), nn.Module)
 
-        def layer_index(name: str) -> int | None:
-            """Return the index of the decoder layer that a tensor belongs to, or None if it is in none."""
-            match = None if is_unused_weight(name) else LAYER_PATTERN.search(name)
-            if match and int(match[1]) < len(layers):
-                return int(match[1])
-            return None
-
         def is_local(name: str) -> bool:
-            index = layer_index(name)
+            index = _find_layer_index(name, len(layers))
             if index is None:  # The first rank takes all tensors outside the layers, and rejects unknown ones.
                 return is_first_rank
             return isinstance(layers[index], nn.Module)
@@ -134,10 +128,13 @@ class Adapter:
         mx.eval(local)  # Metal aborts a command buffer that waits for the disk.
         updates, full_weights = pair_factors(local, config, embedding_name)
         _replace_embeddings(model, full_weights)
+        self._assign_updates(model, layers, updates)
 
+    def _assign_updates(self, model: Any, layers: Any, updates: Iterable[StoredUpdate]) -> None:
+        """Record each update for its module, one decoder layer at a time. Index None groups those outside `layers`."""
         by_layer = defaultdict[int | None, dict[str, StoredUpdate]](dict)
         for stored in updates:
-            index = layer_index(stored.name)
+            index = _find_layer_index(stored.name, len(layers))
             path_in_layer = stored.name if index is None else LAYER_PATTERN.split(stored.name, maxsplit=1)[-1]
             by_layer[index][path_in_layer] = stored
         paths = {id(module): path for path, module in model.named_modules()}
@@ -176,13 +173,23 @@ class Adapter:
         if module is None and isinstance(parts.backbone.get(leaf), nn.Linear | nn.QuantizedLinear):
             module = parts.backbone[leaf]
         _check_update(stored.name, module, update)
-        targets_tied_head = leaf == _HEAD and head is None
-        if not targets_tied_head:
-            self._add_update(stored.name, paths[id(module)], update)
-        # In mlx-lm, an update to a tied embedding also applies to the head. In PEFT, it applies only where named.
-        is_tied_embedding = head is None and module is embedding
-        if is_tied_embedding and (targets_tied_head or not stored.config.is_peft):
+
+        is_tied = head is None
+        if is_tied and leaf == _HEAD:  # A tied head has no module of its own.
             self._tied_head_updates.append(update)
+            return
+        self._add_update(stored.name, paths[id(module)], update)
+        # In mlx-lm, an update to a tied embedding also applies to the head. In PEFT, it applies only where named.
+        if is_tied and module is embedding and not stored.config.is_peft:
+            self._tied_head_updates.append(update)
+
+
+def _find_layer_index(name: str, n_layers: int) -> int | None:
+    """Return the index of the decoder layer that a tensor belongs to, or None if it is in none."""
+    match = None if is_unused_weight(name) else LAYER_PATTERN.search(name)
+    if match and int(match[1]) < n_layers:
+        return int(match[1])
+    return None
 
 
 def _leaf_name(path: str) -> str:
@@ -197,8 +204,10 @@ def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
         raise ValueError(f"{name} is not a linear layer of the language model")
     # The shape of `b @ a` is [(E,) O, I]. Factors that have an axis E of experts or heads must agree on it.
     expert_shapes = [factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2]
-    shape = *max(expert_shapes, default=()), update.b.shape[-2], update.a.shape[-1]
-    if shape != weight_shape(module) or len(set(expert_shapes)) > 1:
+    factors_disagree = len(set(expert_shapes)) > 1
+    expert_shape = max(expert_shapes, default=())
+    shape = (*expert_shape, update.b.shape[-2], update.a.shape[-1])
+    if shape != weight_shape(module) or factors_disagree:
         raise ValueError(f"{name} has shape {shape}, but the model's has {weight_shape(module)}")
 
 
@@ -215,28 +224,28 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
         leaf = _leaf_name(name.removesuffix(".weight").removesuffix(".base_layer"))
         if leaf not in {embedding_name, _HEAD} or not name.endswith(".weight"):
             raise ValueError(f"unsupported tensor {name}")
-        if is_tied and ".base_layer." not in name:
+        unties_head = is_tied and ".base_layer." not in name
+        if unties_head:
             backbone.setdefault(_UNTIED_HEAD, backbone[embedding_name])  # The head keeps the weight that was shared.
-        elif is_tied:
-            leaf = embedding_name
+            key = _UNTIED_HEAD if leaf == _HEAD else embedding_name
+            _replace_module(backbone, key, name, tensors[name])
+        elif leaf == _HEAD and not is_tied:
+            _replace_module(parts.language_model, _HEAD, name, tensors[name], is_linear=True)
+        else:  # The embedding, or a head that stays tied to it.
+            _replace_module(backbone, embedding_name, name, tensors[name])
 
-        # Replace the module with an unquantized one that holds the tensor.
-        is_linear = leaf == _HEAD and not is_tied
-        if is_linear:
-            parent, key = parts.language_model, _HEAD
-        elif leaf == _HEAD:
-            parent, key = backbone, _UNTIED_HEAD
-        else:
-            parent, key = backbone, leaf
-        old = parent[key]
-        if tensors[name].shape != weight_shape(old):
-            raise ValueError(f"{name} has shape {tensors[name].shape}, but the model's has {weight_shape(old)}")
-        dtype = old.get("scales", old.weight).dtype  # A quantized module computes in the dtype of its scales.
-        new = nn.Linear(1, 1, bias=False) if is_linear else nn.Embedding(1, 1)
-        parent[key] = new
-        new.weight = tensors[name].astype(dtype if mx.issubdtype(dtype, mx.floating) else mx.bfloat16)
-        if "bias" in old:
-            new.bias = old.bias
+
+def _replace_module(parent: Any, key: str, name: str, weight: mx.array, *, is_linear: bool = False) -> None:
+    """Replace `parent[key]` with an unquantized embedding or linear layer that holds `weight`, the tensor `name`."""
+    old = parent[key]
+    if weight.shape != weight_shape(old):
+        raise ValueError(f"{name} has shape {weight.shape}, but the model's has {weight_shape(old)}")
+    dtype = old.get("scales", old.weight).dtype  # A quantized module computes in the dtype of its scales.
+    new = nn.Linear(1, 1, bias=False) if is_linear else nn.Embedding(1, 1)  # Its 1x1 weight is replaced below.
+    parent[key] = new
+    new.weight = weight.astype(dtype if mx.issubdtype(dtype, mx.floating) else mx.bfloat16)
+    if "bias" in old:
+        new.bias = old.bias
 
 
 def _slice_update(update: LowRankUpdate, cut: Cut) -> LowRankUpdate:
@@ -248,7 +257,8 @@ def _slice_update(update: LowRankUpdate, cut: Cut) -> LowRankUpdate:
             return take_ranges(factor, cut.axis, cut.ranges)
         return factor
 
-    return LowRankUpdate(slice_factor(update.a, -1), slice_factor(update.b, -2))
+    # A is [(heads,) rank, input] and B is [(heads,) output, rank].
+    return LowRankUpdate(slice_factor(update.a, feature_axis=-1), slice_factor(update.b, feature_axis=-2))
 
 
 def _materialize(update: LowRankUpdate) -> LowRankUpdate:

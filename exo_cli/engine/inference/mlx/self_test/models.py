@@ -112,11 +112,11 @@ def _list_weights(model: Any) -> dict[str, mx.array]:
 
 
 def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) -> NDArray[np.float32]:
-    """Return random values for a parameter, scaled for the role that its name shows."""
     weight = rng.standard_normal(shape, np.float32)
     if name.endswith("embed_tokens.weight"):
         # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
-        is_chosen = weight[:, :_EXPERTS].argsort() < _ACTIVE_EXPERTS
+        random_permutations = weight[:, :_EXPERTS].argsort()
+        is_chosen = random_permutations < _ACTIVE_EXPERTS  # Exactly that many per token.
         weight[:, :_EXPERTS] = np.where(is_chosen, 6, 0)
     elif name.endswith(("mlp.gate.weight", "router.weight")):  # The router reads only those marks.
         weight[:] = 0.5 * np.eye(shape[0], shape[1])
@@ -126,8 +126,9 @@ def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) ->
         weight[:] = 1 + 0.1 * weight
     elif name.endswith("bias"):
         weight *= 0.02
-    elif len(shape) > 1:  # Scale by the fan-in.
-        weight /= np.sqrt(shape[1] if "conv1d" in name else shape[-1])
+    elif len(shape) > 1:
+        fan_in = shape[1] if "conv1d" in name else shape[-1]  # A convolution is [channels, kernel, 1].
+        weight /= np.sqrt(fan_in)
     if name.endswith(("q_proj.weight", "q_norm.weight")):
         weight *= 2  # Uniform attention would average a wrong key or value away.
     return weight

@@ -20,16 +20,18 @@ def find_layer_slots(model: Any) -> list[Slot]:
 @contextmanager
 def hook_layers(slots: Sequence[Slot], indexes: Iterable[int], hook: Hook) -> Iterator[None]:
     """Route the calls of some layers to `hook` within a block."""
-    replaced = []
+    # Read all layers before replacing any, because the uses of a repeated layer share one slot.
+    originals = []
     for index in indexes:
         layer_list, position = slots[index]
-        replaced.append((index, layer_list[position], layer_list, position))
-    for index, layer, layer_list, position in replaced:
+        layer = layer_list[position]
+        originals.append((index, layer, layer_list, position))
+    for index, layer, layer_list, position in originals:
         layer_list[position] = _HookedLayer(index, layer, hook)
     try:
         yield
     finally:
-        for _, layer, layer_list, position in replaced:
+        for _, layer, layer_list, position in originals:
             layer_list[position] = layer
 
 

@@ -68,7 +68,8 @@ class SelfTestHandlers:
         """Generate the test models, run the MLX trials, and delete the copies that peers received."""
         with tempfile.TemporaryDirectory(prefix=MODEL_PREFIX) as folder:
             await emit({"type": "progress", "text": "generating the models and their reference"})
-            environment = await trio.to_thread.run_sync(blas_environment, self._node.paths.blas, 1)
+            n_threads = 1
+            environment = await trio.to_thread.run_sync(blas_environment, self._node.paths.blas, n_threads)
             references = await _run_job("--self-test-models", folder, environment=environment)
             runner = TrialRunner(self._node, Path(folder), references, emit)
             try:
@@ -127,7 +128,6 @@ class SelfTestHandlers:
         return {**baseline, "shares_models": self._node.options.share}
 
     def _check_ready(self) -> None:
-        """Raise if there is no master, another self-test is running, or this node has no engine."""
         node = self._node
         if error := no_master_error(node):
             raise error
@@ -146,36 +146,40 @@ class SelfTestHandlers:
             raise InfeasibleError(message, *hints[:1], backend_install_command())
 
     async def _run_trials(
-        self, items: Mapping[str, rpc.SelfTestNode], trials: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]
+        self, items: Mapping[str, rpc.SelfTestNode], runner: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]
     ) -> None:
         """Run each model on each node, then split the models across pairs of the nodes that passed."""
-        node = self._node
         passed_node_ids = list[str]()
         for node_id, item in items.items():
             if item["detail"]:  # It says why the node cannot take part.
                 continue
             await emit({"type": "progress", "text": f"{item['node']}: timing mlx-lm"})
-            try:
-                baseline = await self._measure_baseline(node_id)
-            except ExoError as error:
-                item["detail"] = f"cannot time mlx-lm: {redact_message(error.message, node.state)}"
-                speeds = {}
-            else:
-                item["device"] = baseline["device"]
-                item["libraries"] = baseline["libraries"]
-                speeds = baseline["tokens_per_second"]
-                if node_id != node.node_id and not baseline.get("shares_models"):
-                    item["detail"] = "it cannot receive the models (--no-share); run the self-test there"
-                    continue
-            statuses = {await trials.run((node_id,), model, baseline=speeds.get(model)) for model in trials.models}
-            item["status"] = combine_statuses(statuses)
+            await self._test_node_alone(node_id, item, runner)
             if item["status"] == "ok":  # Otherwise a split could not tell a bad link from a bad node.
                 passed_node_ids.append(node_id)
-        for pair, model in plan_splits(passed_node_ids, trials.models):
-            await trials.run(pair, model, "pipeline")
-            await trials.run(pair, model, "tensor")
-            if all(trials.facts[node_id].rdma for node_id in pair):
-                await trials.run(pair, model, "tensor", "rdma")
+        for pair, model in plan_splits(passed_node_ids, runner.models):
+            await runner.run(pair, model, "pipeline")
+            await runner.run(pair, model, "tensor")
+            if all(runner.facts[node_id].rdma for node_id in pair):
+                await runner.run(pair, model, "tensor", "rdma")
+
+    async def _test_node_alone(self, node_id: str, item: rpc.SelfTestNode, runner: TrialRunner) -> None:
+        """Time stock mlx-lm on a node, run each model there, and record the outcome in the node's `item`."""
+        try:
+            baseline = await self._measure_baseline(node_id)
+        except ExoError as error:
+            item["detail"] = f"cannot time mlx-lm: {redact_message(error.message, self._node.state)}"
+            speeds = {}  # The trials still run, without a speed to compare with.
+        else:
+            item["device"] = baseline["device"]
+            item["libraries"] = baseline["libraries"]
+            speeds = baseline["tokens_per_second"]
+            is_peer = node_id != self._node.node_id
+            if is_peer and not baseline.get("shares_models"):
+                item["detail"] = "it cannot receive the models (--no-share); run the self-test there"
+                return
+        statuses = {await runner.run((node_id,), model, baseline=speeds.get(model)) for model in runner.models}
+        item["status"] = combine_statuses(statuses)
 
     async def _measure_baseline(self, node_id: str) -> rpc.SelfTestBaseline:
         if node_id == self._node.node_id:
@@ -238,7 +242,7 @@ def _blame_lost_node(node: rpc.SelfTestNode, trials: Sequence[rpc.SelfTestTrial]
     node["status"] = "failed"
     node["detail"] = "it left the cluster during the test"
     for trial in trials:
-        is_unfinished = trial["status"] != "ok" and "tokens_per_second" not in trial
+        is_unfinished = trial["status"] != "ok" and "tokens_per_second" not in trial  # Speed is measured last.
         if node["node"] in trial["nodes"] and is_unfinished:
             trial["status"] = "skipped"
             trial["detail"] = f"{node['node']} left the cluster"
@@ -246,7 +250,7 @@ def _blame_lost_node(node: rpc.SelfTestNode, trials: Sequence[rpc.SelfTestTrial]
 
 async def _run_job(*arguments: str, environment: Mapping[str, str], seconds: float = _JOB_SECONDS) -> Any:
     """Run a one-shot job of the runner program and return the JSON that it prints. Raises FailedError."""
-    reason = f"no result within {seconds:g} s"
+    reason = f"no result within {seconds:g} s"  # It stands if the timeout cancels the block below.
     with trio.move_on_after(seconds):
         process = await trio.run_process(
             [*RUNNER_ARGV, *arguments],
@@ -256,7 +260,7 @@ async def _run_job(*arguments: str, environment: Mapping[str, str], seconds: flo
             check=False,
             env={**os.environ, **environment},
         )
-        if not process.returncode:
+        if process.returncode == 0:
             return json.loads(process.stdout.splitlines()[-1])
         last_error_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         reason = last_error_line or f"exit {process.returncode}"

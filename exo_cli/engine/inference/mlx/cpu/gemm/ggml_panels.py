@@ -35,16 +35,16 @@ class Scaling(NamedTuple):
 
 
 def select_sum_limit(block_format: BlockFormat, isa: InstructionSet) -> SumLimit:
-    """Return the limit on sums of int8 activations that keeps their products with this format within an int16.
-
-    Codes of up to 6 bits, and CPUs with a dot product instruction, get a loose limit that coarsens only runs of similar
-    values. Without that instruction, 8-bit values need a tighter one. Applied per word (4 values), it adds 4% to the KL
-    divergence that rounding causes in SmolLM2-135M. Applied over four words it adds 56%, so that is used only for
-    blocks of 256 weights, where llama.cpp gives the activations a single scale and so adds 440%.
-    """
-    if isa.has_dot_product or block_format.max_value < 64:
-        return SumLimit(4, 32767 // 63)
-    return SumLimit(4 if block_format.type.block_size == 256 else 1, 32767 // block_format.max_value)
+    """Return the limit on sums of int8 activations that keeps their products with this format within an int16."""
+    int16_max = 32767
+    max_6_bit_value = 63
+    if isa.has_dot_product or block_format.max_value <= max_6_bit_value:
+        return SumLimit(words=4, total=int16_max // max_6_bit_value)  # It coarsens only runs of similar values.
+    # 8-bit values need a tighter limit. Applied per word (4 values), it adds 4% to the KL divergence that rounding
+    # causes in SmolLM2-135M, and over four words 56%. The latter is used only for blocks of 256 weights, where
+    # llama.cpp gives the activations a single scale and so adds 440%.
+    words = 4 if block_format.type.block_size == 256 else 1
+    return SumLimit(words=words, total=int16_max // block_format.max_value)
 
 
 @cache
@@ -58,10 +58,12 @@ def compile_round_input(limit: SumLimit) -> CompiledKernel:
             values = (x + index * RUN_COLUMNS).load(RUN_COLUMNS)
             run = out + index * INPUT_WORDS
             scale = limit.select_scale(values)
-            rounded = (values * (scale.like(1.0) / scale)).math("rint")
+            inverse_scale = scale.like(1.0) / scale
+            rounded = (values * inverse_scale).math("rint")
             half_sums = [rounded.shuffle(range(start, start + 16)).reduce(operator.add) for start in (0, 16)]
             total = half_sums[0] + half_sums[1]
-            (run + SCALE_WORD).store(scale + total * 0.0)  # Propagates NaN to the outputs.
+            # Store the run's scale, sums and int8 values. The sums are premultiplied by `SUM_FACTORS`.
+            (run + SCALE_WORD).store(scale + total * 0.0)  # Adding `total * 0.0` carries a NaN input to the outputs.
             (run + SUM_WORD).store(total * scale * SUM_FACTORS[32])
             for word, half_sum in enumerate(half_sums, HALF_SUM_WORDS):
                 (run + word).store(half_sum * scale * SUM_FACTORS[16])
@@ -111,9 +113,12 @@ def _read_codes(emitter: Emitter, field: Field, file_block: Pointer, first_colum
         offsets = [part.byte for part in plane]
         shifts = [part.shift for part in plane]
         width = plane[0].width
+        # Load the bytes that the plane spans, give each column its byte, and shift the column's bits down.
         start = min(offsets)
-        data = (file_block + start).load(max(offsets) + 1 - start).shuffle([offset - start for offset in offsets])
-        shifted = Value(data.builder, data.builder.lshr(data.ir, emitter.constant(shifts, BYTE).ir))
+        span = (file_block + start).load(max(offsets) + 1 - start)
+        column_bytes = span.shuffle([offset - start for offset in offsets])
+        builder = column_bytes.builder
+        shifted = Value(builder, builder.lshr(column_bytes.ir, emitter.constant(shifts, BYTE).ir))
         mask = (1 << width) - 1
         parts.append((shifted & mask) << n_bits_read)
         n_bits_read += width
@@ -125,15 +130,18 @@ def _pack_run(codes: Value, bits: int) -> Value:
     if bits == 8:
         return codes.view(INT, bits)
     # Stream k is an int64 with the codes of columns k, k + 4, ..., k + 28.
-    streams = codes.shuffle([4 * word + byte for byte in range(4) for word in range(RUN_WORDS)]).view(LONG, 4)
-    for n_codes in (1, 2, 4):  # Close the gaps between neighbors, then between pairs, then between halves.
+    stream_columns = [column for stream in range(4) for column in range(stream, RUN_COLUMNS, 4)]
+    streams = codes.shuffle(stream_columns).view(LONG, 4)
+    # Close the gaps between the codes. Each step joins pairs of fields, each of which has `n_codes` in its low bits.
+    for n_codes in (1, 2, 4):
         field_bits = 8 * n_codes
-        even_fields = sum(((1 << field_bits) - 1) << start for start in range(0, 64, 2 * field_bits))
-        low = streams & even_fields
-        high = (streams >> field_bits) & even_fields
-        streams = low | (high << (bits * n_codes))
+        field_mask = (1 << field_bits) - 1
+        even_fields_mask = sum(field_mask << start for start in range(0, 64, 2 * field_bits))
+        even_fields = streams & even_fields_mask
+        odd_fields = (streams >> field_bits) & even_fields_mask
+        streams = even_fields | (odd_fields << (bits * n_codes))
     # Each stream now fills its low `bits` bytes. Word w takes byte w of every stream.
-    order = [8 * byte + word for word in range(bits) for byte in range(4)]
+    order = [8 * stream + word for word in range(bits) for stream in range(4)]
     return streams.view(BYTE, RUN_COLUMNS).shuffle(order).view(INT, bits)
 
 
@@ -163,14 +171,14 @@ class BlockReader:
         self._scales = [self._load_scale(block_format.scale, row) for row in rows]
         # A format subtracts the minimums of groups, but adds that of a whole block.
         sign = -1 if block_format.group_minimums else 1
-        factor = sign / SUM_FACTORS[block_format.group_size]
+        factor = sign / SUM_FACTORS[block_format.group_size]  # Cancel the factor in the activations' sums.
         self._minimums = []
         if block_format.minimum is not None:
             self._minimums = [self._load_scale(block_format.minimum, row) * factor for row in rows]
-        scales = block_format.group_scales
-        minimums = block_format.group_minimums
-        self._group_scales = self._decode_groups(scales, block_format.group_zero_point) if scales else None
-        self._group_minimums = self._decode_groups(minimums, 0) if minimums else None
+        scale_field = block_format.group_scales
+        minimum_field = block_format.group_minimums
+        self._group_scales = self._decode_groups(scale_field, block_format.group_zero_point) if scale_field else None
+        self._group_minimums = self._decode_groups(minimum_field, zero_point=0) if minimum_field else None
 
     def open_run(self, run: Value) -> "PackedRun":
         words = (self._block + _count_header_bytes(self.format)).cast("int32") + run * (self.format.bits * PANEL_ROWS)
@@ -196,8 +204,10 @@ class BlockReader:
         """Load a vector of the block's scales or minimums as float32. `offset` locates the field in a file's block."""
         item = self._block + self._header[offset]
         lanes = self.isa.lanes
-        if self.format.has_exponent_scale:  # The scale is an exponent. It is halved, as the values are doubled.
-            return ((item + row).load(lanes).convert("zext", INT) << 23).view(FLOAT, lanes) * 0.5
+        if self.format.has_exponent_scale:
+            exponents = (item + row).load(lanes).convert("zext", INT)
+            powers_of_two = (exponents << 23).view(FLOAT, lanes)  # A float32's exponent starts at bit 23.
+            return powers_of_two * 0.5  # The format's table holds doubled values.
         return (item.cast("float16") + row).load(lanes)
 
     def _decode_groups(self, field: Field, zero_point: int) -> Pointer:
@@ -207,11 +217,12 @@ class BlockReader:
             slot = builder.alloca(vector_type(BYTE, PANEL_ROWS), self.format.n_groups)
         values = Pointer(builder, builder.bitcast(slot, ir.PointerType()), "int8")
         for group in range(self.format.n_groups):
+            # A value's bits may be spread over several header bytes. Gather them for all rows, four rows to an int32.
             parts = []
             n_bits_read = 0
             for byte, shift, width in field(group):
-                part = (self._block + self._header[byte]).load(PANEL_ROWS).view(INT, PANEL_ROWS // 4)
-                parts.append(_move_bits(part, shift, n_bits_read, width))
+                row_bytes = (self._block + self._header[byte]).load(PANEL_ROWS).view(INT, PANEL_ROWS // 4)
+                parts.append(_move_bits(row_bytes, source=shift, target=n_bits_read, width=width))
                 n_bits_read += width
             (values + group * PANEL_ROWS).store(reduce(operator.or_, parts).view(BYTE, PANEL_ROWS) - zero_point)
         return values
@@ -228,13 +239,15 @@ class PackedRun:
     def load_values(self, vector: int, word: int) -> Value:
         """Unpack the four columns of activation word `word` for a vector of rows, as `table[code]` in each byte."""
         reader = self.reader
-        bits = self.reader.format.bits
-        packed_word, shift = divmod(word * bits, 8)
-        words = self.words + packed_word * PANEL_ROWS + reader.rows[vector]
+        bits = reader.format.bits
+        # Each byte of the packed words carries a stream of codes. Find the code number `word` in those streams.
+        packed_index, shift = divmod(word * bits, 8)
+        address = self.words + packed_index * PANEL_ROWS + reader.rows[vector]
         low_bits = min(bits, 8 - shift)
-        codes = _move_bits(words.load(reader.isa.lanes), shift, 0, low_bits)
-        if low_bits < bits:  # The codes continue in the next word.
-            codes |= _move_bits((words + PANEL_ROWS).load(reader.isa.lanes), 0, low_bits, bits - low_bits)
+        codes = _move_bits(address.load(reader.isa.lanes), source=shift, target=0, width=low_bits)
+        if low_bits < bits:  # The codes continue in the next packed word.
+            next_words = (address + PANEL_ROWS).load(reader.isa.lanes)
+            codes |= _move_bits(next_words, source=0, target=low_bits, width=bits - low_bits)
         if table := reader.format.table:
             return reader.isa.look_up(reader.emitter.constant(table, BYTE), codes)
         return codes
@@ -272,10 +285,11 @@ def compile_dequantize(block_format: BlockFormat, isa: InstructionSet) -> Compil
         n_blocks = columns // block_size
         with emitter.loop(count) as position, emitter.loop(n_blocks) as block:
             row = (indices.cast("int64") + position).load()
-            start = weights.cast("int8") + (row // PANEL_ROWS * n_blocks + block) * panel_block_bytes
+            # The row is in panel `row // PANEL_ROWS`, and each panel has `n_blocks` blocks.
+            block_start = weights.cast("int8") + (row // PANEL_ROWS * n_blocks + block) * panel_block_bytes
             # Decode the whole vector of rows that contains this one. `extract_row` then takes the row's lane.
             vector_start = row % PANEL_ROWS // isa.lanes * isa.lanes
-            reader = BlockReader(emitter, block_format, isa, start, [vector_start])
+            reader = BlockReader(emitter, block_format, isa, block_start, rows=[vector_start])
 
             def extract_row(vector: Value) -> Value:
                 return Value(vector.builder, vector.builder.extract_element(vector.ir, (row % isa.lanes).ir))
@@ -284,9 +298,11 @@ def compile_dequantize(block_format: BlockFormat, isa: InstructionSet) -> Compil
                 run = reader.open_run(index)
                 target = out + position * columns + block * block_size + index * RUN_COLUMNS
                 for word in range(RUN_WORDS):
-                    scale, bias = run.load_scaling(0, 4 * word // block_format.group_size)
-                    values = extract_row(run.load_values(0, word)).view(BYTE, 4).convert("uitofp", FLOAT)
-                    values = (values - float(block_format.zero_point)) * extract_row(scale)
-                    (target + 4 * word).store(values if bias is None else values + extract_row(bias) * sum_factor)
+                    column = 4 * word  # A word has four columns.
+                    scale, bias = run.load_scaling(vector=0, group=column // block_format.group_size)
+                    row_word = extract_row(run.load_values(vector=0, word=word))
+                    values = row_word.view(BYTE, 4).convert("uitofp", FLOAT)
+                    scaled = (values - float(block_format.zero_point)) * extract_row(scale)
+                    (target + column).store(scaled if bias is None else scaled + extract_row(bias) * sum_factor)
 
     return kernel

@@ -45,7 +45,7 @@ def vector_lanes() -> int:
 
 def emit_columns(emitter: Emitter, width: Value, lanes: int, body: Callable[[Value, int], None]) -> None:
     """Emit `body(index, lanes)` for each whole vector of a row, then with one lane for each remaining element."""
-    vector_end = width & -lanes if lanes > 1 else width.like(0)
+    vector_end = width & -lanes if lanes > 1 else width.like(0)  # `& -lanes` rounds down to a multiple of `lanes`.
     if lanes > 1:
         with emitter.loop_between(width.like(0), vector_end, lanes) as index:
             body(index, lanes)
@@ -60,20 +60,25 @@ def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Valu
     def kernel(emitter: Emitter) -> None:
         *arrays, layout = emitter.pointers
         first_row, n_rows = emitter.integers
+        # The layout is the shape and then each array's strides, all of them `_AXES` int64 values long.
         fields = [(layout.cast("int64") + index).load() for index in range(_AXES * (n_arrays + 1))]
-        shape, *strides = (fields[start : start + _AXES] for start in range(0, len(fields), _AXES))
+        shape, *array_strides = (fields[start : start + _AXES] for start in range(0, len(fields), _AXES))
+        depth, width = shape[_OUTER_AXES:]
         with emitter.loop(n_rows) as row:
-            starts = [array.cast("int8") for array in arrays]
-            row_number = first_row + row
-            for axis in reversed(range(_OUTER_AXES)):  # Unravel the row's number into an index per axis.
-                outer_number = row_number // shape[axis] if axis else row_number.like(0)
-                index = row_number - outer_number * shape[axis]
-                row_number = outer_number
-                starts = [start + index * steps[axis] for start, steps in zip(starts, strides, strict=True)]
-            rows = [Row(start, *steps[_OUTER_AXES:]) for start, steps in zip(starts, strides, strict=True)]
-            emit_row(emitter, rows, *shape[_OUTER_AXES:])
+            bases = [array.cast("int8") for array in arrays]
+            emit_row(emitter, _locate_rows(bases, shape, array_strides, first_row + row), depth, width)
 
     return kernel
+
+
+def _locate_rows(starts: list[Pointer], shape: list[Value], strides: list[list[Value]], number: Value) -> list[Row]:
+    """Emit the address of row `number` in each array, given each array's start and strides."""
+    for axis in reversed(range(_OUTER_AXES)):  # Unravel the number by a divmod for each axis, innermost first.
+        quotient = number // shape[axis] if axis else number.like(0)  # The outermost axis takes all that remains.
+        index = number - quotient * shape[axis]
+        number = quotient
+        starts = [start + index * steps[axis] for start, steps in zip(starts, strides, strict=True)]
+    return [Row(start, *steps[_OUTER_AXES:]) for start, steps in zip(starts, strides, strict=True)]
 
 
 def plan_rows(kernel: Any, arrays: Sequence[Array], layout: Sequence[Shape], split: Split | None = None) -> Array:
@@ -82,10 +87,12 @@ def plan_rows(kernel: Any, arrays: Sequence[Array], layout: Sequence[Shape], spl
     A `split` sets the tasks' ranges. Where it divides rows, the kernel must treat each column alike.
     """
     template, n_tasks = _plan_template(kernel, tuple(layout), pool.thread_count, split)
-    template = template.copy()  # The tasks are a view of it, and so keep the layout after them alive.
+    template = template.copy()  # The original is cached.
+    # The tasks and the layout that they read are views of one array, so the tasks keep the layout alive.
     tasks = template[: n_tasks * (1 + MAX_TASK_ARGS)].reshape(n_tasks, -1)
     stored_layout = template[tasks.size :]
-    tasks[:, 1 : len(arrays) + 2] = [array.ctypes.data for array in (*arrays, stored_layout)]  # 0 is the kernel.
+    addresses = [array.ctypes.data for array in (*arrays, stored_layout)]
+    tasks[:, 1 : 1 + len(addresses)] = addresses  # Column 0 is the kernel.
     return tasks
 
 
@@ -105,7 +112,8 @@ def row_layout(arrays: Sequence[Array], depth_axis: int | None = None) -> list[S
     layout = [shape]
     for array in arrays:
         strides = (0 if size == 1 else stride for size, stride in zip(array.shape, array.strides, strict=True))
-        layout.append((0,) * (len(shape) - array.ndim) + tuple(strides))
+        n_missing_axes = len(shape) - array.ndim
+        layout.append((0,) * n_missing_axes + tuple(strides))  # A stride of 0 repeats the array along an axis.
     if depth_axis is None:
         depth = [1] + [0] * len(arrays)  # Its size, then each array's stride.
         return [(*axes[:-1], inserted, *axes[-1:]) for axes, inserted in zip(layout, depth, strict=True)]
@@ -152,23 +160,32 @@ def _plan_template(
         if piece_width < n_columns:  # The split divides rows, so their pieces become rows along a new axis.
             axes.append((n_columns // piece_width, *(stride * piece_width for stride in strides)))
             width = piece_width, *strides
-    # Merge adjacent outer axes, since a kernel has only `_OUTER_AXES` of them.
-    unit_axis = (1,) + (0,) * (len(layout) - 1)
-    outer = [unit_axis]
-    for axis in axes:
-        if joined := _join_axes(outer[-1], axis):
-            outer[-1] = joined
-        else:
-            outer.append(axis)
-    if len(outer) > _OUTER_AXES:
-        raise CaptureError(f"an array has more than {_OUTER_AXES + 1} separate axes")
+    outer = _merge_outer_axes(axes, n_arrays=len(layout) - 1)
+
     # Divide the rows among the tasks.
     n_rows = math.prod(axis[0] for axis in outer)
-    if split is None:
-        most_tasks = min(n_rows, math.prod(layout[0]) // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
-        row_bounds = Split(n_rows, 1, max(1, most_tasks) if threads > 1 else 1).list_bounds()
+    if split is not None:
+        row_bounds = split.list_bounds() // width[0]  # From elements to rows.
     else:
-        row_bounds = split.list_bounds() // width[0]
-    tasks = build_tasks(kernel, *[0] * len(layout), row_bounds[:-1], np.diff(row_bounds))
-    stored_layout = np.transpose([unit_axis] * (_OUTER_AXES - len(outer)) + [*outer, depth, width])
+        n_elements = math.prod(layout[0])
+        most_tasks = min(n_rows, n_elements // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
+        n_tasks = max(1, most_tasks) if threads > 1 else 1
+        row_bounds = Split(size=n_rows, unit=1, n_ranges=n_tasks).list_bounds()
+    null_addresses = [0] * len(layout)  # One for each array, and one for the layout.
+    tasks = build_tasks(kernel, *null_addresses, row_bounds[:-1], np.diff(row_bounds))
+    stored_layout = np.transpose([*outer, depth, width])
     return np.concatenate([tasks.reshape(-1), stored_layout.reshape(-1)]), len(tasks)
+
+
+def _merge_outer_axes(axes: Sequence[Shape], n_arrays: int) -> list[Shape]:
+    """Return exactly `_OUTER_AXES` axes: join those that are adjacent in memory, and pad with axes of size 1."""
+    unit_axis = (1,) + (0,) * n_arrays
+    merged = [unit_axis]
+    for axis in axes:
+        if joined := _join_axes(merged[-1], axis):
+            merged[-1] = joined
+        else:
+            merged.append(axis)
+    if len(merged) > _OUTER_AXES:
+        raise CaptureError(f"an array has more than {_OUTER_AXES + 1} separate axes")
+    return [unit_axis] * (_OUTER_AXES - len(merged)) + merged
