@@ -94,6 +94,6 @@ def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]
     if upgrades := [item for item in items if item["with_node_like"]]:
         yield sanitize(f"With one more node like {upgrades[0]['with_node_like']}:")
         for item in upgrades:
-            figures = describe_recommendation({**item, "n_nodes": 1})
+            figures = describe_recommendation({**item, "n_nodes": 1})  # A count of 1 is left out of the description.
             yield sanitize(f"  {PURPOSE_LABELS.get(item['purpose'])}: {item['name']} ({figures})")
         yield ""

@@ -222,8 +222,10 @@ def format_event_trace(trace: reports.History) -> list[str]:
     before_gap = records[: len(records) - len(after_gap)]
     lines = list(_format_trace_events(before_gap))
     if trace["records_omitted"]:
-        lines += [f"          ... {trace['records_omitted']} events omitted", *_format_trace_events(after_gap)]
+        lines.append(f"          ... {trace['records_omitted']} events omitted")
+        lines += _format_trace_events(after_gap)
     lines += map(_format_journal_entry, trace["journal"])
+
     lines += ["", sanitize(f"{trace['name']}: {trace['final_state']}")]
     for finding in trace["findings"]:
         lines.append(sanitize(f"finding: {finding['kind']}, {_format_onset(finding)}: {finding['why']}"))
@@ -326,17 +328,19 @@ def build_statistics_tables(statistics: reports.Statistics, labels: Mapping[str,
         if counts:
             rows = tuple((name, format_cell(count)) for name, count in counts.items())
             tables.append(Table((header, "EVENTS"), rows, value_labels={0: labels}))
+    return [*tables, _build_busiest_table(statistics, labels)]
 
-    # The busiest objects. The first column marks those that flood the log.
+
+def _build_busiest_table(statistics: reports.Statistics, labels: Mapping[str, str]) -> Table:
+    """Build the table of the objects with the most events. Its first column marks those that flood the log."""
+    headers = ("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST")
     keys: Final = ("entity_type", "id", "type", "events", "peak_per_minute", "first_index", "last_index")
     busiest_rows = [
         ("flood" if entry["flood"] else "", *(format_cell(entry[key]) for key in keys))
         for entry in statistics["busiest"]
     ]
-    headers = ("", "KIND", "ID", "TYPE", "EVENTS", "PEAK/MIN", "FIRST", "LAST")
     roles = {headers.index(header): Role.OPTIONAL for header in ("KIND", "FIRST", "LAST")}
-    tables.append(Table(headers, tuple(busiest_rows), value_labels={headers.index("ID"): labels}, roles=roles))
-    return tables
+    return Table(headers, tuple(busiest_rows), value_labels={headers.index("ID"): labels}, roles=roles)
 
 
 def format_floods(statistics: reports.Statistics, logs: Sequence[str]) -> Iterator[str]:

@@ -200,11 +200,9 @@ class Client:
         self._connection.close()
 
     def __enter__(self) -> "Client":
-        """Return the connected client."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the connection."""
         self.close()
 
 

@@ -247,7 +247,6 @@ class SystemdService(Service):
         return "\n".join([*lines, ""]).encode()
 
     def start(self, *, changed: bool) -> None:
-        """Enable and start the unit, restarting it if its file `changed`."""
         _run_service_command("systemctl", "--user", "daemon-reload")
         _run_service_command("systemctl", "--user", "enable", self.unit)
         _run_service_command("systemctl", "--user", "restart" if changed else "start", self.unit)
@@ -317,7 +316,6 @@ class LaunchdService(Service):
         _run_service_command("launchctl", *argv, may_fail=may_fail)
 
     def start(self, *, changed: bool) -> None:
-        """Load the job, reloading it if its file `changed`."""
         is_loaded = _run_service_command("launchctl", "print", f"{self._domain}/{self.label}", may_fail=True)
         if is_loaded and changed:
             self.stop()

@@ -70,21 +70,23 @@ def desired_instances(state: State) -> list[Instance]:
 
 def describe_pending(state: State, pending: PendingPlacement) -> str:
     """Explain in one line why a placement has no instance: its absent nodes, what blocks it, and any pause."""
-    reason = describe_pending_reason(pending.reason, pending.missing_bytes)
-    placement = pending.instance.placement
-    if pending.reason is PendingReason.INSUFFICIENT_MEMORY and placement:
-        is_context_fixed = not placement.default_context_tokens  # exo shortens only a context that it chose.
-        if is_context_fixed:
-            reason += f" for {pending.instance.context_tokens} tokens of context"
-        elif not pending.is_paused:
-            reason += ", even with a shorter context"
-
+    reason = describe_pending_reason(pending.reason, pending.missing_bytes) + _describe_needed_context(pending)
     nodes = zip(pending.instance.node_ids, pending.node_names, strict=False)
     absent_names: dict[str, str] = {node_id: name for node_id, name in nodes if node_id not in state.nodes}
     if not absent_names or pending.reason is PendingReason.REJOINING:
         return reason
     pause = f"; paused for up to {PAUSE_SECONDS:g} s in case it returns" if pending.is_paused else ""
     return f"{_describe_absence(state, absent_names)}; {reason}{pause}"
+
+
+def _describe_needed_context(pending: PendingPlacement) -> str:
+    """Return the clause that says which context length a lack of memory refers to, or "" if none applies."""
+    placement = pending.instance.placement
+    if pending.reason is not PendingReason.INSUFFICIENT_MEMORY or placement is None:
+        return ""
+    if not placement.default_context_tokens:  # The user chose the context, so exo never shortens it.
+        return f" for {pending.instance.context_tokens} tokens of context"
+    return "" if pending.is_paused else ", even with a shorter context"  # exo tries that only after the pause.
 
 
 def _describe_absence(state: State, names_by_id: Mapping[str, str]) -> str:

@@ -146,8 +146,8 @@ class CacheFiles:
         size = sum(part.nbytes for part in parts)
         if size > self._write_budget_bytes:
             self._write_budget_bytes = self._make_room(size, used_at_ns)
-        if size > self._write_budget_bytes:
-            return
+            if size > self._write_budget_bytes:  # Eviction could not free enough.
+                return
         self._write_budget_bytes -= size
         with atomic_path(self._directory / name, self._directory / f".{os.getpid()}.tmp") as temporary:
             with open(temporary, "xb", opener=partial(os.open, mode=0o600)) as file:
@@ -155,29 +155,39 @@ class CacheFiles:
             os.utime(temporary, ns=(used_at_ns, used_at_ns))
 
     def _make_room(self, size: int, used_at_ns: int) -> int:
-        """Evict files last used before `used_at_ns` until `size` bytes fit, and return the new write budget.
-
-        The budget covers a batch of files, so that scans are rare. It is 0 if `size` cannot fit under the limit.
-        Raises OSError if the disk would be too full even after eviction.
-        """
+        """Evict files last used before `used_at_ns`, and return the new write budget, or 0 if `size` cannot fit."""
         files = _list_files(self._directory.parent)
-        disk = shutil.disk_usage(self._directory)
-        spare_disk_bytes = disk.free - min(_MIN_FREE_DISK_BYTES, disk.total // _MIN_FREE_DISK_DIVISOR)
-        room = min(self.limit_bytes - sum(file.size_bytes for file in files), spare_disk_bytes)
-        # A file dated in the future is evictable too: the clock has since been set back.
-        evictable = [file for file in files if not used_at_ns <= file.mtime_ns <= time.time_ns()]
+        spare_disk_bytes = _measure_spare_disk_bytes(self._directory)
+        bytes_below_limit = self.limit_bytes - sum(file.size_bytes for file in files)
+        room = min(bytes_below_limit, spare_disk_bytes)
+
+        evictable = [file for file in files if _is_evictable(file, used_at_ns)]
         evictable_bytes = sum(file.size_bytes for file in evictable)
         if size > spare_disk_bytes + evictable_bytes:
             raise OSError("the disk is almost full")
-        if size > room + evictable_bytes:
+        max_room = room + evictable_bytes
+        if size > max_room:
             return 0
-        batch_bytes = max(size, min(self.limit_bytes, room + evictable_bytes) // _SCAN_DIVISOR)
+
+        # Make room for a batch of files, not just this one, so that scans of the directory are rare.
+        batch_bytes = max(size, min(self.limit_bytes, max_room) // _SCAN_DIVISOR)
         for file in evictable:
             if room >= batch_bytes:
                 break
             file.path.unlink(missing_ok=True)
             room += file.size_bytes
         return min(room, batch_bytes)
+
+
+def _is_evictable(file: _FileInfo, used_at_ns: int) -> bool:
+    """Return whether a file was last used before `used_at_ns`, or is dated in the future after a clock change."""
+    return file.mtime_ns < used_at_ns or file.mtime_ns > time.time_ns()
+
+
+def _measure_spare_disk_bytes(directory: Path) -> int:
+    disk = shutil.disk_usage(directory)
+    reserved_bytes = min(_MIN_FREE_DISK_BYTES, disk.total // _MIN_FREE_DISK_DIVISOR)
+    return disk.free - reserved_bytes
 
 
 def _checksum(name: str, parts: Sequence[memoryview]) -> bytes:

@@ -114,24 +114,27 @@ class DiskLog:
         if first_index < self.first_index:
             raise NotFoundError(f"the log {self.directory} begins at record {self.first_index}, not at {first_index}")
         records: list[Record] = []
-        last_index = self.last_index
-        for segment, next_segment in zip(self._segments, [*self._segments[1:], None], strict=True):
-            segment_last_index = last_index if next_segment is None else next_segment.first_index - 1
-            if segment.first_index <= first_index <= segment_last_index and limit_bytes > 0:
-                batch, bytes_read = segment.read(first_index, segment_last_index, limit_bytes)
+        next_index = first_index
+        remaining_bytes = limit_bytes
+        last_indexes = [following.first_index - 1 for following in self._segments[1:]] + [self.last_index]
+        for segment, last_index in zip(self._segments, last_indexes, strict=True):
+            if segment.first_index <= next_index <= last_index and remaining_bytes > 0:
+                batch, bytes_read = segment.read(next_index, last_index, remaining_bytes)
                 records += batch
-                limit_bytes -= bytes_read
-                first_index += len(batch)
+                remaining_bytes -= bytes_read
+                next_index += len(batch)
         return records
 
     def term_at(self, index: int) -> int | None:
         """Return the term at `index`, or None outside [first_index - 1, last_index]. Raises BadDataError."""
         if index == self.last_index:
             return self.last_term
-        if index == self.first_index - 1:
+        if index == self.first_index - 1:  # This is the position of the oldest segment's snapshot.
             header = self._segments[0].read_header()
             return header.base_term if header else None
-        records = self.read(index, limit_bytes=1) if index >= self.first_index else []
+        if index < self.first_index:
+            return None
+        records = self.read(index, limit_bytes=1)  # The smallest limit still returns one record.
         return records[0].term if records else None
 
     @property
@@ -190,14 +193,10 @@ class DiskLog:
         self._discard_repair()
         changes_records = bool(records) or common_index < self.last_index
         if changes_records:
-            # Stage a rewritten copy of the segment in which the logs diverge.
-            segment = next(segment for segment in reversed(self._segments) if segment.first_index <= common_index + 1)
-            data = segment.read_prefix(common_index) + b"".join(map(encode_record, records))
-            write_durably(segment.path.with_name(segment.path.name + _REPAIRED_SUFFIX), data)
-            sync_dir(self.directory)
+            self._stage_rewritten_segment(common_index, records)
         self._stage_segment(REPAIR_MARKER, header)  # This commits the repair.
         try:
-            self._complete_repair(header, f"{self.last_term}-{self.last_index}")
+            self._complete_repair(header, archive_suffix=f"{self.last_term}-{self.last_index}")
         except OSError:
             self._writer.is_broken = True
             raise
@@ -205,12 +204,21 @@ class DiskLog:
         if uncompressed_bytes(self.directory) > 2 * self.limits.segment_bytes:
             self._compact()
 
+    def _stage_rewritten_segment(self, common_index: int, records: Sequence[Record]) -> None:
+        """Stage a copy of the segment in which the logs diverge, with `records` in place of its divergent tail."""
+        divergence_index = common_index + 1
+        segment = next(segment for segment in reversed(self._segments) if segment.first_index <= divergence_index)
+        data = segment.read_prefix(common_index) + b"".join(map(encode_record, records))
+        write_durably(segment.path.with_name(segment.path.name + _REPAIRED_SUFFIX), data)
+        sync_dir(self.directory)
+
     def _complete_repair(self, header: SegmentHeader, archive_suffix: str) -> None:
         """Apply a committed repair: archive the replaced segments, then move the staged ones into place."""
         sync_dir(self.directory)
         for repaired in list(self.directory.glob(f"*{_REPAIRED_SUFFIX}")):
-            self._archive_segments(archive_suffix, first_name=repaired.stem)
-            repaired.rename(repaired.with_suffix(""))
+            original = repaired.with_suffix("")
+            self._archive_segments(archive_suffix, first_name=original.name)
+            repaired.rename(original)
             sync_dir(self.directory)
         self._activate_segment(REPAIR_MARKER, header)
         self._find_readable_segments()
@@ -269,15 +277,16 @@ class DiskLog:
                 self.warnings.append(str(entry))
             elif isinstance(entry, ScannedLine):
                 self._index_entry(entry, segment, is_first=not has_header)
-                has_header = True
+                has_header = True  # A segment's first line is its header.
                 visit(entry.line)
-        if has_header:
-            if self._writer is not None:
-                self._writer.close()
-            self._writer = SegmentWriter(segment.path, sync=self._sync)
-            if torn:
-                self._writer.truncate(torn.offset)
-        return has_header
+        if not has_header:
+            return False
+        if self._writer is not None:
+            self._writer.close()
+        self._writer = SegmentWriter(segment.path, sync=self._sync)
+        if torn:
+            self._writer.truncate(torn.offset)
+        return True
 
     def _index_entry(self, entry: ScannedLine, segment: Segment, *, is_first: bool) -> None:
         """Advance the log's position past a scanned line. Raises BadDataError if the line is out of order."""

@@ -53,6 +53,6 @@ def _find_boundary(path: str, at: datetime, *, is_inclusive: bool) -> tuple[int 
                 if is_after:
                     return previous_index, line.index
                 previous_index = line.index
-            elif not getattr(line, "timed", True):  # the header of an exported upstream log
+            elif not getattr(line, "timed", True):  # Only a header has `timed`, which an exported upstream log clears.
                 raise make_no_timestamps_error()
     return previous_index, None

@@ -33,19 +33,19 @@ class ModelLibrary(ModelLookup):
 
     def models(self, name: str | None = None) -> list[StoredModel]:
         """List the local copies of a model (by name, preset or path) in order of precedence, or all models for None."""
-        unresolved_name = name
-        name = name and self.resolve_preset(name)
-        # A preset's path was validated as a model, so inspect it directly. Callers must not probe arbitrary paths.
-        if name and name != unresolved_name and is_path(name):
-            return [inventory.inspect_path(Path(name))] if Path(name).exists() else []
-        stored = list(inventory.scan_models(self.locations))
         if name is None:
-            return stored
-        if by_path := [model for model in stored if str(model.folder) == name]:
+            return list(inventory.scan_models(self.locations))
+        resolved = self.resolve_preset(name) if name else name
+        # A preset's path was validated as a model, so inspect it directly. Callers must not probe arbitrary paths.
+        is_preset_path = resolved != name and is_path(resolved)
+        if is_preset_path:
+            return [inventory.inspect_path(Path(resolved))] if Path(resolved).exists() else []
+        stored = list(inventory.scan_models(self.locations))
+        if by_path := [model for model in stored if str(model.folder) == resolved]:
             return [by_path[0]]
-        if is_path(name):
-            return [_inspect_model_path(name)]
-        return self._select_copies(name, stored)
+        if is_path(resolved):
+            return [_inspect_model_path(resolved)]
+        return self._select_copies(resolved, stored)
 
     def _select_copies(self, name: str, stored: list[StoredModel]) -> list[StoredModel]:
         """Return the copies of `name` by precedence, adding those from peers (replicas) if no other is complete."""
@@ -54,9 +54,8 @@ class ModelLibrary(ModelLookup):
         if not any(model.is_complete for model in matches):
             paths.update(self.pinned.list_replicas(name).values())
             matches = [model for model in stored if model.folder in paths]
-        # Ollama's tags share blobs, so put the entry with the requested name first.
-        matches.sort(key=lambda model: model.name != name)
-        return sorted(matches, key=inventory.precedence_key)
+        # Ollama's tags share blobs, so break ties in favor of the entry with the requested name.
+        return sorted(matches, key=lambda model: (inventory.precedence_key(model), model.name != name))
 
     def names(self) -> set[str]:
         return {*load_catalog(), *self.local_names()}
@@ -121,10 +120,7 @@ class ModelLibrary(ModelLookup):
             return deleted
 
         self.check_name(name)
-        writable = [location for location in self.locations if location.is_writable]
-        download_paths = map(load_path, writable_folders(writable, self.expand_name(name)))
-        gguf_file = find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, download_paths), None)
-        conversions = conversion_names(gguf_file)  # These derive from the file, so get them before deleting it.
+        conversions = conversion_names(self._find_writable_gguf(name))  # This needs the file, so it must come first.
         if deleted := inventory.remove_model(self.locations, self.expand_name(name)):
             for conversion in conversions:
                 deleted += self.conversions.remove(conversion)
@@ -134,3 +130,9 @@ class ModelLibrary(ModelLookup):
         if replicas := self.pinned.list_replicas(name):
             return [folder for replica in replicas for folder in self.remove(replica)]
         raise inventory.not_stored_error(name, self.models(name))
+
+    def _find_writable_gguf(self, name: str) -> Path | None:
+        """Return a model's GGUF file in the writable locations, whether it stands alone or is in a download folder."""
+        writable = [location for location in self.locations if location.is_writable]
+        download_paths = map(load_path, writable_folders(writable, self.expand_name(name)))
+        return find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, download_paths), None)

@@ -36,7 +36,7 @@ def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
     """
     message = f"unknown model {name!a}"
     normalized = name.lower().removesuffix(":latest")
-    family = re.split(rf":|-(?={_SIZE})", normalized)[0]
+    family = re.split(rf":|-(?={_SIZE})", normalized)[0]  # The part before the tag or size: qwen3 in qwen3-4b.
     family_members = _list_family_members(family)
     candidates = sorted(set(known) - {name})
 
@@ -47,18 +47,21 @@ def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
         suggestions = [same_size]  # The rest of the tag names a variant, as in 7b-instruct-q4_0.
 
     if family_members and not suggestions:
-        hints: list[str] = [Hint(f"exo models fit {quote(family)}", "which of these fit")]
-        if size:
-            # The hub's names have a dash before the version, as in gemma-3-270m.
-            unversioned = re.split(r"[\d-]", family)[0]
-            hints.append(Hint(f"exo models search {quote(unversioned)} {quote(size[0])}", "look on Hugging Face"))
-        listing = "".join(f"\n  {member}" for member in family_members)
-        return NotFoundError(f"{message}; the catalog has:{listing}", *hints, details=PERMANENT)
+        return _family_listing_error(message, family, family_members, size=size[0] if size else None)
 
     if not suggestions:
         suggestions = _match_spelling(normalized, candidates)
     hints = [f"exo place {quote(suggestion)}" for suggestion in suggestions] or [f"exo models search {quote(family)}"]
     return NotFoundError(message, *hints, details={**PERMANENT, "suggestions": suggestions})
+
+
+def _family_listing_error(message: str, family: str, members: Iterable[str], size: str | None) -> NotFoundError:
+    hints: list[str] = [Hint(f"exo models fit {quote(family)}", "which of these fit")]
+    if size:  # Search without the version, which the hub spells differently: gemma3 is gemma-3.
+        unversioned = re.split(r"[\d-]", family)[0]
+        hints.append(Hint(f"exo models search {quote(unversioned)} {quote(size)}", "look on Hugging Face"))
+    listing = "".join(f"\n  {member}" for member in members)
+    return NotFoundError(f"{message}; the catalog has:{listing}", *hints, details=PERMANENT)
 
 
 def _list_family_members(family: str) -> list[str]:

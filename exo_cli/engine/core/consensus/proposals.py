@@ -68,20 +68,16 @@ class PendingProposals:
             effects.responses.append(ClientResponse(request.reply_to, results[0]))
 
     def handle_master_response(self, response: SubmitResponse, now: Now, effects: Effects) -> None:
-        """Deliver the master's results for forwarded commands, and remove those commands from the outbox.
-
-        A command stays queued if its result is unknown, or if it is one of this node's status reports and the master
-        could not write its log.
-        """
+        """Deliver the master's final results for forwarded commands. The others stay in the outbox, to be retried."""
         follower = self._context.follower
         resolved_ids = set[str]()
         for result in response.answers:
             rejection = result.refusal if result.status == "refused" else None
             if rejection is not None:
                 effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
-            is_write_failure = rejection is not None and rejection.code == "read_only"
-            if is_write_failure and self._context.reports.is_pending(result.command_id):
-                follower.delay_submit(now)
+            is_master_log_unwritable = rejection is not None and rejection.code == "read_only"
+            if is_master_log_unwritable and self._context.reports.is_pending(result.command_id):
+                follower.delay_submit(now)  # This is one of this node's status reports, so retry it later.
             elif result.status != "unknown":
                 resolved_ids.add(result.command_id)
         follower.outbox = [submission for submission in follower.outbox if submission.command_id not in resolved_ids]

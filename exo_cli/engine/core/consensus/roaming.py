@@ -23,10 +23,9 @@ class AddressAnnouncer:
     """Switches this node to a new address, and from then on announces it to every member that does not hear it."""
 
     def __init__(self, context: ReplicaContext, master_role: MasterRole) -> None:
-        """Stay idle until the first address change."""
         self._context = context
         self._master_role = master_role
-        self._next_announce_at = float("inf")
+        self._next_announce_at = float("inf")  # Stay idle until the first address change.
         self._interface: str | None = None  # of the advertised address, remembered after the address is gone
         self.with_current_address(context.facts)
 
@@ -59,29 +58,25 @@ class AddressAnnouncer:
         return facts.model_copy(update={"addresses": (context.address,), "endpoints": endpoints})
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Repeat the announcement where it is still needed."""
         if now.seconds >= self._next_announce_at:
             self._announce(now, effects, to_all=False)
 
     def _restart_rings(self, effects: Effects) -> None:
         """Stop the runners of split models whose ring sockets use the old address. The planner restarts them."""
         for runner in self._context.reconciler.local.runners.values():
+            has_ring = runner.shard.world_size > 1
             is_exiting = runner.pending_command == "Shutdown" or isinstance(runner.status, RunnerFailed)
-            if runner.shard.world_size > 1 and not is_exiting and not self._avoids_advertised_address(runner):
-                runner.pending_command = "Shutdown"
-                keeps_weights = self._context.protocol_version >= 4 and runner.status_name in SERVING
-                effects.actions.append(
-                    Shutdown(
-                        instance_id=runner.instance.instance_id, runner_id=runner.runner_id, keeps_weights=keeps_weights
-                    )
-                )
+            if not has_ring or is_exiting or self._ring_survives_move(runner):
+                continue
+            runner.pending_command = "Shutdown"
+            # Only the ring is obsolete, so a serving runner's successor can reuse the loaded weights.
+            keeps_weights = self._context.protocol_version >= 4 and runner.status_name in SERVING
+            instance_id = runner.instance.instance_id
+            shutdown = Shutdown(instance_id=instance_id, runner_id=runner.runner_id, keeps_weights=keeps_weights)
+            effects.actions.append(shutdown)
 
-    def _avoids_advertised_address(self, runner: LocalRunner) -> bool:
-        """Return whether a runner's ring survives an address change: neither of its connections uses that address.
-
-        The incoming one arrives at the runner's ring host, and the outgoing one leaves by a probed link (an edge) to
-        the next rank. Return False if either is unknown.
-        """
+    def _ring_survives_move(self, runner: LocalRunner) -> bool:
+        """Return whether both ring connections of a runner are known to avoid the advertised address."""
         context = self._context
         shards = runner.instance.shards
         rank = runner.shard.rank
@@ -93,14 +88,14 @@ class AddressAnnouncer:
 
         own_host = ring_host(runner.shard.runner_id)
         next_host = ring_host(next_shard.runner_id)
-        may_listen_on_advertised = own_host in {"", address_host(context.address)}
-        if context.protocol_version < 4 or not self._interface or may_listen_on_advertised:
-            return False
-        outgoing_edges = (
-            edge
-            for edge in context.state.edges.values()
-            if (edge.source, edge.sink, address_host(edge.address)) == (context.node_id, next_shard.node_id, next_host)
-        )
+        if own_host in {"", address_host(context.address)}:
+            return False  # The incoming connection arrives at an unknown address, or at the advertised one.
+        if context.protocol_version < 4 or not self._interface:
+            return False  # Older releases restart every ring, and the check below needs the advertised interface.
+        # The outgoing connection must have a probed link (an edge) that leaves by another interface.
+        route = (context.node_id, next_shard.node_id, next_host)
+        edges = context.state.edges.values()
+        outgoing_edges = (edge for edge in edges if (edge.source, edge.sink, address_host(edge.address)) == route)
         return any(edge.interface not in {None, self._interface} for edge in outgoing_edges)
 
     def _announce(self, now: Now, effects: Effects, *, to_all: bool) -> None:
@@ -119,8 +114,11 @@ class AddressAnnouncer:
         for address in targets:
             if address != context.address:
                 follower.send_once(address, AddressUpdate(address=context.address), effects)
+        self._report_address(now, effects)
 
-        # Have the master log the address, unless a report is already on its way.
+    def _report_address(self, now: Now, effects: Effects) -> None:
+        """Have the master log this member's address, unless it has done so or a report is already on its way."""
+        context = self._context
         if not context.is_member or context.has_queued_node_report:
             return
         if context.state.nodes[context.node_id].facts.addresses != context.facts.addresses:
@@ -133,5 +131,6 @@ def handle_address_update(context: ReplicaContext, envelope: Envelope, address: 
         return
     effects.messages.append(Subscribe(address, "gossip"))
     link = context.follower.link
-    if not context.is_master and envelope.source == link.master and address != link.master_address:
+    has_master_moved = envelope.source == link.master and address != link.master_address
+    if has_master_moved and not context.is_master:
         context.follower.contact_master(address, effects)

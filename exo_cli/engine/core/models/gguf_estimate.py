@@ -30,10 +30,13 @@ def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float) -
     storage_bytes = int(card.storage_bytes * size_ratio)
     n_embedding_weights = card.vocab_size * card.hidden_size
     untied_bits = 2 * n_embedding_weights * (card.bits or 16)
-    is_tied = 8 * card.embedding_bytes < untied_bits
+    is_tied = 8 * card.embedding_bytes < untied_bits  # These bytes are too few for separate input and output tables.
     if is_tied and is_k_quant:  # The embeddings, which are much of a small model, get an output head's precision.
         head_bits = _Q6_K_BITS if has_whole_blocks else _Q8_0_BITS
-        storage_bytes += int(n_embedding_weights * (head_bits - _MLX_BITS * size_ratio) / 8)
+        extra_bits_per_weight = head_bits - _MLX_BITS * size_ratio
+        storage_bytes += int(n_embedding_weights * extra_bits_per_weight / 8)
+
+    # What the layers leave is one tied table, or an input and an output table of equal size.
     non_layer_bytes = storage_bytes - sum(specs[i].dense_bytes + specs[i].expert_bytes for i in card.layout.pattern)
     embedding_table_bytes = non_layer_bytes if is_tied else non_layer_bytes // 2
     layout = GgufLayout(

@@ -43,21 +43,25 @@ def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantizati
     method = str(settings["quant_method"])
     match method:
         case "fp8" if settings.get("scale_fmt") == "ue8m0" and settings.get("weight_block_size") == [32, 32]:
-            return ForeignQuantization(method, settings, 8, 33 / 32)  # Becomes mxfp8, with a scale per 32 weights.
-        case "fp8":
-            return ForeignQuantization(method, settings, None, 2.0)
+            # This loads as mxfp8, which adds a one-byte scale per 32 weights.
+            return ForeignQuantization(method, settings, bits=8, growth=33 / 32)
+        case "fp8":  # This is dequantized to 16 bits.
+            return ForeignQuantization(method, settings, bits=None, growth=2.0)
         case "awq" | "gptq":
-            # Each group's packed zero point becomes a 16-bit bias.
-            bits = _read_int(settings, "bits", 4)
-            group_bits = bits * _read_int(settings, "group_size", 128)
-            return ForeignQuantization(method, settings, bits, (group_bits + 32) / (group_bits + 16))
+            bits = _read_int(settings, "bits", default=4)
+            group_size = _read_int(settings, "group_size", default=128)
+            return ForeignQuantization(method, settings, bits=bits, growth=_growth_from_bias(bits * group_size))
         case "compressed-tensors" if settings.get("format") == "pack-quantized":
-            # Each group gains a 16-bit bias.
-            group_sizes = [_read_int(scheme, "group_size", 32) for scheme in weight_schemes(settings)]
-            group_bits = 4 * min(group_sizes, default=32)
-            return ForeignQuantization(method, settings, 4, (group_bits + 32) / (group_bits + 16))
+            group_sizes = [_read_int(scheme, "group_size", default=32) for scheme in weight_schemes(settings)]
+            group_size = min(group_sizes, default=32)  # The smallest groups grow most.
+            return ForeignQuantization(method, settings, bits=4, growth=_growth_from_bias(4 * group_size))
         case _:
             is_fp4 = "fp4" in f"{method} {settings.get('format')} {settings.get('quant_algo')}".lower()
             if is_fp4:
-                return ForeignQuantization(method, settings, 4)
-            return ForeignQuantization(method, settings, 8 if method == "mxfp8" else None)
+                return ForeignQuantization(method, settings, bits=4)
+            return ForeignQuantization(method, settings, bits=8 if method == "mxfp8" else None)
+
+
+def _growth_from_bias(group_bits: int) -> float:
+    """Return how much a group of weights with a 16-bit scale grows when loading adds a 16-bit bias to it."""
+    return (group_bits + 32) / (group_bits + 16)

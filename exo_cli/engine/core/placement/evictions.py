@@ -37,8 +37,9 @@ def _select_evictions(
         return (), plan_now
     plan_without_idle = choose_unfinished_plan(without_instances(state, idle), command, scope)
     if isinstance(plan_without_idle, Rejection) or plan_without_idle.missing_bytes:
+        # Evicting all is not enough. A forced placement goes ahead as it is; any other reports what is still missing.
         return (), (plan_now if command.force else plan_without_idle)
-    # Fitting is not enough: a model could run from RAM, or with a few tokens of context.
+    # Fitting now is not enough to spare them: the model might run from RAM, or with a much shorter context.
     if is_nearly_as_good(plan_now, plan_without_idle):
         return (), plan_now
     evicted = _find_needed_evictions(state, idle, plan_without_idle)
@@ -54,20 +55,20 @@ def _is_ideal(plan: Plan) -> bool:
 def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -> tuple[Instance, ...]:
     """Return a minimal set of idle instances to evict for a plan nearly as good as `best`, which evicts them all."""
     command, scope = best.problem.command, best.problem.scope
-    # Searching all splits for every set of evictions would hold up the master. So keep the nodes and strategy of
-    # `best`, and consider only the instances on its hosts.
     if len(best.shards) > 1:
-        if not command.layers:
+        # Searching all splits for every set of evictions would hold up the master, so keep the split of `best`.
+        if not command.layers:  # Explicit layer counts already fix the split.
             command = copy_with(command, {"nodes": best.node_ids})
         scope = scope._replace(strategy=best.problem.strategy, n_nodes=len(best.shards))
+        # Only the instances on the same hosts as that split can free memory for it.
         ledger = best.problem.ledger
         colocated_ids = {neighbor for node_id in best.node_ids for neighbor in ledger.neighbors(node_id)}
         idle = [instance for instance in idle if not colocated_ids.isdisjoint(instance.node_ids)]
 
     def is_enough(evicted: Sequence[Instance]) -> bool:
-        if not evicted:  # The caller has already planned with no eviction, and with all.
+        if not evicted:  # The caller has already found that this is not enough.
             return False
-        if len(evicted) == len(idle):
+        if len(evicted) == len(idle):  # The caller found `best` with all of them evicted.
             return True
         plan = choose_unfinished_plan(without_instances(state, evicted), command, scope)
         return isinstance(plan, Plan) and is_nearly_as_good(plan, best)
@@ -81,12 +82,13 @@ def find_minimal_evictions(
     """Return a minimal set of candidates that `is_enough`, preferring earlier ones, or None if there is none."""
     if is_enough(()):
         return ()
-    # Evicting more never hurts, so bisect for the shortest sufficient prefix. Its last instance is needed.
-    count = bisect_left(range(len(candidates) + 1), True, lo=1, key=lambda count: is_enough(candidates[:count]))
+    # Evicting more never hurts, so bisect for the first prefix length at which `is_enough` turns True.
+    lengths = range(len(candidates) + 1)
+    count = bisect_left(lengths, True, lo=1, key=lambda length: is_enough(candidates[:length]))
     if count > len(candidates):
         return None
 
-    # Then spare each earlier instance that turns out not to be needed.
+    # The prefix's last instance is needed. Spare each earlier one that turns out not to be.
     evicted = list(candidates[:count])
     for instance in reversed(candidates[: count - 1]):
         remaining = [other for other in evicted if other is not instance]
@@ -97,7 +99,8 @@ def find_minimal_evictions(
 
 def find_blocking_instances(state: State, command: PlaceInstance, busy: Collection[str]) -> tuple[Instance, ...]:
     """Return the instances in use that would have to be evicted, besides all idle ones, for the model to fit."""
-    state = without_instances(state, least_recently_used(state, busy))
+    idle = least_recently_used(state, busy)
+    state = without_instances(state, idle)
     in_use = list(state.instances.values())
     scope = Scope(memo={})
 

@@ -502,10 +502,11 @@ def decode_envelope(payload: bytes) -> Envelope:
         raise _classify_decode_error(json_bytes, error) from None
     except (ValueError, RecursionError) as error:
         raise InvalidMessageError("malformed", str(error)[:200]) from None
-    if not CLIENT_PROTOCOL_VERSION <= envelope.v <= PROTOCOL_VERSION:
+    if not CLIENT_PROTOCOL_VERSION <= envelope.v <= PROTOCOL_VERSION:  # RPC clients send an older version than nodes.
         raise _protocol_mismatch_error(envelope.v, envelope.source, envelope.incarnation)
     has_binary_payload = bool(separator)
-    if isinstance(envelope.body, FileChunk) != has_binary_payload:
+    needs_binary_payload = isinstance(envelope.body, FileChunk)
+    if has_binary_payload != needs_binary_payload:
         raise InvalidMessageError("malformed", "unexpected or missing binary payload")
     if not has_binary_payload:
         return envelope
@@ -545,7 +546,6 @@ def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMes
         document = json.loads(payload)
     except (ValueError, RecursionError):
         return InvalidMessageError("malformed", "invalid JSON")
-    peer_version = document.get("v", PROTOCOL_VERSION) if isinstance(document, dict) else PROTOCOL_VERSION
-    if peer_version != PROTOCOL_VERSION:
-        return _protocol_mismatch_error(peer_version, document.get("source"), document.get("incarnation"))
+    if isinstance(document, dict) and document.get("v", PROTOCOL_VERSION) != PROTOCOL_VERSION:
+        return _protocol_mismatch_error(document["v"], document.get("source"), document.get("incarnation"))
     return InvalidMessageError("malformed", format_validation_error(error))

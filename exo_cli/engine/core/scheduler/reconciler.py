@@ -66,28 +66,27 @@ class DownloadTracker:
         self._instance_ids: set[str] = set()
 
     def handle_progress(self, progress: DownloadProgress, now: float) -> list[ReportDownload]:
-        """Update a download's backoff and return the report to submit, if any.
-
-        Ongoing progress is not reported while another report is in flight, nor after a failure until it exceeds the
-        previous maximum. A permanent failure blocks retries: for a while if its cause may pass, and otherwise for good.
-        """
+        """Update a download's backoff and return the report to submit, if any."""
         model_id = progress.model_id
-        previous_max_bytes = self._max_downloaded_bytes.get(progress.model_id, -1)
+        previous_max_bytes = self._max_downloaded_bytes.get(model_id, -1)
         self._max_downloaded_bytes[model_id] = max(previous_max_bytes, progress.downloaded_bytes)
         backoff = self._local.download_backoff
         if progress.kind == DownloadKind.ONGOING:
             self._local.downloading.add(model_id)  # may be unplanned, if files were missing at load time
-            is_catching_up = backoff.attempts(model_id) > 0 and progress.downloaded_bytes <= previous_max_bytes
-            if is_catching_up or model_id in self._inflight_reports:
-                return []
-        self._inflight_reports.add(model_id)
-        if progress.kind == DownloadKind.COMPLETED:
+            is_retry = backoff.attempts(model_id) > 0
+            if is_retry and progress.downloaded_bytes <= previous_max_bytes:
+                return []  # The retry has not yet got further than the failed attempt.
+            if model_id in self._inflight_reports:
+                return []  # Throttle progress to one report at a time.
+        elif progress.kind == DownloadKind.COMPLETED:
             backoff.reset(model_id)
         elif progress.kind == DownloadKind.FAILED and progress.permanent:
+            # Even a permanent failure is retried after a while if its cause may go away.
             retry_at = now + FILE_RETRY_SECONDS if progress.cause in PASSING_CAUSES else inf
-            backoff.block(model_id, retry_at)
+            backoff.block(model_id, until=retry_at)
         elif progress.kind == DownloadKind.FAILED:
             backoff.record_failure(model_id, now)
+        self._inflight_reports.add(model_id)
         return [ReportDownload(progress=progress)]
 
     def settle_report(self, report: ReportDownload) -> None:
@@ -113,9 +112,9 @@ class DownloadTracker:
         if (shard := instance.shard_on_node(self._local.node_id)) is None:
             return False
         download = state.downloads.get(self._local.node_id, {}).get(instance.model_card.model_id)
-        return (
-            download is None or download.kind != DownloadKind.ONGOING or not download.has_layers(shard.partial_layers)
-        )
+        if download is not None and download.kind == DownloadKind.ONGOING:
+            return not download.has_layers(shard.partial_layers)  # It may be fetching only another shard's layers.
+        return True  # The state does not show the download in progress yet, so assume that the shard needs it.
 
     def prune(self, state: State) -> None:
         """Forget the backoff and progress of models without instances, and the backoff of newly placed models."""
@@ -124,11 +123,13 @@ class DownloadTracker:
             self._local.download_backoff.reset(model_id)
         for model_id in self._max_downloaded_bytes.keys() - placed_models:
             del self._max_downloaded_bytes[model_id]
-        if self._instance_ids == state.instances.keys():
-            return
+        if self._instance_ids != state.instances.keys():
+            self._reset_backoff_of_new_instances(state)
+
+    def _reset_backoff_of_new_instances(self, state: State) -> None:
         for instance_id, instance in state.instances.items():
             is_new = instance_id not in self._instance_ids
-            if is_new and instance.placement is not None:
+            if is_new and instance.placement is not None:  # Only instances from format 1 logs have no placement.
                 for card in instance.cards_on_node(self._local.node_id):
                     self._local.download_backoff.reset(card.model_id)
         self._instance_ids = set(state.instances)
@@ -179,45 +180,40 @@ class Reconciler:
         runner = self.local.runners.get(runner_id)
         if runner is None or runner.attempt != attempt:
             return []
-        previous_status_name = runner.status_name
+        has_changed = status.type != runner.status_name
+        is_shutting_down = runner.pending_command == "Shutdown"
         runner.status = status
-        if isinstance(status, RunnerFailed) and runner.pending_command == "Shutdown":
-            runner.pending_command = None  # ignore failures during shutdown; the planner repeats the command
+        if is_shutting_down and isinstance(status, RunnerFailed):
+            runner.pending_command = None  # Ignore the failure, and let the planner repeat the shutdown.
             return []
-        if status.type != previous_status_name and runner.pending_command != "Shutdown":
-            runner.pending_command = None  # The command has taken effect.
+        if has_changed and not is_shutting_down:
+            runner.pending_command = None  # The command has taken effect. A shutdown is pending until the runner exits.
 
-        instance_id = runner.instance.instance_id
         if isinstance(status, RunnerIdle):
             runner.ring_endpoint = status.ring_endpoint
-        if isinstance(status, RunnerFailed):
-            self.local.start_backoff.record_failure(instance_id, now)
-        if isinstance(status, RunnerShutdown):
+        elif isinstance(status, RunnerFailed):
+            self.local.start_backoff.record_failure(runner.instance.instance_id, now)
+        elif isinstance(status, RunnerShutdown):
             del self.local.runners[runner_id]
             self._reported_status.pop(runner_id, None)
+
+        # Time how long the runner has been stable. Handling a request does not interrupt that period.
         if status.type == "RunnerReady":
             self._ready_since.setdefault(runner_id, now)
-        elif status.type != "RunnerRunning":  # Handling a request does not interrupt a stable period.
+        elif status.type != "RunnerRunning":
             self._ready_since.pop(runner_id, None)
         return self._report_or_debounce(runner_id, attempt, status, now)
 
     def _report_or_debounce(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
-        """Return the report of a status, or none if the status is debounced or repeats a reported serving status.
-
-        Busy/idle transitions and load progress are left for `tick` to report if they last, unless the runner's
-        fallbacks (the features that it runs without) have changed.
-        """
+        """Return the report of a status, unless it is a minor change, which `tick` reports later if it lasts."""
         reported = self._reported_status.get(runner_id)
-        transition = (reported.type if reported else None, status.type)
-        if status.type in SERVING and status == reported:
+        if status.type in SERVING and status == reported:  # The runner is back in the status that the master knows.
             self._debounced.pop(runner_id, None)
             return []
-        is_load_progress = transition == ("RunnerLoading", "RunnerLoading")
-        is_busy_or_idle = status.type == "RunnerRunning" or transition == ("RunnerRunning", "RunnerReady")
-        has_new_fallbacks = get_fallbacks(status) != get_fallbacks(reported)
-        if (is_load_progress or is_busy_or_idle) and not has_new_fallbacks:
-            debounced = self._debounced.get(runner_id)
-            since = debounced.since if debounced and debounced.status.type == status.type else now
+        if _is_minor_change(reported, status):
+            previous = self._debounced.get(runner_id)
+            # A status of the same type, such as further load progress, does not restart the timer.
+            since = previous.since if previous and previous.status.type == status.type else now
             self._debounced[runner_id] = _DebouncedStatus(status, since)
             return []
         self._debounced.pop(runner_id, None)
@@ -241,6 +237,7 @@ class Reconciler:
             runner.unacked_reports -= 1
             logged_runner = state.runners.get(report.runner_id)
             is_logged = logged_runner is not None and logged_runner.attempt == runner.attempt
+            # If the master has answered every report and logged none, it has rejected this runner.
             runner.is_unknown = runner.unacked_reports == 0 and not is_logged
 
     def unsettle_report(self, report: ReportRunner) -> None:
@@ -256,12 +253,15 @@ class Reconciler:
         """
         reports: list[Command] = []
         for runner in self.local.runners.values():
-            is_missing_from_state = runner.is_unknown or runner.runner_id not in state.runners
-            if runner.status is None or runner.unacked_reports or not is_missing_from_state:
-                continue
-            is_ending = runner.is_unknown or runner.pending_command == "Shutdown" or runner.status_name in _ENDING
-            should_report = protocol_version >= 6 and runner.is_placed(state) and not is_ending
-            if should_report or runner.is_resumed(state):
+            if runner.status is None or runner.unacked_reports:
+                continue  # There is nothing to report yet, or a report is in flight.
+            was_rejected = runner.is_unknown
+            if runner.runner_id in state.runners and not was_rejected:
+                continue  # The state has its status.
+            will_exit = was_rejected or runner.pending_command == "Shutdown" or runner.status_name in _ENDING
+            # Older protocols report only runners that survived a pause, and their recordings must rerun unchanged.
+            is_still_needed = protocol_version >= 6 and runner.is_placed(state) and not will_exit
+            if is_still_needed or runner.is_resumed(state):
                 runner.is_unknown = False
                 self._debounced.pop(runner.runner_id, None)
                 reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
@@ -353,16 +353,19 @@ class Reconciler:
         return aborts
 
     def _continues_through_pause(self, admitted: AdmittedTask, state: State) -> bool:
-        """Return whether a task keeps running although its instance is paused or has just resumed.
+        """Return whether a task keeps running although its instance is paused or has just resumed."""
+        runner = self._find_local_runner(admitted.task.instance_id)
+        if runner is None:
+            return False
+        pause = find_pause(state, runner.instance)
+        if runner.follows_through_pause(state):
+            return True  # This is a rank above 0, which leaves it to rank 0 to end the task.
+        is_rejoining_after_partition = pause is not None and pause.reason is PendingReason.REJOINING
+        return is_rejoining_after_partition and runner.is_paused(state)
 
-        It does on ranks above 0, where rank 0 ends it, and while the instance waits to rejoin after a healed partition.
-        """
-        for runner in self.local.runners.values():
-            if runner.instance.instance_id == admitted.task.instance_id:
-                pending = find_pause(state, runner.instance)
-                is_rejoining = pending is not None and pending.reason is PendingReason.REJOINING
-                return runner.follows_through_pause(state) or (is_rejoining and runner.is_paused(state))
-        return False
+    def _find_local_runner(self, instance_id: str) -> LocalRunner | None:
+        runners = self.local.runners.values()
+        return next((runner for runner in runners if runner.instance.instance_id == instance_id), None)
 
     def _find_runner_error(self, admitted: AdmittedTask, state: State) -> str | None:
         """Return why a runner cannot finish the task, or None. Note each runner's first attempt to detect restarts."""
@@ -402,35 +405,37 @@ class Reconciler:
         match action:
             case CreateRunner():
                 assert action.runner_id is not None, "CreateRunner must have a runner ID"
-                instance = state.instances[action.instance_id]
-                # The attempt number must exceed all earlier ones. The log index exceeds those from before this node
-                # restarted, since rejoining adds a record. `_attempts` has those that the state does not reflect yet.
-                attempt = max(0, state.index, self._attempts.get(action.runner_id, -1) + 1)
-                self._attempts[action.runner_id] = attempt
-                runner = LocalRunner(action.runner_id, instance, attempt, must_unload=self._unload_rule)
-                local.runners[action.runner_id] = runner
+                self._add_runner(action.runner_id, state.instances[action.instance_id], state.index)
             case DownloadModel():
                 local.downloading.add(action.model_id)
             case ConnectToGroup() | LoadModel() | StartWarmup() | Shutdown():
                 runner = local.runners[action.runner_id or ""]
                 runner.pending_command = action.type
                 if isinstance(action, ConnectToGroup):
-                    runner.group_attempts = {
-                        runner_id: state.runners[runner_id].attempt
-                        for runner_id in runner.instance.runner_ids
-                        if runner_id in state.runners
-                    }
-                logged_runner = state.runners.get(runner.runner_id)
-                if isinstance(action, Shutdown) and logged_runner and logged_runner.status.type == "RunnerShuttingDown":
-                    # A user requested this restart and may have fixed a permanent download failure.
-                    for card in runner.instance.cards_on_node(local.node_id):
-                        local.download_backoff.reset(card.model_id)
+                    runner.group_attempts = _logged_attempts(state, runner.instance)
+                elif isinstance(action, Shutdown):
+                    self._unblock_downloads_on_user_restart(runner, state)
             case CancelTask():
                 local.runners[action.runner_id].cancelled.add(action.cancelled_task_id)
             case _:  # A generation task is forwarded to the instance's local runners.
                 for runner in local.runners.values():
                     if runner.instance.instance_id == action.instance_id:
                         runner.forwarded.add(action.task_id)
+
+    def _add_runner(self, runner_id: str, instance: Instance, log_index: int) -> None:
+        # The attempt number must exceed all earlier ones. The log index exceeds those from before this node
+        # restarted, since rejoining adds a record. `_attempts` has those that the state does not reflect yet.
+        attempt = max(0, log_index, self._attempts.get(runner_id, -1) + 1)
+        self._attempts[runner_id] = attempt
+        self.local.runners[runner_id] = LocalRunner(runner_id, instance, attempt, must_unload=self._unload_rule)
+
+    def _unblock_downloads_on_user_restart(self, runner: LocalRunner, state: State) -> None:
+        """Allow downloads again if a user is restarting the runner, since they may have fixed a permanent failure."""
+        # The master requests a restart by logging this status before the node has begun the shutdown.
+        logged_runner = state.runners.get(runner.runner_id)
+        if logged_runner and logged_runner.status.type == "RunnerShuttingDown":
+            for card in runner.instance.cards_on_node(self.local.node_id):
+                self.local.download_backoff.reset(card.model_id)
 
     def _prune(self, state: State) -> None:
         """Mark paused runners, reset the backoff of deleted and recovered instances, and drop unused attempt counts."""
@@ -442,14 +447,29 @@ class Reconciler:
         for instance_id in self.local.start_backoff.keys() - state.instances.keys():
             self.local.start_backoff.reset(instance_id)
         for runner_id in self._ready_since:
-            runner = self.local.runners[runner_id]
-            if runner.instance.placement and runner.instance.instance_id not in state.failures:
-                self.local.start_backoff.reset(runner.instance.instance_id)  # a completed request cleared the failures
+            instance = self.local.runners[runner_id].instance
+            # A completed request clears the logged failures, except in format 1 logs, which have no placements.
+            if instance.placement and instance.instance_id not in state.failures:
+                self.local.start_backoff.reset(instance.instance_id)
 
         exited_ids = [runner_id for runner_id in self._attempts if runner_id not in self.local.runners]
         for runner_id in exited_ids:
             if state.instance_of_runner(runner_id) is None:
                 del self._attempts[runner_id]
+
+
+def _is_minor_change(reported: RunnerStatus | None, status: RunnerStatus) -> bool:
+    """Return whether `status` is only load progress, or a change between busy and idle."""
+    if get_fallbacks(status) != get_fallbacks(reported):  # Fallbacks are the features that the runner does without.
+        return False
+    transition = (reported.type if reported else None, status.type)
+    is_load_progress = transition == ("RunnerLoading", "RunnerLoading")
+    became_idle = transition == ("RunnerRunning", "RunnerReady")
+    return is_load_progress or became_idle or status.type == "RunnerRunning"
+
+
+def _logged_attempts(state: State, instance: Instance) -> dict[str, int | None]:
+    return {key: state.runners[key].attempt for key in instance.runner_ids if key in state.runners}
 
 
 def _deleted_instance_error(state: State, instance_id: str) -> tuple[str, str]:

@@ -89,12 +89,15 @@ class MigrationPolicy:
         if progress > self._n_tokens:
             self._n_tokens = progress
             self._interruptions_in_a_row = 0
-        if self.cause is not None:
+        was_admitted = self.cause is not None
+        if was_admitted:
             self.interruptions += 1
             self._interruptions_in_a_row += 1
-        if self.cause is not None or self._waiting_since is None:  # Not being admitted does not restart the wait.
             self._waiting_since = now
-        if self.cause == "runner_failed" and not self._n_crash_retries:
+        elif self._waiting_since is None:  # A refused admission starts the wait, but does not restart it.
+            self._waiting_since = now
+        is_first_crash = self.cause == "runner_failed" and self._n_crash_retries == 0
+        if is_first_crash:
             self._crashed_placement = self.instance.placement_id
 
     def decide(
@@ -105,56 +108,57 @@ class MigrationPolicy:
         `suspects` are the members that have missed heartbeats, and `min_context` is the context that the request needs.
         """
         assert self._waiting_since is not None, "the request was interrupted"
-        source_id = self.instance.instance_id
-        is_up_to_date = now - self._interrupted_at >= SETTLE_SECONDS
-        is_in_state = source_id in state.instances
-        is_deleted = is_deleted_by_user(state, source_id, self.instance.placement_id)
-        if is_deleted or (self.cause == "instance_deleted" and is_up_to_date and is_in_state):
-            return Abort(f"instance {source_id} was deleted", is_deleted=True)
-        if self._interruptions_in_a_row > MAX_MIGRATIONS:
-            return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
-        if now - self._waiting_since >= MAX_WAIT_SECONDS:
-            return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
+        waited_seconds = now - self._waiting_since
+        seconds_since_error = now - self._interrupted_at
+        has_settled = seconds_since_error >= SETTLE_SECONDS
+        if abort := self._check_limits(state, waited_seconds, has_settled=has_settled):
+            return abort
 
         if self.cause == "runner_failed" and _incarnations(state, self.instance) != self._incarnations:
             self.cause = "node_lost"  # The surviving ranks fail before a lost node is detected.
-        lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
-        decision: Resume | Wait | Abort | None
-        decision = self._check_interruption(state, suspects, is_up_to_date=is_up_to_date)
+        decision: Resume | Wait | Abort | None = self._confirm_cause(state, suspects, has_settled=has_settled)
         if decision is None:
+            max_lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
+            is_up_to_date = seconds_since_error >= max_lag_seconds
+            may_await_node = waited_seconds < self._timeout_seconds
             decision = self._select_instances(
-                state,
-                suspects,
-                min_context,
-                is_up_to_date=now - self._interrupted_at >= lag_seconds,
-                may_await_node=now - self._waiting_since < self._timeout_seconds,
+                state, suspects, min_context, is_up_to_date=is_up_to_date, may_await_node=may_await_node
             )
-        if isinstance(decision, Wait) and not has_quorum and now - self._waiting_since >= QUORUM_WAIT_SECONDS:
+        if isinstance(decision, Wait) and not has_quorum and waited_seconds >= QUORUM_WAIT_SECONDS:
             return Abort("the cluster has no quorum")
         return decision
 
-    def _check_interruption(
-        self, state: State, suspects: Collection[str], *, is_up_to_date: bool
-    ) -> Wait | Abort | None:
-        """Return `Abort` after a second crash, `Wait` while the cause is unconfirmed, or None to go on.
+    def _check_limits(self, state: State, waited_seconds: float, *, has_settled: bool) -> Abort | None:
+        """Return `Abort` if the instance was deleted, or if the request has used up its attempts or its time."""
+        instance_id = self.instance.instance_id
+        # If the state still shows no reason for a reported deletion, stop waiting for one and assume a user's request.
+        is_unexplained_deletion = self.cause == "instance_deleted" and has_settled and instance_id in state.instances
+        if is_deleted_by_user(state, instance_id, self.instance.placement_id) or is_unexplained_deletion:
+            return Abort(f"instance {instance_id} was deleted", is_deleted=True)
+        if self._interruptions_in_a_row > MAX_MIGRATIONS:
+            return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
+        if waited_seconds >= MAX_WAIT_SECONDS:
+            return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
+        return None
 
-        A deletion is unconfirmed until the state shows it. A crash of a split model may yet turn out to be a lost node.
-        """
+    def _confirm_cause(self, state: State, suspects: Collection[str], *, has_settled: bool) -> Wait | Abort | None:
+        """Return `Wait` while the cause is unconfirmed, `Abort` after a second crash, or None to go on."""
         wait_for_status = Wait(f"waiting for the status of {self.instance.instance_id}")
         if self.cause == "instance_deleted" and self.instance.instance_id in state.instances:
-            return wait_for_status
-        if self.cause == "runner_failed" and self._n_crash_retries:
-            is_suspect = any(node_id in suspects for node_id in self.instance.node_ids)
-            if len(self.instance.shards) > 1 and (is_suspect or not is_up_to_date):
-                return wait_for_status
-            return Abort("a runner failed twice during this request")
-        return None
+            return wait_for_status  # The state does not show the deletion yet.
+        is_second_crash = self.cause == "runner_failed" and self._n_crash_retries > 0
+        if not is_second_crash:
+            return None
+        has_suspect_node = any(node_id in suspects for node_id in self.instance.node_ids)
+        if len(self.instance.shards) > 1 and (has_suspect_node or not has_settled):
+            return wait_for_status  # The crash of a split model may yet turn out to be a lost node.
+        return Abort("a runner failed twice during this request")
 
     def _select_instances(
         self, state: State, suspects: Collection[str], min_context: int, *, is_up_to_date: bool, may_await_node: bool
     ) -> Resume | Wait | Abort:
         """Resume on the equivalent instances that are ready, or else wait for an instance or a pending placement."""
-        blockers: dict[str, str] = {}  # by instance ID; "" if the instance is ready
+        blockers: dict[str, str] = {}  # For each candidate's ID, why it cannot take the request yet, or "" if it can.
         for instance_id, instance in state.instances.items():
             if not self._is_equivalent(instance, min_context):
                 continue
@@ -163,10 +167,10 @@ class MigrationPolicy:
                 blockers[instance_id] = self._find_blocker(state, instance, suspects, is_up_to_date=is_up_to_date)
         if self._may_have_caused_crash:
             blockers = self._protect_healthy_replicas(state, blockers)
-        if not blockers:
+        if not blockers:  # There is no candidate at all.
             return self._wait_for_placement(state, min_context, may_await_node=may_await_node)
         ready = [state.instances[ready_id] for ready_id, blocker in blockers.items() if not blocker]
-        if ready:
+        if ready:  # Prefer the instances whose context is at least as long as the original's.
             full_length = [instance for instance in ready if instance.context_tokens >= self.instance.context_tokens]
             return Resume(tuple(full_length or ready))
         instance_id, blocker = next(iter(blockers.items()))
@@ -200,17 +204,12 @@ class MigrationPolicy:
         if may_await_node and paused:
             return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
+        # After a crash, equivalent instances may be left that the request was kept away from.
         is_unplaced = not self._may_have_caused_crash and self.instance.instance_id not in state.instances
         return Abort(reason, is_unplaced=is_unplaced)
 
     def _is_equivalent(self, instance: Instance, min_context: int) -> bool:
-        """Return whether an instance has the request's model, adapter, revisions and engine, and enough context."""
-        card_pairs = (instance.model_card, self.instance.model_card), (instance.served_card, self.instance.served_card)
-        return (
-            all((card.model_id, card.revision) == (source.model_id, source.revision) for card, source in card_pairs)
-            and instance.engine == self.instance.engine
-            and instance.context_tokens >= min_context
-        )
+        return _model_identity(instance) == _model_identity(self.instance) and instance.context_tokens >= min_context
 
     def _find_blocker(self, state: State, instance: Instance, suspects: Collection[str], *, is_up_to_date: bool) -> str:
         """Return why an instance cannot take the request yet, or "" if it can."""
@@ -235,6 +234,12 @@ def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None 
     status = placement_status(state, placement_id or instance_id)
     is_instance_deleted = tombstone is not None and tombstone.reason == DeleteReason.REQUESTED
     return is_instance_deleted or status.ended == DeleteReason.REQUESTED
+
+
+def _model_identity(instance: Instance) -> tuple[object, ...]:
+    """Return what an equivalent instance has in common with this one: the model, any adapter, and the engine."""
+    base, served = instance.model_card, instance.served_card
+    return base.model_id, base.revision, served.model_id, served.revision, instance.engine
 
 
 def _runner_attempts(state: State, instance: Instance) -> dict[str, int | None]:

@@ -28,41 +28,49 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
     settings = backend.settings
     plan = settings.plan
     memory = GgufMemory.for_plan(config.instance, card, plan)
-
-    def count_bytes(n_tokens: int) -> int:
-        """Estimate the size of a slot's file. Recent builds add the slot's checkpoints to it."""
-        checkpoints_bytes = settings.n_server_checkpoints * memory.checkpoint_bytes(n_tokens)
-        return _HEADER_BYTES + _TOKEN_BYTES * n_tokens + memory.sequence_bytes(n_tokens) + checkpoints_bytes
-
-    is_trimmable = memory.layout.is_trimmable
-    copy_speedup = _SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP
-    # Two bugs of older builds, with sliding windows and with recurrent states. `CacheShape` describes them.
-    rewinds_alone = backend.saves_expired_cells and any(spec.window for spec in memory.layout.specs)
-    aborts_on_repeat = backend.aborts_on_repeat and any(spec.state_size for spec in memory.layout.specs)
-    shape = CacheShape(
-        plan.n_slots, plan.cache_tokens, is_trimmable, count_bytes, copy_speedup, rewinds_alone, aborts_on_repeat
-    )
+    shape = _describe_cache(backend, memory)
 
     if not backend.has_slot_files:
         cause = "this llama-server cannot save a slot beside an image projector or a draft model"
         log_note("llama.cpp manages the prefix cache by itself", cause)
         if config.prefixes_folder is not None:
             report_fallback(FallbackKind.SAVED_PREFIXES, cause, Hint.advice("update llama.cpp"))
-        return SlotPool(SlotTable(shape, 0), None)
+        return SlotPool(SlotTable(shape, limit_bytes=0), None)
 
     disk = None
     if config.prefixes_folder is not None:
+        # Saved states are valid only for the same build and cache type, so these select the directory.
         state_format = [backend.client.call("/props").get("build_info"), settings.cache_type]
         if _has_long_rope(settings.model_path):
             state_format.append(plan.cache_tokens)
         directory = config.prefixes_folder / fingerprint_server(files, state_format)
-        disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=is_trimmable)
+        disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=shape.is_trimmable)
 
     # Saved states may also use the RAM that the plan reserves for checkpoints which the server does not keep.
     n_unused_checkpoints = plan.n_slots * (plan.n_checkpoints - settings.n_server_checkpoints)
     limit_bytes = plan.prompt_cache_bytes + n_unused_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
-    slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=is_trimmable)
+    slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=shape.is_trimmable)
     return SlotPool(SlotTable(shape, limit_bytes, has_disk=disk is not None), slot_files, disk)
+
+
+def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:
+    settings = backend.settings
+
+    def count_bytes(n_tokens: int) -> int:
+        """Estimate the size of a slot's file. Recent builds add the slot's checkpoints to it."""
+        checkpoints_bytes = settings.n_server_checkpoints * memory.checkpoint_bytes(n_tokens)
+        return _HEADER_BYTES + _TOKEN_BYTES * n_tokens + memory.sequence_bytes(n_tokens) + checkpoints_bytes
+
+    return CacheShape(
+        n_slots=settings.plan.n_slots,
+        cache_tokens=settings.plan.cache_tokens,
+        is_trimmable=memory.layout.is_trimmable,
+        count_bytes=count_bytes,
+        copy_speedup=_SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP,
+        # Older builds have two bugs that abort the server: one with sliding windows, and one with recurrent states.
+        rewinds_alone=backend.saves_expired_cells and any(spec.window for spec in memory.layout.specs),
+        aborts_on_repeat=backend.aborts_on_repeat and any(spec.state_size for spec in memory.layout.specs),
+    )
 
 
 def _has_long_rope(model_path: Path) -> bool:

@@ -36,16 +36,21 @@ class LogFileHandlers:
         Among the ranks of an instance, the first with an error is chosen, else rank 0; a `selected` event names it.
         """
         query = await resolve_model_name(self._node, params.get("runner_id") or "")
-        on_disk = [runner_item(State(), path.stem, None) for path in sorted(self._node.runner_log_dir.glob("*.log"))]
-        runners = {item["runner_id"]: item for item in [*on_disk, *runner_items(self._node.state)]}
-        matches = match_runners(query, self._node.state, list(runners.values()))
+        matches = match_runners(query, self._node.state, self._list_runners())
         failed_first = sorted(matches, key=lambda match: (not match.get("error"), match["runner_id"]))
-        item, *others = failed_first
+        selected, *others = failed_first
         if others:
-            await emit(
-                {"type": "selected", "runner_id": item["runner_id"], "others": [each["runner_id"] for each in others]}
-            )
-        return await self._stream_lines(item["runner_id"], item["node_id"] or self._node.node_id, params, emit)
+            other_ids = [other["runner_id"] for other in others]
+            await emit({"type": "selected", "runner_id": selected["runner_id"], "others": other_ids})
+        node_id = selected["node_id"] or self._node.node_id  # A runner that is known only by its log file has no node.
+        return await self._stream_lines(selected["runner_id"], node_id, params, emit)
+
+    def _list_runners(self) -> list[rpc.Runner]:
+        """Return the cluster's runners, and the former ones whose log files are still on this node."""
+        log_files = sorted(self._node.runner_log_dir.glob("*.log"))
+        runners = {file.stem: runner_item(State(), file.stem, instance=None) for file in log_files}
+        runners |= {item["runner_id"]: item for item in runner_items(self._node.state)}
+        return list(runners.values())
 
     async def node_logs(self, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]) -> rpc.Empty:
         """Emit the log of `node_id` (ID or name; default: this node), like `runner_logs`."""

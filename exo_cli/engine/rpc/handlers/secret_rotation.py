@@ -53,27 +53,28 @@ class SecretRotationHandlers:
         node = self._node
         secret = generate_secret()
         alive, unreachable = await self._split_peers_by_liveness()
-        self._check_preconditions(alive, [] if params.get("yes") else unreachable)
+        blocking_peers = [] if params.get("yes") else unreachable
+        self._check_preconditions(alive, blocking_peers)
         await self._prepare_all(alive, secret)
+
         commit = rpc.commit_secret(fingerprint=secret.fingerprint)
         # The local commit must proceed even if a peer hangs or the client disconnects.
         with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
             await self._broadcast(alive, commit)
         self._activate(secret)
-        node.discovery.known_peers.forget_lost()
+        node.discovery.known_peers.forget_lost()  # They cannot rejoin without the new secret.
         unconfirmed = await self._await_confirmations(alive, commit)
-        if unreachable:
+        if unreachable:  # Retire them in the background and wait only briefly, because it may take an election.
             retirement_logged = trio.Event()
             self._nursery.start_soon(self._retire, [peer["node_id"] for peer in unreachable], retirement_logged)
-            with trio.move_on_after(RETIREMENT_WAIT_SECONDS):  # An election may take longer.
+            with trio.move_on_after(RETIREMENT_WAIT_SECONDS):
                 await retirement_logged.wait()
+
+        confirmed = [peer for peer in alive if peer not in unconfirmed]
         item: rpc.Rotation = {
             "cluster_id": node.state.cluster_id or None,
             "fingerprint": secret.fingerprint,
-            "nodes": [
-                f"{node.name} ({node.node_id})",
-                *(_format_node(peer) for peer in alive if peer not in unconfirmed),
-            ],
+            "nodes": [f"{node.name} ({node.node_id})", *map(_format_node, confirmed)],
             "unconfirmed": [_format_node(peer) for peer in unconfirmed],
             "excluded": [_format_node(peer) for peer in unreachable],
         }
@@ -139,24 +140,20 @@ class SecretRotationHandlers:
         prepare_params: rpc.SecretParams = {**abort_params, "secret": secret.text}
         # Probe first: an unreachable peer may have committed an interrupted rotation, whose staged secret must not be
         # overwritten.
-        errors = await self._broadcast(peers, rpc.node())
-        if not errors:
-            await self.prepare(prepare_params, None)
-            is_prepared = False
-            try:
-                errors = await self._broadcast(peers, rpc.prepare_secret(**prepare_params))
-                is_prepared = not errors
-            finally:
-                if not is_prepared:  # also roll back on cancellation
-                    with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
-                        await self.prepare(abort_params, None)
-                        await self._broadcast(peers, rpc.prepare_secret(**abort_params))
-        if errors:
-            failed = [peer for peer in peers if peer["node_id"] in errors]
-            reason = "".join(f"\n  {_format_node(peer)}: {errors[peer['node_id']]}" for peer in failed)
-            raise UnavailableError(
-                f"the secret was not rotated because some nodes did not accept the new one{reason}", "exo node list"
-            )
+        if probe_errors := await self._broadcast(peers, rpc.node()):
+            raise _not_rotated_error(peers, probe_errors)
+        await self.prepare(prepare_params, _emit=None)
+        is_prepared = False
+        try:
+            prepare_errors = await self._broadcast(peers, rpc.prepare_secret(**prepare_params))
+            is_prepared = not prepare_errors
+        finally:
+            if not is_prepared:  # Roll back after a peer's error, and also on cancellation.
+                with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
+                    await self.prepare(abort_params, _emit=None)
+                    await self._broadcast(peers, rpc.prepare_secret(**abort_params))
+        if prepare_errors:
+            raise _not_rotated_error(peers, prepare_errors)
 
     async def _broadcast(self, peers: list[rpc.Node], request: rpc.Request[Any, Any]) -> dict[str, str]:
         """Call a method on the peers concurrently and return the error messages by node ID."""
@@ -175,12 +172,13 @@ class SecretRotationHandlers:
 
     async def _await_confirmations(self, peers: list[rpc.Node], commit: rpc.Request[Any, Any]) -> list[rpc.Node]:
         """Retry the commit under the new secret and return the peers that do not confirm in time."""
+        unconfirmed = peers
         with trio.move_on_after(RECONNECT_TIMEOUT_SECONDS):
-            while errors := await self._broadcast(peers, commit):
-                peers = [peer for peer in peers if peer["node_id"] in errors]
+            while errors := await self._broadcast(unconfirmed, commit):
+                unconfirmed = [peer for peer in unconfirmed if peer["node_id"] in errors]
                 await trio.sleep(_RESPONSE_FLUSH_SECONDS)
             return []
-        return peers
+        return unconfirmed  # The timeout has expired.
 
     # Participant
 
@@ -263,7 +261,8 @@ class SecretRotationHandlers:
         async def contact_peer(address: str) -> None:
             with suppress(ValueError):
                 probes = await trio.to_thread.run_sync(probe_node_ports, address, secret, abandon_on_cancel=True)
-                if probes[0]["status"] == PORT_HEALTHY:
+                control_port = probes[0]
+                if control_port["status"] == PORT_HEALTHY:
                     accepting.append(address)
 
         async with trio.open_nursery() as nursery:
@@ -271,6 +270,13 @@ class SecretRotationHandlers:
                 if not membership.is_alive(node_id, now):
                     nursery.start_soon(contact_peer, address)
         return bool(accepting)
+
+
+def _not_rotated_error(peers: list[rpc.Node], errors: dict[str, str]) -> UnavailableError:
+    failed = [peer for peer in peers if peer["node_id"] in errors]
+    reason = "".join(f"\n  {_format_node(peer)}: {errors[peer['node_id']]}" for peer in failed)
+    message = f"the secret was not rotated because some nodes did not accept the new one{reason}"
+    return UnavailableError(message, "exo node list")
 
 
 def _format_node(item: rpc.Node) -> str:

@@ -63,11 +63,14 @@ def _derive_indexer_types(fields: Config) -> None:
     if pattern := fields.get("index_topk_pattern"):
         fields["indexer_types"] = ["shared" if kind in ("S", "shared") else "full" for kind in pattern]
         return
-    # Without a pattern, the layers up to `first_layer` have an indexer, and after it every `interval`-th.
+    # Without a pattern, all leading layers have an indexer, and after them every `interval`-th layer has one.
     interval = max(1, fields.get("index_topk_freq", 1))
-    first_layer = fields.get("index_skip_topk_offset", 2) - 1
-    layers = range(min(fields["num_hidden_layers"], _MAX_LAYERS))
-    fields["indexer_types"] = ["full" if max(0, index - first_layer) % interval == 0 else "shared" for index in layers]
+    last_leading_layer = fields.get("index_skip_topk_offset", 2) - 1
+    indexer_types = []
+    for layer in range(min(fields["num_hidden_layers"], _MAX_LAYERS)):
+        distance = max(0, layer - last_leading_layer)  # This is 0 for every leading layer.
+        indexer_types.append("full" if distance % interval == 0 else "shared")
+    fields["indexer_types"] = indexer_types
 
 
 FAMILIES = (

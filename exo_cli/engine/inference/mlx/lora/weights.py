@@ -51,27 +51,27 @@ def pair_factors(
             others[name] = tensor
             continue
         module_name, peft_factor, peft_embedding_factor, mlx_factor = match.groups()
-        factor = (peft_factor or peft_embedding_factor) if config.is_peft else mlx_factor
-        if factor:
-            factors[module_name][factor.lower()] = tensor
-        else:
+        letter = (peft_factor or peft_embedding_factor) if config.is_peft else mlx_factor
+        if letter:
+            factors[module_name][letter.lower()] = tensor
+        else:  # The name is in the other library's format.
             others[name] = tensor
+    return [_build_update(name, pair, config, embedding_name) for name, pair in factors.items()], others
+
+
+def _build_update(name: str, pair: Mapping[str, mx.array], config: AdapterConfig, embedding_name: str) -> StoredUpdate:
+    """Validate a module's factors, and orient them as A [rank, inputs] and B [outputs, rank]."""
     valid_ndims = {(2, 2)} if config.is_peft else {(2, 2), (3, 3)}  # mlx-lm stacks the factors of experts.
-    updates = []
-    for name, pair in factors.items():
-        if len(pair) < 2 or (pair["a"].ndim, pair["b"].ndim) not in valid_ndims:
-            raise ValueError(f"{name} needs two matrices, A and B")
-        a = pair["a"]
-        b = pair["b"]
-        if not config.is_peft and a.ndim == 2:  # mlx-lm stores A as [I, R] and B as [R, O].
-            a = a.T
-            b = b.T
-        if name.rpartition(".")[2] == embedding_name:  # An embedding's weight is [I, O], so transpose `b @ a`.
-            a, b = b.T, a.T
-        if a.shape[-2] != b.shape[-1] or not a.size or not b.size:
-            raise ValueError(f"the ranks of A and B differ in {name}")
-        updates.append(StoredUpdate(name, a, b, config))
-    return updates, others
+    if len(pair) < 2 or (pair["a"].ndim, pair["b"].ndim) not in valid_ndims:
+        raise ValueError(f"{name} needs two matrices, A and B")
+    a, b = pair["a"], pair["b"]
+    if not config.is_peft and a.ndim == 2:  # mlx-lm stores both factors transposed.
+        a, b = a.T, b.T
+    if name.rpartition(".")[2] == embedding_name:  # An embedding's weight is [inputs, outputs], so transpose `b @ a`.
+        a, b = b.T, a.T
+    if a.shape[-2] != b.shape[-1] or not a.size or not b.size:
+        raise ValueError(f"the ranks of A and B differ in {name}")
+    return StoredUpdate(name, a, b, config)
 
 
 def weight_shape(module: Any) -> tuple[int, ...]:
@@ -96,12 +96,12 @@ def convert_layer(
     for path, stored in updates.items():
         parent_path, _, leaf = path.rpartition(".")
         parent = _find_module(layer, parent_path)
-        if experts is not None and (match := _EXPERT.fullmatch(path)):
+        if experts is not None and (match := _EXPERT.fullmatch(path)):  # One expert, to be stacked with the others.
             expert_index, projection = match.groups()
             by_projection[projection][int(expert_index)] = stored
         elif experts is not None and "down_proj" in experts and _FUSED_EXPERTS.fullmatch(path):
-            fused.append(stored)
-        elif leaf == "kv_b_proj" and parent is not None and "embed_q" in parent:
+            fused.append(stored)  # All experts at once. Splitting needs to know how many such updates there are.
+        elif leaf == "kv_b_proj" and parent is not None and "embed_q" in parent:  # mlx-lm has split this projection.
             yield from _split_latent_projection(parent, stored)
         else:
             yield stored.name, _find_module(layer, path), stored.scaled()
@@ -122,12 +122,14 @@ def _find_module(module: Any, path: str) -> Any:
 
 def _stack_experts(module: Any, by_expert: Mapping[int, StoredUpdate]) -> LowRankUpdate:
     """Stack the updates of separate experts, padding ranks and absent experts with zeros."""
-    n_experts, rows, columns = (0, 0, 0) if module is None else weight_shape(module)  # None fails the check below.
+    # A missing module counts as having no experts, so that the loop rejects the first update.
+    n_experts, rows, columns = (0, 0, 0) if module is None else weight_shape(module)
     rank = max(stored.a.shape[0] for stored in by_expert.values())
     a = [mx.zeros((rank, columns))] * n_experts
     b = [mx.zeros((rows, rank))] * n_experts
     for index, stored in by_expert.items():
-        if index >= n_experts or (stored.b.shape[0], stored.a.shape[1]) != (rows, columns):
+        update_shape = (stored.b.shape[0], stored.a.shape[1])
+        if index >= n_experts or update_shape != (rows, columns):
             raise ValueError(f"{stored.name} matches no expert of the model")
         update = pad_rank(stored.scaled(), rank)
         a[index], b[index] = update.a, update.b
@@ -146,20 +148,23 @@ def _split_fused_experts(
 ) -> Iterator[tuple[str, Any, LowRankUpdate]]:
     """Convert an update to transformers 5's fused experts into updates to mlx-lm's gate and up, or down, projections.
 
-    Only its shape tells whether it is for `gate_up_proj` or `down_proj`. PEFT stores A as [E * R, I] and B as
-    [O, R * E], but some versions swap I and O. So a square update needs the layer's other update to confirm the order.
+    PEFT stores A as [experts * rank, columns] and B as [rows, rank * experts].
     """
     n_experts, hidden_size, inner_size = weight_shape(experts.down_proj)
     rows = stored.b.shape[0]
     columns = stored.a.shape[1]
+    # Only the shape tells which parameter the update is for.
     parameters_by_shape = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}
     parameter = parameters_by_shape.get((rows, columns))
+    # Some versions of PEFT swap rows and columns. A square update hides that, unless the layer has a second update.
     is_ambiguous = is_only_update and rows == columns
     if parameter is None or stored.a.shape[0] % n_experts or is_ambiguous:
         raise ValueError(f"{stored.name} has an unknown layout of experts; save it with a current version of PEFT")
-    a = stored.a.reshape(n_experts, -1, columns)
-    b = stored.b.reshape(rows, -1, n_experts).transpose(2, 0, 1)
-    update = StoredUpdate(f"{stored.name.removesuffix('.base_layer')}.{parameter}", a, b, stored.config).scaled()
+
+    a = stored.a.reshape(n_experts, -1, columns)  # [experts, rank, columns]
+    b = stored.b.reshape(rows, -1, n_experts).transpose(2, 0, 1)  # [experts, rows, rank]
+    parameter_name = f"{stored.name.removesuffix('.base_layer')}.{parameter}"  # The scale is looked up by name.
+    update = StoredUpdate(parameter_name, a, b, stored.config).scaled()
     if parameter == "down_proj":
         yield stored.name, experts.down_proj, update
         return
@@ -169,14 +174,14 @@ def _split_fused_experts(
 
 
 def _split_latent_projection(attention: Any, stored: StoredUpdate) -> Iterator[tuple[str, Any, LowRankUpdate]]:
-    """Split an update to MLA's `kv_b_proj` into per-head updates to mlx-lm's `embed_q` and `unembed_out`.
-
-    `embed_q` is the key half, transposed because it is absorbed into the queries. `unembed_out` is the value half.
-    """
+    """Split an update to MLA's `kv_b_proj` into per-head updates to mlx-lm's `embed_q` and `unembed_out`."""
     n_heads, _, key_size = weight_shape(attention.embed_q)
-    if stored.b.shape[0] != n_heads * (key_size + weight_shape(attention.unembed_out)[1]):
+    value_size = weight_shape(attention.unembed_out)[1]
+    if stored.b.shape[0] != n_heads * (key_size + value_size):
         raise ValueError(f"{stored.name} has another shape than the model's")
     update = stored.scaled()
-    keys, values = mx.split(update.b.reshape(n_heads, -1, update.b.shape[1]), [key_size], axis=1)
-    yield stored.name, attention.embed_q, LowRankUpdate(keys.swapaxes(1, 2), update.a.T)
-    yield stored.name, attention.unembed_out, LowRankUpdate(update.a, values)
+    b_by_head = update.b.reshape(n_heads, -1, update.b.shape[1])  # [heads, key_size + value_size, rank]
+    b_keys, b_values = mx.split(b_by_head, [key_size], axis=1)
+    # `embed_q` is the key half, transposed because it is absorbed into the queries. Transposing `b @ a` swaps a and b.
+    yield stored.name, attention.embed_q, LowRankUpdate(a=b_keys.swapaxes(1, 2), b=update.a.T)
+    yield stored.name, attention.unembed_out, LowRankUpdate(a=update.a, b=b_values)

@@ -115,12 +115,17 @@ class TensorChannel(Channel):
         size = self.size
         if size > 2 and x.nbytes > MAX_GATHER_BYTES:
             return lambda: self._reduce_in_chunks(x, out)
-        if size == 2:  # `out` can hold the other rank's vector.
+        # `parts` holds each rank's vector, in rank order.
+        if size == 2:  # `out` can receive the other rank's vector, which saves a buffer.
             parts = [x, out] if rank == 0 else [out, x]
         else:
             parts = [x if owner == rank else np.empty_like(x) for owner in range(size)]
-        # `parts` is indexed by rank. Hop N sends the vector of rank - N and receives that of rank - N - 1.
-        hops = [(_as_bytes(parts[owner]), _as_bytes(parts[owner - 1])) for owner in range(rank, rank - size + 1, -1)]
+        # Each hop around the ring sends the vector that arrived last, starting with this rank's own.
+        hops: list[tuple[memoryview, memoryview]] = []
+        for hop in range(size - 1):
+            sent = parts[(rank - hop) % size]
+            received = parts[(rank - hop - 1) % size]
+            hops.append((_as_bytes(sent), _as_bytes(received)))
         first, second, *others = parts
 
         def gather_and_sum() -> None:
@@ -147,7 +152,7 @@ class TensorChannel(Channel):
             for step in range(2 * (size - 1)):
                 source = chunks[(rank - step) % size]
                 target = chunks[(rank - step - 1) % size]
-                is_reducing = step < size - 1
+                is_reducing = step < size - 1  # Reduce-scatter adds to `target`. All-gather then overwrites it.
                 received = np.empty_like(target) if is_reducing else target
                 self._exchange(_as_bytes(source), _as_bytes(received))
                 if is_reducing:
@@ -155,10 +160,10 @@ class TensorChannel(Channel):
 
     def _exchange(self, source: memoryview, target: memoryview) -> None:
         """Send `source` encrypted to the next rank, and fill `target` from the previous one. Either may be empty."""
-        sealed = _as_bytes(np.empty(len(target) + TAG_BYTES, np.uint8)) if target else _NOTHING
-        self._transfer(self.sealer.seal(source) if source else _NOTHING, sealed)
+        received_ciphertext = _as_bytes(np.empty(len(target) + TAG_BYTES, np.uint8)) if target else _NOTHING
+        self._transfer(self.sealer.seal(source) if source else _NOTHING, received_ciphertext)
         if target:
-            target[:] = self.opener.open(sealed)
+            target[:] = self.opener.open(received_ciphertext)
 
     def _transfer(self, source: memoryview, target: memoryview) -> None:
         """Send all of `source` while filling `target`. Doing one after the other deadlocks once socket buffers fill."""

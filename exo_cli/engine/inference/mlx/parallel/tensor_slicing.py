@@ -55,18 +55,26 @@ def slice_layer(layer: Any, rank: int, shares: Sequence[int], group: Any) -> Non
         blocks = [module for module in child.modules() if any(name in module for name in _OUTPUT_PROJECTIONS)]
         for block in blocks:
             _BlockSlicer(block, rank, shares, group).apply()
-        output = next((child[name] for name in _OUTPUT_PROJECTIONS if name in child), None)
-        if output:  # Attention or a dense MLP.
-            # All-reduce in the projection, which stays in effect if the block later gets another implementation.
-            row_parallel = nn.QuantizedShardedToAllLinear if "scales" in output else nn.ShardedToAllLinear
-            patches.replace_class(output, row_parallel)
-            output.group = group
-        elif blocks:  # An MoE: all-reduce once, after its routed and shared experts are summed.
-            patches.override_method(child, "__call__", _forward_and_reduce)
-            child.all_reduce_group = group
-            for block in blocks:
-                if rank != 0 and "bias" in block.down_proj:  # The sum must include the bias only once.
-                    block.down_proj.bias = mx.zeros_like(block.down_proj.bias)
+        output_projection = next((child[name] for name in _OUTPUT_PROJECTIONS if name in child), None)
+        if output_projection:  # The child is itself a block: attention or a dense MLP.
+            _reduce_in_projection(output_projection, group)
+        elif blocks:  # The child is an MoE, whose routed and shared experts are the blocks.
+            _reduce_after_experts(child, blocks, rank, group)
+
+
+def _reduce_in_projection(projection: Any, group: Any) -> None:
+    """All-reduce in an output projection, which stays in effect if its block later gets another implementation."""
+    row_parallel = nn.QuantizedShardedToAllLinear if "scales" in projection else nn.ShardedToAllLinear
+    patches.replace_class(projection, row_parallel)
+    projection.group = group
+
+
+def _reduce_after_experts(moe: Any, blocks: Sequence[Any], rank: int, group: Any) -> None:
+    patches.override_method(moe, "__call__", _forward_and_reduce)
+    moe.all_reduce_group = group
+    for block in blocks:
+        if rank != 0 and "bias" in block.down_proj:  # The sum must include the bias only once.
+            block.down_proj.bias = mx.zeros_like(block.down_proj.bias)
 
 
 class _BlockSlicer:
@@ -80,17 +88,24 @@ class _BlockSlicer:
         self._n_heads = _read_count(block, _HEAD_COUNTS) or self._width  # In an MLP, each feature counts as a head.
         has_groups = "k_proj" in block or "in_proj_qkv" in block
         self._n_groups = _read_count(block, _GROUP_COUNTS) if has_groups else self._n_heads
-        heads_per_group = self._n_heads // self._n_groups
-        head_size = self._width // self._n_heads
-        dimension = SplitDimension(self._n_groups, heads_per_group, head_size, getattr(self._output, "group_size", 1))
+        self._heads_by_rank = self._divide_heads(shares)
+        self._heads, self._groups = self._heads_by_rank[rank]
+
+    def _divide_heads(self, shares: Sequence[int]) -> list[HeadRange]:
+        block = self._block
+        dimension = SplitDimension(
+            n_groups=self._n_groups,
+            heads_per_group=self._n_heads // self._n_groups,
+            head_size=self._width // self._n_heads,
+            alignment=getattr(self._output, "group_size", 1),  # A cut must not divide a quantization group.
+        )
         # Prefer MLP slices that suit the fastest CPU kernels, if there are enough of those for all ranks.
         if "down_proj" in block and dimension.align_to_kernels().max_ranks >= len(shares):
             dimension = dimension.align_to_kernels()
         if dimension.max_ranks < len(shares):
             message = f"{type(block).__name__} has too few heads or quantization groups for {len(shares)} ranks"
             raise EngineError(message, "unsupported_model")
-        self._heads_by_rank: list[HeadRange] = dimension.split(shares)
-        self._heads, self._groups = self._heads_by_rank[rank]
+        return dimension.split(shares)
 
     def apply(self) -> None:
         """Slice each member of the block by the rule for its name. Raises EngineError for unknown weights."""
@@ -103,10 +118,10 @@ class _BlockSlicer:
                 self._cut_fused_qkv(member)
             elif name in _BY_HEAD:
                 self._cut_member(name, self._heads, self._n_heads, n_copies=1)
-            elif name in _BY_GROUP:
+            elif name in _BY_GROUP:  # Ranks that divide a group's query heads each keep a copy of its KV head.
                 n_copies = sum(part.groups == self._groups for part in self._heads_by_rank)
                 self._cut_member(name, self._groups, self._n_groups, n_copies)
-            elif name not in _REPLICATED and (not isinstance(member, nn.Module) or member.parameters()):
+            elif name not in _REPLICATED and not _is_weightless_module(member):
                 raise EngineError(f"cannot divide {type(block).__name__}.{name} among ranks", "unsupported_model")
         self._update_counts()
 
@@ -123,9 +138,10 @@ class _BlockSlicer:
                 slice_parameter(member, "weight", 0, [_to_axis_range(items, n_items, size)])
                 patches.replace_class(member, _SlicedRMSNorm)
                 member.group = self._all_reduce_group
-                member.divisor = size * n_copies
+                member.divisor = size * n_copies  # The all-reduce counts each copy's sum of squares.
         else:
-            axis = 0 if name in {"embed_q", "unembed_out"} else -2  # These two have one matrix per head.
+            has_matrix_per_head = name in {"embed_q", "unembed_out"}
+            axis = 0 if has_matrix_per_head else -2  # Otherwise cut the output rows.
             size = member.weight.shape[axis]
             _cut_module(member, Cut(axis, [_to_axis_range(items, n_items, size)], size))
 
@@ -135,10 +151,11 @@ class _BlockSlicer:
         value_dim = self._block.value_dim
         keys = _to_axis_range(self._groups, self._n_groups, key_dim)
         values = _to_axis_range(self._heads, self._n_heads, value_dim)
-        segments = zip((0, key_dim, 2 * key_dim), (keys, keys, values), strict=True)
+        # The outputs are the queries, keys and values in turn. Queries have the same size and heads as keys.
+        segments = ((0, keys), (key_dim, keys), (2 * key_dim, values))
         ranges = [range(offset + part.start, offset + part.stop) for offset, part in segments]
-        axis = 0 if isinstance(member, nn.Conv1d) else -2
-        _cut_module(member, Cut(axis, ranges, 2 * key_dim + value_dim))
+        output_axis = 0 if isinstance(member, nn.Conv1d) else -2
+        _cut_module(member, Cut(output_axis, ranges, size=2 * key_dim + value_dim))
 
     def _update_counts(self) -> None:
         """Set the head counts and sizes that the block has as attributes to those of this rank's slice."""
@@ -155,6 +172,10 @@ class _BlockSlicer:
         vars(block).update((name, count) for name, count in counts.items() if name in vars(block))
 
 
+def _is_weightless_module(member: Any) -> bool:
+    return isinstance(member, nn.Module) and not member.parameters()
+
+
 def _read_count(block: Any, names: Sequence[str]) -> int:
     return next((vars(block)[name] for name in names if name in vars(block)), 0)
 
@@ -167,13 +188,14 @@ def _to_axis_range(items: range, n_items: int, size: int) -> range:
 def _cut_module(module: Any, cut: Cut) -> None:
     """Slice a module's weight and quantization parameters, and also its bias unless the cut is on the input axis."""
     module.cut = cut
-    axes = dict.fromkeys(("weight", "scales", "biases"), cut.axis)
-    if cut.axis != -1:
+    axes = dict.fromkeys(("weight", "scales", "biases"), cut.axis)  # `biases` are the quantization offsets.
+    cuts_outputs = cut.axis != -1
+    if cuts_outputs:
         axes["bias"] = -1
     for name, axis in axes.items():
         if name in module:
-            size = module[name].shape[axis]
-            slice_parameter(module, name, axis, [_to_axis_range(part, cut.size, size) for part in cut.ranges])
+            stored_size = module[name].shape[axis]  # Quantization shortens the input axis, so rescale the ranges.
+            slice_parameter(module, name, axis, [_to_axis_range(part, cut.size, stored_size) for part in cut.ranges])
 
 
 def _forward_and_reduce(self: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> mx.array:

@@ -50,23 +50,27 @@ class BatchRunner:
         n_lost = self.n_lost
         if n_lost:
             tokens = mx.concatenate([mx.array([self._lost_tokens], tokens.dtype), tokens], axis=1)
-            rope_positions = self._next_rope_positions
+            rope_positions = self._next_rope_positions  # `discard` has moved this back to the first lost token.
             self._lost_tokens = []
 
         # Remember the tokens that a rollback could lose.
-        if n_tentative < tokens.shape[1]:  # No position of an earlier step is tentative any more.
+        n_positions = tokens.shape[1]
+        if n_tentative < n_positions:  # No position of an earlier step is tentative any more.
             self._recent_tokens = []
         if n_tentative:
-            self._recent_tokens += cast("list[list[int]]", tokens.tolist())[0]
-            self._next_rope_positions = None if rope_positions is None else rope_positions + tokens.shape[1]
-        future = self._forward(tokens, rope_positions, n_tentative, n_lost)
+            first_row = cast("list[list[int]]", tokens.tolist())[0]
+            self._recent_tokens += first_row
+            self._next_rope_positions = None if rope_positions is None else rope_positions + n_positions
+
+        future = self._forward(tokens, rope_positions, n_tentative, n_recomputed=n_lost)
         if self._hidden_states:
             return self._hidden_states.track(future, tokens[:, n_lost:], self._batch)
         return future
 
     def discard(self, count: int) -> None:
-        """Remove the last `count` positions, which must be tentative. Any more that the rollback removes are lost."""
+        """Remove the last `count` positions, which must be tentative."""
         n_removed = self._model_runner.trim(count, self._batch)
+        # A rollback to a snapshot can remove more than `count`. The accepted tokens before the rejected ones are lost.
         self._lost_tokens = self._recent_tokens[-n_removed:-count]
         self._recent_tokens = []  # All remaining positions are final.
         if self._next_rope_positions is not None:

@@ -34,20 +34,25 @@ class SumLimit(NamedTuple):
     def select_scale(self, values: Value) -> Value:
         """Return the scale that quantizes float32 `values` to int8: max|value| / 127, or more to keep this limit."""
         magnitudes = values.math("fabs")  # The values are in the order of their words.
-        scale = magnitudes.reduce(Value.at_least).at_least(1e-30) * (1 / 127)
+        maximum = Value.at_least
+        scale = magnitudes.reduce(maximum).at_least(1e-30) * (1 / 127)  # The floor keeps the scale above zero.
         if self == NO_LIMIT:
             return scale
         # sum(|x|) + |sum(x)| is twice the sum of the positive or of the negative values, whichever is larger.
-        doubled_signed_sums = self._sum_lanes(magnitudes) + self._sum_lanes(values).math("fabs")
-        # Rounding adds up to half a step for each of a word's two values.
-        return scale.at_least(doubled_signed_sums.reduce(Value.at_least) * (0.5 / (self.total - self.words)))
+        doubled_sums = self._sum_lanes(magnitudes) + self._sum_lanes(values).math("fabs")
+        rounding_margin = self.words  # A lane has two values per word, and rounding adds up to 0.5 to each.
+        allowed_sum = self.total - rounding_margin
+        scale_for_limit = doubled_sums.reduce(maximum) * (0.5 / allowed_sum)  # The 0.5 undoes the doubling.
+        return scale.at_least(scale_for_limit)
 
     def _sum_lanes(self, values: Value) -> Value:
         """Return one sum per int16 lane and group of `words` words, by adding pairs at shrinking distances."""
-        word_distances = [4 * self.words >> level for level in range(1, self.words.bit_length())]
+        group_size = 4 * self.words  # A word has four values.
+        word_distances = [group_size >> level for level in range(1, self.words.bit_length())]  # Halving down to 4.
         for distance in (*word_distances, 1):  # The last step adds the two adjacent values within a word.
             lower_indices = [index for index in range(values.lanes) if not index & distance]
-            values = values.shuffle(lower_indices) + values.shuffle([index + distance for index in lower_indices])
+            upper_indices = [index + distance for index in lower_indices]
+            values = values.shuffle(lower_indices) + values.shuffle(upper_indices)
         return values
 
 
@@ -170,7 +175,7 @@ def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], wor
     def multiply(weights: Value, values: Value) -> Value:
         return _as_bytes(weights).call(multiply_bytes, int16_zero.ir.type, _as_bytes(values))
 
-    def widen(shorts: Value) -> Value:
+    def widen(shorts: Value) -> Value:  # Multiplying by 1 adds each pair of int16 values into an int32.
         return shorts.call(multiply_shorts, vector_type(INT, lanes), shorts.like(1))
 
     def add_widened(total: Value, weights: Value, values: Value) -> Value:
@@ -195,9 +200,10 @@ def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], wor
 def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int) -> Tile:
     """Multiply with Arm's SMMLA, which takes eight columns of two positions and two rows, and gives a 2 x 2 block."""
     pair_starts = range(0, len(x), 2)
-    halves = ((0, 1, 4, 5), (2, 3, 6, 7))
-    interleavings = ((0, 4, 1, 5), (2, 6, 3, 7))
-    # Regroup the sums as [vector, pair of positions, half of the vector's rows]. The last line undoes this.
+    # Shuffles of two 4-lane vectors A and B, in which lanes 4 to 7 are B's.
+    halves = ((0, 1, 4, 5), (2, 3, 6, 7))  # A0 A1 B0 B1, and A2 A3 B2 B3
+    interleavings = ((0, 4, 1, 5), (2, 6, 3, 7))  # A0 B0 A1 B1, and A2 B2 A3 B3
+    # Regroup the sums into 2 x 2 blocks, indexed by [vector][pair of positions][half of the vector's rows].
     blocks = [[[row[p].shuffle(half, row[p + 1]) for half in halves] for p in pair_starts] for row in sums]
     for word in range(0, words, 2):
         # Each SMMLA operand is eight columns (two words) of one row or position, then those of the next.
@@ -210,7 +216,8 @@ def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words:
                 total = blocks[vector][pair][half]
                 weight_rows = _as_bytes(weights[vector][half])
                 blocks[vector][pair][half] = total.call(_SMMLA, total.ir.type, activations, weight_rows)
-    return [[left.shuffle(half, right) for left, right in row for half in halves] for row in blocks]
+    # The same shuffles turn the blocks back into one vector per position.
+    return [[lower.shuffle(half, upper) for lower, upper in row for half in halves] for row in blocks]
 
 
 _SMMLA = "llvm.aarch64.neon.smmla.v4i32.v16i8"
