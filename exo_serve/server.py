@@ -48,7 +48,7 @@ def run_supervised_server(host: Host, listen: str, context: ServerContext, api_k
         _run(host, listen, context, announce_and_await_eof)
     except ConflictError as error:
         _, port = parse_listen_address(listen)
-        suggested_address = "8000"
+        suggested_address = "8000"  # If the address cannot be bound for another reason, suggest a loopback port.
         if "in use" in error.message:
             next_port = port % 65535 + 1  # Wraps around to 1.
             suggested_address = listen.removesuffix(str(port)) + str(next_port)
@@ -93,22 +93,21 @@ async def _main(host: Host, address: str, port: int, context: ServerContext, on_
 async def serve(context: ServerContext, listeners: list[trio.SocketListener], stopping: trio.Event) -> None:
     """Serve until `stopping` is set, then give open responses a grace period to send their final error."""
 
-    async def stop() -> None:
+    async def stop_with_grace_period() -> None:
         await stopping.wait()
         context.stop()
         await trio.sleep(SHUTDOWN_GRACE_SECONDS)
-        nursery.cancel_scope.cancel()
+        nursery.cancel_scope.cancel()  # Cut off the responses that are still open.
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(stop)
+        nursery.start_soon(stop_with_grace_period)
         await serve_app(create_app(context), listeners, stopping)
-        nursery.cancel_scope.cancel()
+        nursery.cancel_scope.cancel()  # All responses have ended, so skip the rest of the grace period.
 
 
 async def _handle_signals(signals: AsyncIterator[int], host: Host, stopping: trio.Event) -> None:
-    """Stop the server gracefully on the first signal, and exit at once on the second."""
     async for signum in signals:
-        if stopping.is_set():
+        if stopping.is_set():  # A signal during the graceful shutdown exits at once.
             os._exit(128 + signum)
         host.console.info("stopping")
         stopping.set()
@@ -131,7 +130,6 @@ def _format_url(listener: trio.SocketListener) -> str:
 
 
 async def _report_startup(host: Host, context: ServerContext, urls: list[str], _stopping: trio.Event) -> None:
-    """Print the server's URLs, and warn if the node does not respond."""
     for url in urls:
         host.console.info(f"serving {url}/v1")
     try:

@@ -10,7 +10,6 @@ import re
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -59,14 +58,15 @@ def iter_lines(
     file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYTES, *, keeps_blank: bool = False
 ) -> Iterator[tuple[int, str]]:
     """Yield each line's number and text as it arrives, blank ones only if `keeps_blank`. Raises like `read_text`."""
+    # Latin-1 maps each byte to one character, so the wrapper only translates newlines and the limit counts bytes.
     with (
         _open_input(file, option) as stream,
         io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1") as lines,
     ):
-        # Latin-1 maps each byte to one character, so the wrapper only translates newlines and the limit counts bytes.
-        read_line = partial(lines.readline, max_line_bytes + 1)
-        for number, line in enumerate(iter(read_line, ""), 1):
-            content = line.removesuffix("\n").encode("latin-1")
+        number = 0
+        while line := lines.readline(max_line_bytes + 1):
+            number += 1
+            content = line.removesuffix("\n").encode("latin-1")  # This restores the UTF-8 bytes.
             if len(content) > max_line_bytes:
                 raise BadDataError(
                     f"{_describe(file, option)}:{number}: line is longer than {format_bytes(max_line_bytes)}",
@@ -167,10 +167,10 @@ def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
 def _explain_toml_error(message: str, text: str) -> TextError:
     """Locate a tomllib error and name the likely mistake. Before Python 3.14, only its message has the position."""
     reason, _, location = message.rpartition(" (at ")
-    position = len(text)  # unless the message names a line
+    position = len(text)  # The only location without a line is `end of document`.
     if match := re.match(r"line (\d+), column (\d+)", location):
-        line, column = map(int, match.groups())
-        text_from_line = text.split("\n", line - 1)[-1]
+        line, column = map(int, match.groups())  # Both count from 1.
+        *_earlier_lines, text_from_line = text.split("\n", maxsplit=line - 1)
         line_start = len(text) - len(text_from_line)
         position = line_start + column - 1
     text_before = text[:position]

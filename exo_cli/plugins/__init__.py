@@ -76,19 +76,16 @@ def discover_plugins(*, cached: bool = True) -> list[Plugin]:
     for plugin in plugins:
         if not is_valid_command_name(plugin.name):
             plugin.status = "reserved name" if plugin.name in RESERVED_NAMES else "invalid name"
-        else:
-            plugin.status = shadow_reasons.get(plugin.name, ACTIVE)
-            # Any later plugin of this name is shadowed by this one.
-            shadow_reasons.setdefault(plugin.name, f"shadowed by {plugin.dist or plugin.target}")
+        elif plugin.name in shadow_reasons:
+            plugin.status = shadow_reasons[plugin.name]
+        else:  # This plugin stays active, and shadows any later one of its name.
+            shadow_reasons[plugin.name] = f"shadowed by {plugin.dist or plugin.target}"
     return plugins
 
 
 def is_valid_command_name(name: str) -> bool:
     """Return whether a name is lowercase alphanumeric ASCII, starts with a letter and is not reserved."""
     return name.isascii() and name.isalnum() and name[0].isalpha() and name.islower() and name not in RESERVED_NAMES
-
-
-# -- entry points -----------------------------------------------------------------------------------------------------
 
 
 def find_entry_points() -> list[Plugin]:
@@ -155,28 +152,40 @@ def _read_distribution(directory: str, import_paths: list[str]) -> list[Plugin]:
     _, _, directory_name = directory.rpartition("/")
     stem, _, _ = directory_name.rpartition(".")
     dist, _, version = stem.partition("-")
+    dist_summary = _read_distribution_summary(directory)
 
+    plugins: list[Plugin] = []
+    for name, target in _parse_entry_points(entry_points_text):
+        module, _, _ = target.partition(":")
+        summary = _read_module_summary(module, import_paths) or dist_summary
+        cells = (name, ENTRY_POINT, target, dist.replace("_", "-"), version, summary)
+        plugins.append(Plugin(*(cell.replace("\t", " ") for cell in cells)))  # Tabs delimit the cache's cells.
+    return plugins
+
+
+def _parse_entry_points(text: str) -> list[tuple[str, str]]:
+    """Return the name and `module:attribute` of each entry in exo's section of an `entry_points.txt`."""
+    entries: list[tuple[str, str]] = []
+    in_exo_group = False
+    for line in map(str.strip, text.split("\n")):
+        if line.startswith("["):
+            in_exo_group = line == f"[{ENTRY_POINT_GROUP}]"
+        elif in_exo_group and "=" in line:
+            name, _, value = line.partition("=")
+            target, _, _extras = value.strip().partition(" ")
+            entries.append((name.strip(), target))
+    return entries
+
+
+def _read_distribution_summary(directory: str) -> str:
     metadata = _read_text(f"{directory}/METADATA") or _read_text(f"{directory}/PKG-INFO")
-    dist_summary = ""
+    summary = ""
     for line in metadata.split("\n"):
         if not line.strip():  # the end of the headers
             break
         if line.startswith("Summary:"):
-            dist_summary = " ".join(line.removeprefix("Summary:").split())
-
-    plugins: list[Plugin] = []
-    in_exo_group = False
-    for line in map(str.strip, entry_points_text.split("\n")):
-        if line.startswith("["):
-            in_exo_group = line == f"[{ENTRY_POINT_GROUP}]"
-        elif in_exo_group and "=" in line:
-            name, target = (part.strip() for part in line.split("=", 1))
-            target = target.split(" ")[0]  # without any [extras]
-            module, _, _ = target.partition(":")
-            description = _read_module_summary(module, import_paths) or dist_summary
-            cells = (name, ENTRY_POINT, target, dist.replace("_", "-"), version, description)
-            plugins.append(Plugin(*(cell.replace("\t", " ") for cell in cells)))  # Tabs delimit the cache's cells.
-    return plugins
+            summary = " ".join(line.removeprefix("Summary:").split())
+    return summary
 
 
 def _read_module_summary(module: str, directories: list[str]) -> str:
@@ -199,9 +208,6 @@ def _read_text(path: str) -> str:
             return file.read()
     except OSError:
         return ""
-
-
-# -- programs on PATH -------------------------------------------------------------------------------------------------
 
 
 def find_executable_plugins() -> list[Plugin]:

@@ -63,9 +63,10 @@ def _restore_literals(tokens: Sequence[Token]) -> None:
         elif token.tag in {"em", "strong"}:
             is_opening = token.nesting == 1
             if is_opening:
-                follows_operand = re.match(r"[A-Za-z0-9)/\\]", previous_char) is not None
-                starts_glob = token.markup == "*" and tokens[index + 1].content.startswith((".", "/"))
-                is_literal = token.markup == "__" or follows_operand or starts_glob
+                follows_operand = re.match(r"[A-Za-z0-9)/\\]", previous_char) is not None  # as in `2*3` or `a/*`
+                starts_glob = token.markup == "*" and tokens[index + 1].content.startswith((".", "/"))  # as in `*.o`
+                is_dunder = token.markup == "__"
+                is_literal = is_dunder or follows_operand or starts_glob
                 is_literal_stack.append(is_literal)
             else:
                 is_literal = is_literal_stack.pop()
@@ -86,15 +87,17 @@ def render_block(console: RichConsole, block: Block) -> list[Text]:
     languages = [re.sub(r"[^\w+#.-].*", "", token.info.strip()) for token in block.tokens if token.type == "fence"]
     rendered_texts = [*languages, *(line.plain for line in lines)]
     lost_characters = _count_alphanumerics([block.source]) - _count_alphanumerics(rendered_texts)
-    if lost_characters:
-        lines = []
-    # If nothing is left, fall back to the source: wrapped if it is prose, and line by line if it has code.
     has_code = bool(languages)
-    if not any(lines) and not has_code:
-        lines = console.to_lines(Text(block.source))
-    elif not lines:
-        lines = [Text(line) for line in block.source.expandtabs(4).split("\n")]
+    is_empty = not lines if has_code else not any(lines)  # Blank lines count as content only in code.
+    if lost_characters or is_empty:
+        lines = _render_source(console, block.source, has_code=has_code)
     return _strip_blank_lines(lines)
+
+
+def _render_source(console: RichConsole, source: str, *, has_code: bool) -> list[Text]:
+    if has_code:  # Code is never wrapped.
+        return [Text(line) for line in source.expandtabs(4).split("\n")]
+    return console.to_lines(Text(source))
 
 
 def _strip_blank_lines(lines: list[Text]) -> list[Text]:

@@ -1,7 +1,7 @@
 """Forward generation requests to the node that hosts rank 0, and poll it for their output."""
 
 import itertools
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 import trio
@@ -88,27 +88,24 @@ class RemoteRequests:
 
         A `dedicated` stream is polled separately, so that its large frames do not delay others.
         """
-        # Shared groups are numbered, and a dedicated one is named after its task.
-        group_ids: Iterable[str | int] = [task_id] if dedicated else itertools.count()
-        group = self._get_poll_group(address, group_ids)
+        group = self._ensure_poll_group(address, group_id=task_id) if dedicated else self._find_shared_group(address)
         stream = group.add_stream(task_id)
         try:
             yield stream
         finally:
             group.remove_stream(task_id)
 
-    def _get_poll_group(self, address: str, group_ids: Iterable[str | int]) -> "_PollGroup":
-        """Return the first group in `group_ids` with room for a stream, creating and starting it if it is missing."""
-        for group_id in group_ids:
-            key = (address, group_id)
-            group = self._poll_groups.get(key)
-            if group is None:
-                group = _PollGroup(address)
-                self._poll_groups[key] = group
-                self._nursery.start_soon(self._run_poll_loop, key, group)
-            if len(group.streams) < MAX_STREAMS_PER_POLL:
-                return group
-        raise AssertionError("no poll group has capacity")
+    def _find_shared_group(self, address: str) -> "_PollGroup":
+        """Return the first of a node's numbered poll groups that has room for a stream, which may be a new one."""
+        groups = (self._ensure_poll_group(address, number) for number in itertools.count())
+        return next(group for group in groups if len(group.streams) < MAX_STREAMS_PER_POLL)
+
+    def _ensure_poll_group(self, address: str, group_id: str | int) -> "_PollGroup":
+        key = (address, group_id)
+        if key not in self._poll_groups:
+            self._poll_groups[key] = _PollGroup(address)
+            self._nursery.start_soon(self._run_poll_loop, key, self._poll_groups[key])
+        return self._poll_groups[key]
 
     async def _run_poll_loop(self, key: tuple[str, str | int], group: "_PollGroup") -> None:
         """Poll for a group's frames and deliver them until it has no streams left, then remove the group."""

@@ -55,15 +55,16 @@ def read_upstream_events(
 
 
 def _read_msgpack_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
-    """Yield the events of a log of length-prefixed msgpack records, and a `TornTail` if the last is cut off."""
     offset = 0
     while length_prefix := stream.read(_LENGTH_BYTES):
         size = int.from_bytes(length_prefix, "big")
-        has_length = len(length_prefix) == _LENGTH_BYTES
-        if has_length and not 0 < size <= RECORD_LIMIT_BYTES:
+        is_prefix_complete = len(length_prefix) == _LENGTH_BYTES
+        if is_prefix_complete and not 0 < size <= RECORD_LIMIT_BYTES:
             raise _corruption_error(name, offset, f"invalid record length of {size} bytes")
         body = stream.read(size)
-        if not has_length or len(body) < size:
+        is_record_complete = is_prefix_complete and len(body) == size
+        if not is_record_complete:
+            # An interrupted write leaves the start of a value. Any other content means that the record is corrupt.
             if not _is_truncated(body):
                 raise _corruption_error(name, offset, f"record is shorter than its declared length of {size} bytes")
             yield TornTail(name, offset, len(length_prefix) + len(body))
@@ -169,10 +170,7 @@ class _JsonArrayReader:
         self._cursor -= 1  # next_char() consumed the first character
         while True:
             try:
-                value, end = self._decoder.raw_decode(self._text, self._cursor)
-                if SURROGATE_ESCAPE.search(self._text, self._cursor, end):
-                    value = replace_lone_surrogates(value)
-                self._cursor = end
+                return self._decode_buffered_value()
             except RecursionError:
                 raise _corruption_error(self._name, self.position, "nested too deeply") from None
             except json.JSONDecodeError as error:
@@ -182,10 +180,15 @@ class _JsonArrayReader:
                     raise _corruption_error(self._name, self._buffer_start + error.pos, error.msg) from None
                 if not self.fill_buffer():
                     raise EOFError from None
-            except ValueError:
+            except ValueError:  # An integer exceeds Python's digit limit.
                 raise _corruption_error(self._name, self.position, "number has too many digits") from None
-            else:
-                return value
+
+    def _decode_buffered_value(self) -> Any:
+        value, end = self._decoder.raw_decode(self._text, self._cursor)
+        if SURROGATE_ESCAPE.search(self._text, self._cursor, end):
+            value = replace_lone_surrogates(value)
+        self._cursor = end
+        return value
 
 
 def _read_json_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstreamEvent | TornTail]:
@@ -194,15 +197,16 @@ def _read_json_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstr
     reader.next_char()  # the opening bracket, which `detect_format` has seen
     char = reader.next_char()
     while char != "]":
-        start = reader.position - 1
-        try:
-            if not char:
-                raise EOFError
-            value = reader.read_value()
-            yield _parse_event(value, name, start, reader.position - start)
-        except EOFError:
+        start = reader.position - 1  # `char` is already consumed.
+        if not char:  # The log ends between events.
             yield TornTail(name, start, reader.buffered_chars)
             return
+        try:
+            value = reader.read_value()
+        except EOFError:  # The log ends within an event.
+            yield TornTail(name, start, reader.buffered_chars)
+            return
+        yield _parse_event(value, name, start, reader.position - start)
         char = reader.next_char()
         if char == ",":
             char = reader.next_char()

@@ -21,6 +21,7 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.net.contract import TopicMessage, Transport
 
+_LINK_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, InvalidMessageError)
 _RESELECT_SECONDS = 0.1
 _MAX_REFUSALS = 64
 _REFUSAL_SECONDS = 90.0
@@ -117,11 +118,11 @@ class PeerNetwork:
         if not candidates:
             raise trio.BrokenResourceError("this is the node's own address")
         has_other_links = candidates != [name]
-        if has_other_links and is_idempotent(message):
+        if has_other_links and is_idempotent(message):  # Only such a request may safely arrive twice.
             with trio.fail_after(seconds):
                 return await self._hedge(name, candidates, message, seconds, data)
-        address = self.routes.select(name, candidates, trio.current_time())[0]
-        return await self.request_at(address, message, seconds, data=data)
+        best_address = self.routes.select(name, candidates, trio.current_time())[0]
+        return await self.request_at(best_address, message, seconds, data=data)
 
     async def _hedge(self, name: str, candidates: list[str], message: Message, seconds: float, data: bool) -> Envelope:
         """Send a hedged request: retry on another link whenever one fails or goes silent. Return the first response.
@@ -138,14 +139,10 @@ class PeerNetwork:
             """Try one link, and cancel `scope` once there is a response or all links have failed."""
             try:
                 response = await self.request_at(address, message, seconds, data=data)
-            except (
-                trio.BrokenResourceError,
-                trio.ClosedResourceError,
-                trio.TooSlowError,
-                InvalidMessageError,
-            ) as error:
+            except _LINK_ERRORS as error:
                 errors[address] = error
             else:
+                # Any node at the advertised address will do, but another address must still lead to the same peer.
                 if address == name or response.source == peer_id:
                     responses.append(response)
                 else:
@@ -154,15 +151,16 @@ class PeerNetwork:
                 scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            while selected := self.routes.select(name, candidates, trio.current_time(), errors):
+            # The selection changes as links fail or stop delivering heartbeats. A response cancels this loop.
+            while selected := self.routes.select(name, candidates, trio.current_time(), failed=errors):
                 for address in selected:
                     if address not in started:
                         started.add(address)
                         nursery.start_soon(attempt, address, nursery.cancel_scope)
                 await trio.sleep(_RESELECT_SECONDS)
-            nursery.cancel_scope.cancel()
+            nursery.cancel_scope.cancel()  # Every live link has failed, so do not wait for the silent ones.
         if responses:
             return responses[0]
-        invalid_responses = (error for error in errors.values() if isinstance(error, InvalidMessageError))
-        first_error = next(errors[address] for address in candidates if address in errors)
-        raise next(invalid_responses, first_error)
+        invalid_message_errors = [error for error in errors.values() if isinstance(error, InvalidMessageError)]
+        best_link_error = next(errors[address] for address in candidates if address in errors)
+        raise invalid_message_errors[0] if invalid_message_errors else best_link_error

@@ -46,22 +46,22 @@ class LagMonitor:
         elapsed = min(now - self._checked_at, SUSPECT_SECONDS)  # capped, so that this node's pauses are not lag
         self._checked_at = now
         previous_lags = self._lags
-        self._lags = {}
+        self._lags = {}  # Only the peers that are still behind are added again.
         logged_as_lagging = {item.node_id for item in state.conditions if item.kind is ConditionKind.LOG_LAGGING}
         for node_id, peer in self._membership.peers.items():
-            is_rival_master = peer.follower_count != 0
+            is_rival_master = peer.follower_count != 0  # Its own records are no progress in this master's log.
             position = None if is_rival_master else (peer.term, peer.head)
             is_caught_up = position is not None and position >= (state.term, state.index)
-            if is_caught_up or now - peer.seen_at > LOST_SECONDS:
+            if is_caught_up or not _is_watched(peer, now):
                 continue
-            if peer.conditions is None or any(item.kind is ConditionKind.LOG_UNWRITABLE for item in peer.conditions):
-                continue  # The peer has sent no heartbeat yet, or already reports why it lags.
             # A lag that a previous master logged stays in force until the follower makes progress.
             initial_seconds = LAG_SECONDS if node_id in logged_as_lagging else 0.0
-            lag = previous_lags.get(node_id) or _Lag(position, initial_seconds)
-            if lag.position != position:
+            lag = previous_lags.get(node_id)
+            if lag is None:
+                lag = _Lag(position, initial_seconds)
+            elif lag.position != position:
                 lag = _Lag(position)  # progress restarts the timer
-            elif node_id in previous_lags:
+            else:
                 lag.add_time(elapsed, is_alive=self._membership.is_alive(node_id, now))
             self._lags[node_id] = lag
             if lag.seconds >= LAG_SECONDS:
@@ -72,6 +72,14 @@ class LagMonitor:
                     detail=_describe_lag(peer, state),
                     host=peer.name,
                 )
+
+
+def _is_watched(peer: PeerStatus, now: float) -> bool:
+    """Return whether a peer sends heartbeats, and does not already report an unwritable log as the cause of its lag."""
+    is_lost = now - peer.seen_at > LOST_SECONDS
+    if is_lost or peer.conditions is None:  # They are None until its first heartbeat.
+        return False
+    return all(condition.kind is not ConditionKind.LOG_UNWRITABLE for condition in peer.conditions)
 
 
 def _describe_lag(peer: PeerStatus, state: State) -> str:

@@ -32,21 +32,24 @@ def _check_runner_transition(state: State, event: RunnerStatusUpdated) -> Safety
         return None
     old_status = runner.status.type
     new_status = event.runner_status.type
-    if runner.attempt == event.attempt or runner.attempt is None or event.attempt is None:
-        if is_valid_transition(old_status, new_status) or runner.status == event.runner_status:
-            return None
-        # Without attempt numbers, Failed -> Idle is the only sign of a restart, so it is allowed.
-        if event.attempt is None and type(runner.status) is RunnerFailed and type(event.runner_status) is RunnerIdle:
-            return None
-        kind = "illegal_transition"
-        reason = f"{new_status} cannot follow {old_status} in one attempt"
-    elif event.attempt > runner.attempt:  # A new process may report any status.
+    if runner.attempt is not None and event.attempt is not None:
+        if event.attempt > runner.attempt:
+            return None  # A new process may report any status.
+        if event.attempt < runner.attempt:
+            reason = f"{new_status} of attempt {event.attempt} came after {old_status} of attempt {runner.attempt}"
+            return _make_runner_violation("attempt_regression", event.runner_id, reason)
+
+    if is_valid_transition(old_status, new_status) or runner.status == event.runner_status:
         return None
-    else:
-        reason = f"{new_status} of attempt {event.attempt} came after {old_status} of attempt {runner.attempt}"
-        kind = "attempt_regression"
-    diagnostic = Diagnostic(reason, f"exo runners restart {quote(event.runner_id)}")
-    return SafetyViolation(kind, ("runner", event.runner_id), diagnostic)
+    # Without attempt numbers, Failed -> Idle is the only sign of a restart, so it is allowed.
+    if event.attempt is None and type(runner.status) is RunnerFailed and type(event.runner_status) is RunnerIdle:
+        return None
+    reason = f"{new_status} cannot follow {old_status} in one attempt"
+    return _make_runner_violation("illegal_transition", event.runner_id, reason)
+
+
+def _make_runner_violation(kind: str, runner_id: str, reason: str) -> SafetyViolation:
+    return SafetyViolation(kind, ("runner", runner_id), Diagnostic(reason, f"exo runners restart {quote(runner_id)}"))
 
 
 def _check_task_transition(state: State, event: TaskStatusUpdated) -> SafetyViolation | None:

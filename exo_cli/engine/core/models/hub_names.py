@@ -39,18 +39,22 @@ def parse_hub_name(name: str) -> HubName:
 def normalize_hub_name(name: str) -> str:
     """Convert a hub URL to a model name, uppercase the tag and drop `:latest`. Other strings are unchanged."""
     if url := _HUB_URL.fullmatch(name):
-        repository, tag, revision = parse_hub_name(url["name"])
-        path = url["path"] or ""
-        if path.endswith(".gguf") or _QUANTIZATION.search(path.upper()):  # A GGUF file, or a quantization's folder.
-            tag = _strip_model_name(_gguf_stem(path), repository)
-        if url["revision"] not in {None, "main"}:
-            revision = url["revision"]
-        name = str(HubName(repository, tag, revision))
+        name = str(_parse_hub_url(url))
     is_tagged_name = re.fullmatch(r"\w[\w.-]*/[\w.-]+:[\w.-]+(?:@.+)?", name, re.ASCII)
     if not is_tagged_name:
         return name
     repository, tag, revision = parse_hub_name(name)
     return str(HubName(repository, "" if tag.upper() == "LATEST" else tag.upper(), revision))
+
+
+def _parse_hub_url(url: re.Match[str]) -> HubName:
+    repository, tag, revision = parse_hub_name(url["name"])
+    path = url["path"] or ""
+    if path.endswith(".gguf") or _QUANTIZATION.search(path.upper()):  # A GGUF file, or a quantization's folder.
+        tag = _strip_model_name(_gguf_stem(path), repository)  # `Model-Q4_0.gguf` gives `Q4_0`.
+    if url["revision"] not in {None, "main"}:
+        revision = url["revision"]
+    return HubName(repository, tag, revision)
 
 
 def gguf_variants(paths: Iterable[str]) -> dict[str, str]:

@@ -17,6 +17,7 @@ def device_items(state: State, node_id: str) -> list[rpc.Device]:
         item = device_item(device)
         pools = [memory, ledger.ram(node_id)] if device.shares_ram else [memory]
         item["reserved_bytes"] = memory.reserved_bytes
+        # No installed engine can use an idle device.
         item["usable_bytes"] = 0 if device.is_idle else min(pool.usable_bytes for pool in pools)
         items.append(item)
     return items

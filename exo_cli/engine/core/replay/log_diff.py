@@ -120,17 +120,19 @@ class LogDiff:
         """Compare the records at one index and return the authoritative one, or None if all are abandoned."""
         for log_number, record in row.items():
             self.logs[log_number].add_record(record)
-        candidates = [candidate for log_number, candidate in row.items() if self._is_authoritative(log_number)]
+        candidates = [record for log_number, record in row.items() if self._is_current_and_undiverged(log_number)]
         authoritative = _choose_authoritative(candidates)
-        if authoritative is not None:
-            for log_number, record in row.items():
-                if self.logs[log_number].divergence_index is None and record.content != authoritative.content:
-                    self._record_divergence(log_number, record, authoritative, row)
-            if self.first_difference is None:
-                self.last_common_index = authoritative.index
+        if authoritative is None:
+            return None
+        for log_number, record in row.items():
+            has_diverged_before = self.logs[log_number].divergence_index is not None
+            if not has_diverged_before and record.content != authoritative.content:
+                self._record_divergence(log_number, record, authoritative, row)
+        if self.first_difference is None:  # The current logs still agree.
+            self.last_common_index = authoritative.index
         return authoritative
 
-    def _is_authoritative(self, log_number: int) -> bool:
+    def _is_current_and_undiverged(self, log_number: int) -> bool:
         return self.logs[log_number].is_current and self.logs[log_number].divergence_index is None
 
     def _record_divergence(
@@ -157,7 +159,7 @@ def _choose_authoritative(candidates: Sequence[ComparableRecord]) -> ComparableR
         return None
     term = max(record.term for record in candidates)
     newest = [record for record in candidates if record.term == term]
-    if all(record.content == newest[0].content for record in newest):
+    if all(record.content == newest[0].content for record in newest):  # The usual case needs no pairwise count.
         return newest[0]
     return max(newest, key=lambda record: sum(record.content == other.content for other in newest))
 
@@ -199,7 +201,6 @@ class UnreportedFailures:
     _journal_keys: set[tuple[str, int | None]] = field(init=False)
 
     def __post_init__(self) -> None:
-        """Index the journal failures so that only those are tracked."""
         self._journal_keys = {(failure.id, failure.attempt) for failure in self.failures}
 
     def observe(self, row: AlignedRecords, authoritative: ComparableRecord | None) -> None:
@@ -217,11 +218,11 @@ class UnreportedFailures:
         """Yield a finding for each unreported failure, once, with a remedy based on the final state."""
         for failure in self.failures:
             key = (failure.id, failure.attempt)
-            if key not in self._reported:
-                self._reported.add(key)
-                diagnostic = Diagnostic(self._explain_failure(failure, key), _suggest_remedy(failure, state))
-                index = failure.index
-                yield Finding.from_diagnostic((UNREPORTED, failure.id), diagnostic, index, events=[index])
+            if key in self._reported:
+                continue
+            self._reported.add(key)  # The finding now reports it, so skip any other journal entry for it.
+            diagnostic = Diagnostic(self._explain_failure(failure, key), _suggest_remedy(failure, state))
+            yield Finding.from_diagnostic((UNREPORTED, failure.id), diagnostic, failure.index, events=[failure.index])
 
     def _explain_failure(self, failure: JournalFailure, key: tuple[str, int | None]) -> str:
         attempt = "" if failure.attempt is None else f" (attempt {failure.attempt})"

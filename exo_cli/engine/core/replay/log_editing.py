@@ -45,12 +45,15 @@ class InMemoryLog:
 
     def apply_event(self, state: State, placed: IndexedEvent) -> State:
         """Apply an event and return the result: `state` mutated in place, or a copy of an intervening snapshot."""
-        snapshot = self.adopted.get(placed.index)
-        if snapshot is not None and state.index < placed.index:
+        if (snapshot := self._find_pending_snapshot(state, placed.index)) is not None:
             state = snapshot.copy()
         fold_event(state, placed.event, placed.index, placed.at if self.timed else None)
         state.index = placed.index
         return state
+
+    def _find_pending_snapshot(self, state: State, index: int) -> State | None:
+        """Return the snapshot to install before the event at `index`, if any. Inserted events repeat an index."""
+        return self.adopted.get(index) if state.index < index else None
 
     def check_invariants(self, placed: Sequence[IndexedEvent]) -> Findings:
         """Replay the events in `placed` from the base state and return the invariant violations."""
@@ -58,8 +61,7 @@ class InMemoryLog:
         findings = Findings()
         checker = InvariantChecker(state, findings, timed=self.timed)
         for entry in placed:
-            snapshot = self.adopted.get(entry.index)
-            if snapshot is not None and state.index < entry.index:
+            if (snapshot := self._find_pending_snapshot(state, entry.index)) is not None:
                 state = snapshot.copy()
                 checker.install_snapshot(state)
             # An event keeps its index unless an insertion has shifted it.
@@ -167,16 +169,16 @@ def _delta_debug(
     n_chunks = 2
     for _ in range(MAX_SHRINK_ROUNDS):
         chunk_size = max(1, math.ceil(len(remaining) / n_chunks))
-        for start in range(0, len(remaining), chunk_size):
-            candidate = remaining[:start] + remaining[start + chunk_size :]
-            if reproduces(candidate):
-                remaining = candidate
-                n_chunks = max(2, n_chunks - 1)
-                break
-        else:
-            if chunk_size == 1:
-                return remaining
+        starts = range(0, len(remaining), chunk_size)
+        complements = (remaining[:start] + remaining[start + chunk_size :] for start in starts)
+        reduced = next(filter(reproduces, complements), None)
+        if reduced is not None:
+            remaining = reduced
+            n_chunks = max(2, n_chunks - 1)  # One chunk is gone, and the others keep their size.
+        elif chunk_size > 1:
             n_chunks = min(len(remaining), n_chunks * 2)
+        else:
+            break  # No single entry can be removed.
     return remaining
 
 

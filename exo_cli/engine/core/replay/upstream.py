@@ -186,8 +186,7 @@ def _normalize_upstream_state(upstream_state: Fields) -> ComparableState:
         "nodes": dict.fromkeys(map(str, upstream_state["topology"]["nodes"]), "known"),
         "runners": {name: [kind, payload.get("errorMessage")] for name, (kind, payload) in runners.items()},
         "instances": {
-            str(name): _normalize_upstream_instance(split_tagged_union(value)[1])
-            for name, value in upstream_state["instances"].items()
+            str(name): _normalize_upstream_instance(value) for name, value in upstream_state["instances"].items()
         },
         "downloads": dict(_normalize_upstream_downloads(upstream_state["downloads"])),
         "tasks": {
@@ -196,7 +195,8 @@ def _normalize_upstream_state(upstream_state: Fields) -> ComparableState:
     }
 
 
-def _normalize_upstream_instance(payload: Fields) -> list[object]:
+def _normalize_upstream_instance(tagged_instance: Any) -> list[object]:
+    _, payload = split_tagged_union(tagged_instance)
     assignments = payload["shardAssignments"]
     shards: list[list[Any]] = []
     for node_id, runner_id in assignments["nodeToRunner"].items():
@@ -210,7 +210,7 @@ def _normalize_upstream_downloads(nodes: Fields) -> Iterator[tuple[str, list[obj
     for node_id, entries in nodes.items():
         for entry in entries:
             kind, payload = split_tagged_union(entry)
-            progress = payload.get("downloadProgress", payload)
+            progress = payload.get("downloadProgress", payload)  # Only some kinds of download nest their sizes.
             total_bytes = progress["total"]["inBytes"]
             downloaded_bytes = total_bytes if kind == "DownloadCompleted" else progress["downloaded"]["inBytes"]
             _, shard = split_tagged_union(payload["shardMetadata"])
@@ -243,9 +243,9 @@ class UpstreamTranslator:
             return f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}"
         if kind in {"no_progress", "overwritten_instance"}:
             return f"curl -X DELETE {quote(f'{_UPSTREAM_API_URL}/instance/{subject}')}"
-        path = {"stale_runner": f"/runners/{subject}", "orphan_task": f"/tasks/{subject}"}.get(kind, "")
-        inspect_command = f"curl {quote(f'{_UPSTREAM_API_URL}/state{path}')}"
-        return Hint(inspect_command, "restart every node: no API request can remove it")
+        subpaths_by_kind = {"stale_runner": f"/runners/{subject}", "orphan_task": f"/tasks/{subject}"}
+        state_url = f"{_UPSTREAM_API_URL}/state" + subpaths_by_kind.get(kind, "")  # by default, the whole state
+        return Hint(f"curl {quote(state_url)}", "restart every node: no API request can remove it")
 
     def translate(self, kind: str, fields: Fields) -> Event | None:
         """Translate one upstream event. Return None if it has no equivalent.
@@ -263,8 +263,6 @@ class UpstreamTranslator:
             return TRANSLATORS[kind](self, fields)
         except (KeyError, TypeError, AttributeError, StopIteration, OverflowError, RecursionError) as error:
             raise ValueError(f"{kind} has a missing or invalid field ({type(error).__name__}: {error})") from None
-
-    # Upstream details that our state does not model
 
     def remember_command(self, task_id: str, command_id: object) -> None:
         """Store the command ID needed to cancel a task, retaining the last MAX_COMMAND_IDS."""
@@ -284,8 +282,10 @@ class UpstreamTranslator:
 
     def _extract_node_facts(self, node_id: str, info: Fields) -> dict[str, object]:
         """Return the `NodeFacts` fields that one upstream report sets, and note a node that reports its identity."""
-        # A memory report has its sizes at the top level or in macmon's metrics. Any other report is `{tag: fields}`.
-        memory = info if "ram_total" in info else cast("Fields", info.get("MacmonMetrics") or {}).get("memory")
+        memory: Fields | None = info  # A plain memory report has no tag. Every other report is `{tag: fields}`.
+        if "ram_total" not in info:
+            macmon_metrics: Fields = info.get("MacmonMetrics") or {}
+            memory = macmon_metrics.get("memory")
         if memory:
             return {
                 "memory_bytes": memory["ram_total"]["in_bytes"],
@@ -338,12 +338,8 @@ class UpstreamTranslator:
         _, shard = split_tagged_union(payload["shard_metadata"])
         model_id = str(shard["model_card"]["model_id"])
         node_id = str(payload["node_id"])
-        shard_key = (shard.get("start_layer"), shard.get("end_layer"), shard.get("device_rank"))
-        # Upstream merges two shards of the same model on one node into a single entry.
-        is_other_shard = self._shards.get((node_id, model_id), shard_key) != shard_key
-        self.counters["downloads_merged"] += int(is_other_shard)
-        self._shards[node_id, model_id] = shard_key
-        sizes = payload.get("download_progress") or payload
+        self._track_downloaded_shard(node_id, model_id, shard)
+        sizes = payload.get("download_progress") or payload  # Only some kinds of download nest their sizes.
         total_bytes = parse_byte_size(sizes.get("total"))
         downloaded_bytes = total_bytes if kind == DownloadKind.COMPLETED else parse_byte_size(sizes.get("downloaded"))
         return NodeDownloadProgress(
@@ -356,6 +352,14 @@ class UpstreamTranslator:
                 error_message=payload.get("error_message"),
             )
         )
+
+    def _track_downloaded_shard(self, node_id: str, model_id: str, shard: Fields) -> None:
+        """Count the times that upstream merges two shards of the same model on one node into a single download."""
+        shard_key = (shard.get("start_layer"), shard.get("end_layer"), shard.get("device_rank"))
+        previous_key = self._shards.get((node_id, model_id))
+        is_other_shard = previous_key is not None and previous_key != shard_key
+        self.counters["downloads_merged"] += int(is_other_shard)
+        self._shards[node_id, model_id] = shard_key
 
 
 def _make_empty_facts(node_id: str) -> NodeFacts:

@@ -49,7 +49,6 @@ class PlacementRequest:
 
     @classmethod
     def for_command(cls, command: PlaceInstance) -> Self:
-        """Return the request for a command's own card."""
         return cls(command, [ModelFormat(command.model_card)])
 
     def amend(self, **options: object) -> Self:
@@ -130,11 +129,16 @@ def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
     """Yield the (engine, format) pairs that the requested engine allows."""
     requested = request.command.engine
     for model_format in request.formats:
-        dedicated = dedicated_engine(model_format.card)  # such as one for embeddings; it replaces the text engines
-        if dedicated and (requested == AUTO or (requested == "mlx" and model_format.card.source != "gguf")):
+        # A model that generates no text, such as an embedding model, has one dedicated engine.
+        dedicated = dedicated_engine(model_format.card)
+        # `mlx` also stands for the dedicated MLX engines. That of a GGUF file is llama.cpp instead.
+        is_mlx_request = requested == "mlx" and model_format.card.source != "gguf"
+        if dedicated and (requested == AUTO or is_mlx_request):
             yield dedicated, model_format
-        else:
-            yield from ((engine, model_format) for engine in model_format.engines if requested in {AUTO, engine})
+            continue
+        for engine in model_format.engines:
+            if requested in {AUTO, engine}:
+                yield engine, model_format
 
 
 def plan_variants(state: State, request: PlacementRequest) -> list[Outcome]:
@@ -144,7 +148,7 @@ def plan_variants(state: State, request: PlacementRequest) -> list[Outcome]:
     """
     outcomes = [_plan_variant(state, variant) for variant in list_variants(state, request)]
     n_fitting = sum(outcome.fitting_plan is not None for outcome in outcomes)
-    if n_fitting > 1:  # A default context may change the nodes.
+    if n_fitting > 1:  # Compare the plans as they would be placed, since a default context may change their nodes.
         outcomes = [outcome.with_default_context() for outcome in outcomes]
     if candidates := [outcome.candidate for outcome in outcomes if outcome.candidate]:
         best = choose_best(candidates)
@@ -209,8 +213,11 @@ def _find_implied_engine(command: PlaceInstance) -> str | None:
         return "llamacpp"
     if command.draft == "mtp":
         return "llamacpp" if command.model_card.source == "gguf" else "mlx"
-    if isinstance(command.draft, ModelCard) and find_draft_head(command.model_card, command.draft):
-        return "llamacpp"
-    has_mlx_draft = isinstance(command.draft, ModelCard) and command.draft.source != "gguf"
-    has_mlx_split = command.strategy == "tensor" or command.transport == "rdma"
-    return "mlx" if has_mlx_draft or has_mlx_split or command.adapter else None
+    if isinstance(command.draft, ModelCard):
+        if find_draft_head(command.model_card, command.draft):  # The draft is a GGUF head, not a whole model.
+            return "llamacpp"
+        if command.draft.source != "gguf":
+            return "mlx"
+    if command.strategy == "tensor" or command.transport == "rdma" or command.adapter:
+        return "mlx"
+    return None

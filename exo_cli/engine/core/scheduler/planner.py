@@ -155,7 +155,10 @@ class LocalRunner:
         The state may then lack this runner or its siblings until they have reported again.
         """
         instance = state.instances.get(self.instance.instance_id)
-        if instance is None or not (instance.is_resumed or self.was_paused) or not self.can_pause:
+        if instance is None:
+            return False
+        has_been_paused = instance.is_resumed or self.was_paused  # The log says so, or this node saw the pause.
+        if not (has_been_paused and self.can_pause):
             return False
         logged_runner = state.runners.get(self.runner_id)
         is_same_attempt = logged_runner is None or logged_runner.attempt == self.attempt
@@ -210,9 +213,11 @@ class PlannerView:
             return None  # In a llama.cpp RPC split, only rank 0 reads files.
         progress = self.state.downloads.get(node_id, {}).get(instance.model_card.model_id)
         shard = instance.weights_instance.shard_on_node(node_id)
-        if progress is None or not progress.has_layers(shard.partial_layers if shard else None):
+        needed_layers = shard.partial_layers if shard else None  # None stands for the whole model.
+        if progress is None or not progress.has_layers(needed_layers):
             return instance.model_card.model_id
-        for component in instance.components[1:]:
+        draft_and_adapter = instance.components[1:]  # The first component is the model itself.
+        for component in draft_and_adapter:
             if node_id not in component.node_ids:
                 continue
             if model_id := self.missing_model(component, node_id):
@@ -252,43 +257,38 @@ def _kill_runner(view: PlannerView) -> Iterator[Action]:
 
 
 def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
-    """Return whether a runner that shuts down may leave its loaded process to its successor.
-
-    Only a serving rank of a split instance may, and only if the same instance will start again. A restart by a user
-    always gets a new process.
-    """
+    """Return whether a runner that shuts down may leave its loaded process to its successor in the same instance."""
     state = view.state
     node = state.nodes.get(view.local.node_id)
     if node is None or (node.facts.protocol or 1) < _KEEP_WEIGHTS_PROTOCOL:
+        return False  # This node is not known to support it.
+    is_serving_rank_of_split = runner.shard.world_size > 1 and runner.status_name in SERVING
+    if not is_serving_rank_of_split:
         return False
-    if runner.shard.world_size <= 1 or runner.status_name not in SERVING or not runner.is_placed(view.state):
-        return False
-    failures = state.failures.get(runner.instance.instance_id)
-    if failures and (failures.terminal or (failures.is_held and may_be_replaced(failures))):
-        return False  # The master has stopped the instance, or has yet to decide and may replace it.
-    logged = state.runners.get(runner.runner_id)
-    is_user_restart = logged is not None and logged.status.type == "RunnerShuttingDown"
-    return not is_user_restart
+    if not runner.is_placed(state):
+        return False  # The instance is gone, so there is no successor.
+    if failures := state.failures.get(runner.instance.instance_id):
+        if failures.terminal:
+            return False  # The master has stopped the instance.
+        if failures.is_held and may_be_replaced(failures):
+            return False  # The master has yet to decide about the failure, and may replace the instance.
+    logged_runner = state.runners.get(runner.runner_id)
+    return not _is_restart_requested(logged_runner)  # A user's restart always gets a new process.
+
+
+def _is_restart_requested(logged_runner: Runner | None) -> bool:
+    """Return whether a user restarted a live runner. The master requests that by logging it as shutting down."""
+    return logged_runner is not None and logged_runner.status.type == "RunnerShuttingDown"
 
 
 def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
-    """Return whether a runner must stop.
-
-    It must if its instance is gone and not paused, the master does not know it, it or a sibling has failed, its process
-    group is stale, a user restarted it, or its ring should move to another link.
-    """
-    instance_id = runner.instance.instance_id
-    if not runner.is_placed(view.state):
+    """Return whether a runner must stop, either for good or to be restarted."""
+    if not runner.is_placed(view.state):  # Its instance is gone, so only a pause keeps the process.
         return not runner.is_paused(view.state)
     if runner.is_unknown and not runner.is_resumed(view.state):
-        return True
-    failures = view.state.failures.get(instance_id)
+        return True  # The master rejected all its reports, and no pause explains that.
     if isinstance(runner.status, RunnerFailed):
-        if runner.unacked_reports:
-            return False  # whether the failure is terminal is known only once the report is logged
-        # A terminally failed runner stays visible, without a process, until its instance is restarted or deleted.
-        stays_visible = failures is not None and failures.blocks_restart and failures.runner_id == runner.runner_id
-        return not stays_visible
+        return _may_remove_failed_runner(view.state, runner)
 
     siblings = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
     if any(view.runner_status(sibling_id) == "RunnerFailed" for sibling_id in siblings):
@@ -298,36 +298,44 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
 
     logged_runner = view.state.runners.get(runner.runner_id)
     if logged_runner is None or logged_runner.attempt != runner.attempt:
-        return False
-    if logged_runner.status.type == "RunnerShuttingDown":  # A user restarted it.
-        return True
+        return False  # The log says nothing about this process yet.
+    return _is_restart_requested(logged_runner) or _has_better_ring_link(view, runner, logged_runner)
 
-    endpoint = logged_runner.ring_endpoint or runner.ring_endpoint
+
+def _may_remove_failed_runner(state: State, runner: LocalRunner) -> bool:
+    if runner.unacked_reports:
+        return False  # Whether the failure blocks a restart is known only once the report is logged.
+    failures = state.failures.get(runner.instance.instance_id)
+    # The runner whose failure blocks restarts stays visible, without a process, for as long as it blocks them.
+    stays_visible = failures is not None and failures.blocks_restart and failures.runner_id == runner.runner_id
+    return not stays_visible
+
+
+def _has_better_ring_link(view: PlannerView, runner: LocalRunner, logged_runner: Runner) -> bool:
+    """Return whether a rank should restart to listen on another link."""
+    endpoint = logged_runner.ring_endpoint or runner.ring_endpoint  # The state forgets it during a pause.
     if not view.state.edges or endpoint is None:
         return False
-    is_idle = all(task.instance_id != instance_id for task in view.admitted.values())
+    is_idle = all(task.instance_id != runner.instance.instance_id for task in view.admitted.values())
     return should_move_ring(view.state, runner.instance, runner.shard.rank, endpoint, is_idle=is_idle)
 
 
 def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[str]) -> bool:
-    """Return whether a sibling exited or restarted after this runner started connecting, which would deadlock it.
-
-    A sibling's idle status may only mean that its reports lag. It has restarted only if its attempt differs from the
-    one that this runner connected to, and if it waits to form a new process group.
-    """
+    """Return whether a sibling exited or restarted after this runner started connecting, which would deadlock it."""
     logged_runner = view.state.runners.get(runner.runner_id)
-    if runner.is_resumed(view.state):  # A missing sibling will report either its old process or a new one.
+    if runner.is_resumed(view.state):  # After a pause, a sibling that is missing from the state has yet to report.
         siblings = [sibling_id for sibling_id in siblings if sibling_id in view.state.runners]
     if runner.status_name not in _IN_GROUP_STATUSES:
         return False
     for sibling_id in siblings:
         sibling = view.state.runners.get(sibling_id)
         if sibling is None or sibling.status.type == "RunnerShuttingDown":
-            return True
-        has_restarted = sibling.attempt != runner.group_attempts.get(sibling_id)
-        if has_restarted and sibling.status.type in _FORMING_STATUSES:
-            return True
-        if logged_runner is not None and _is_connecting_to_stale_group(sibling, logged_runner):
+            return True  # It has exited, or is about to.
+        # Its status alone proves no restart, because its reports may lag.
+        is_other_attempt = sibling.attempt != runner.group_attempts.get(sibling_id)
+        if is_other_attempt and sibling.status.type in _FORMING_STATUSES:
+            return True  # It has restarted, and waits to form a new group.
+        if logged_runner is not None and _is_connecting_to_stale_group(idle=sibling, connecting=logged_runner):
             return True
     return False
 
@@ -339,8 +347,10 @@ def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
     """
     if idle.status.type != "RunnerIdle" or connecting.status.type != "RunnerConnecting":
         return False
-    idle_created_index = idle.attempt or 0  # An attempt number is at least the log index at the runner's creation.
-    return connecting.since_index <= idle_created_index and connecting.since_index < idle.since_index
+    # An attempt number is the log index at the runner's creation, or higher. So check its first report's index too.
+    began_before_creation = connecting.since_index <= (idle.attempt or 0)
+    began_before_first_report = connecting.since_index < idle.since_index
+    return began_before_creation and began_before_first_report
 
 
 _FORMING_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting"})
@@ -386,23 +396,28 @@ def _download_model(view: PlannerView) -> Iterator[Action]:
 def _connect_group(view: PlannerView) -> Iterator[Action]:
     """Connect an idle rank once all ranks are idle or connecting, and those that must go first are connecting."""
     for runner in view.local.runners.values():
-        # Wait until reports are acknowledged: all ranks, including this one, read ring endpoints from the state.
         is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
-        if not is_idle or runner.unacked_reports or runner.shard.world_size == 1:
+        if not is_idle or runner.shard.world_size == 1:
             continue
+        if runner.unacked_reports:
+            continue  # All ranks, including this one, read its ring endpoint from the state.
         if runner.is_resumed(view.state) and runner.runner_id not in view.state.runners:
             continue  # After a pause, it must first report its endpoint again.
         statuses = view.statuses(runner.instance)
-        if _has_sibling_in_stale_group(view, runner) or not all(status in _FORMING_STATUSES for status in statuses):
+        if _has_sibling_in_stale_group(view, runner):
             continue
-        if runner.instance.transport == "rdma":
-            # Rank 0 is the coordinator, which the others dial only a few times.
-            earlier_statuses = statuses[:1] if runner.shard.rank > 0 else []
-        else:
-            is_last_rank = runner.shard.rank == runner.shard.world_size - 1
-            earlier_statuses = statuses[:-1] if is_last_rank else []
-        if all(status == "RunnerConnecting" for status in earlier_statuses):
+        if all(status in _FORMING_STATUSES for status in statuses) and _is_turn_to_connect(runner, statuses):
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
+
+
+def _is_turn_to_connect(runner: LocalRunner, statuses: Sequence[str | None]) -> bool:
+    """Return whether the ranks that must go before this one are connecting. `statuses` are in rank order."""
+    rank = runner.shard.rank
+    if runner.instance.transport == "rdma":  # Rank 0 goes first, because the others dial it only a few times.
+        return rank == 0 or statuses[0] == "RunnerConnecting"
+    if rank == runner.shard.world_size - 1:  # With other transports, only the last rank waits.
+        return all(status == "RunnerConnecting" for status in statuses[:-1])
+    return True
 
 
 def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
@@ -410,18 +425,21 @@ def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
 
     Connecting to it would cause a livelock: its restart would force this runner to restart, and vice versa.
     """
-    runners = view.state.runners
-    siblings = (runners.get(sibling) for sibling in runner.instance.runner_ids)
-    logged_runner = runners.get(runner.runner_id)
-    return logged_runner is not None and any(
-        sibling is not None and _is_connecting_to_stale_group(logged_runner, sibling) for sibling in siblings
-    )
+    logged_runner = view.state.runners.get(runner.runner_id)
+    if logged_runner is None:
+        return False
+    for sibling_id in runner.instance.runner_ids:
+        sibling = view.state.runners.get(sibling_id)
+        if sibling is not None and _is_connecting_to_stale_group(idle=logged_runner, connecting=sibling):
+            return True
+    return False
 
 
 def _load_model(view: PlannerView) -> Iterator[Action]:
     """Load a runner's model once every node has its files and, for a split model, the group is connected."""
-    if not all(runner.is_placed(view.state) or runner.is_paused(view.state) for runner in view.local.runners.values()):
-        return  # A deleted runner holds its memory until it exits, and that memory may already be reserved.
+    for runner in view.local.runners.values():
+        if not runner.is_placed(view.state) and not runner.is_paused(view.state):
+            return  # This runner was deleted. It holds its memory until it exits, and another may have reserved that.
     for runner in view.local.runners.values():
         instance = runner.instance
         if runner.pending_command or not all(view.has_files(instance, node_id) for node_id in instance.node_ids):

@@ -84,14 +84,20 @@ class ServerSettings:
         remote device, although `tensor_override` keeps the head itself on rank 0.
         """
         counts = dict(self.gpu_layers or {})
-        if self.remote_layers:
-            if counts and self.plan.has_gpu_head:
-                last_local = list(counts)[-1]
-                counts[last_local] -= 1
-            counts |= {f"RPC{index}": count for index, count in enumerate(self.remote_layers)}
-            last_remote = list(counts)[-1]
-            counts[last_remote] += 1
+        if not self.remote_layers:
+            return counts
+        if counts and self.plan.has_gpu_head:
+            last_local = list(counts)[-1]
+            counts[last_local] -= 1  # The plan counted the head here.
+        counts |= {f"RPC{index}": count for index, count in enumerate(self.remote_layers)}
+        last_remote = list(counts)[-1]
+        counts[last_remote] += 1  # llama.cpp counts it here.
         return counts
+
+    @property
+    def is_cpu_only(self) -> bool:
+        """Whether this node uses no GPU. If `gpu_layers` is None rather than empty, it uses them all."""
+        return self.gpu_layers == {}
 
     @property
     def first_device(self) -> str | None:
@@ -114,7 +120,7 @@ class ServerSettings:
     @property
     def has_slow_batches(self) -> bool:
         """Whether a batch takes too long for other clients to wait for several."""
-        return self.gpu_layers == {} and self.plan.batch_tokens > CPU_BATCH_TOKENS
+        return self.is_cpu_only and self.plan.batch_tokens > CPU_BATCH_TOKENS
 
     @property
     def n_server_checkpoints(self) -> int:
@@ -156,11 +162,12 @@ def default_plan(instance: Instance, shard: Shard, *, has_gpu: bool) -> OffloadP
     """
     profile = ENGINES["llamacpp"]
     context_tokens = instance.context_tokens
+    context_bytes = instance.model_card.kv_bytes(context_tokens, len(shard.layers), bytes_per_number=2)
     return OffloadPlan(
         cache_tokens=2 * context_tokens,
         n_slots=MAX_SLOTS,
         batch_tokens=profile.gpu_batch_tokens if has_gpu else CPU_BATCH_TOKENS,
-        prompt_cache_bytes=instance.model_card.kv_bytes(context_tokens, len(shard.layers), 2) + 1,
+        prompt_cache_bytes=context_bytes + 1,  # Rounded up to MiB later, so the limit always exceeds one context.
         n_checkpoints=_CHECKPOINTS if context_tokens >= _MIN_CHECKPOINTS_CONTEXT_TOKENS else 1,
     )
 
@@ -189,6 +196,10 @@ def plan_settings(
     uses_all_devices = shard.offload is None and has_gpu
     offloads_every_layer = sum(gpu_layers.values()) > shard.n_layers  # The output head counts as one more.
     is_all_on_gpu = uses_all_devices or (offloads_every_layer and not plan.cpu_expert_layers)
+    # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. It is mapped there only if the
+    # weights must be paged in: experts that have no RAM reserved, or a model that was forced onto too small a node.
+    needs_paging = bool(plan.mapped_bytes) or not fits_in_ram
+    is_split = bool(remote_layers)  # A mapping would page in the layers of other ranks too.
     return ServerSettings(
         model_path=model_path,
         threads=threads,
@@ -196,10 +207,7 @@ def plan_settings(
         plan=plan,
         gpu_layers=None if uses_all_devices else gpu_layers,
         cache_type=_CACHE_TYPES[instance.kv_bits],
-        # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. A model that was forced onto
-        # a node with too little memory stays mapped, so that it can be paged. In a split, a mapping would page in
-        # the layers of other ranks too.
-        maps_file=not remote_layers and (is_all_on_gpu or bool(plan.mapped_bytes) or not fits_in_ram),
+        maps_file=(is_all_on_gpu or needs_paging) and not is_split,
         speculates=instance.effective_draft != "none",
         draft_path=draft_path,
         projector_path=projector_path,
@@ -237,7 +245,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
     """Return the arguments of `llama-server`, except its address. `options` are the flags in the build's help."""
     plan = settings.plan
     prompt_cache_mib = -(-plan.prompt_cache_bytes >> 20)  # Rounded up.
-    keeps_own_cache = not has_slot_files(settings, options)
+    server_caches_prompts = not has_slot_files(settings, options)  # With slot files, exo caches them itself.
     values: dict[str, object] = {  # A flag whose value is None is omitted.
         "--model": settings.model_path,
         "--rpc": ",".join(settings.rpc_endpoints) or None,  # It must precede the options that name devices.
@@ -252,8 +260,8 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--ubatch-size": plan.batch_tokens,
         "--cache-type-k": settings.cache_type,
         "--cache-type-v": settings.cache_type,
-        "--cache-ram": prompt_cache_mib if keeps_own_cache else 0,
-        "--ctx-checkpoints": plan.n_checkpoints if keeps_own_cache else settings.n_server_checkpoints,
+        "--cache-ram": prompt_cache_mib if server_caches_prompts else 0,
+        "--ctx-checkpoints": plan.n_checkpoints if server_caches_prompts else settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
         EXPERT_CACHE_OPTION: (plan.expert_cache_bytes >> 20) or None,
         "--mmproj": settings.projector_path,
@@ -265,23 +273,27 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         **_device_values(settings),
         **(_speculation_values(settings) if settings.speculates else {}),
     }
-    # --special emits special tokens as text for the output parser.
-    switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-webui", "--no-slots", "--offline"]
-    if not settings.maps_file:
-        switches += ["--load-mode", "none"] if "--load-mode" in options else ["--no-mmap"]
-    if settings.gpu_layers and "--log-prefix" in options:
-        switches.append("--log-prefix")
-    if settings.pooling:
-        switches.append("--embeddings")
-    if plan.mapped_bytes:
-        switches.append("--no-repack")
-    if settings.projector_path and settings.gpu_layers == {}:
-        switches.append("--no-mmproj-offload")
     arguments = list[str]()
     for flag, value in values.items():
         if value is not None:
             arguments += [flag, str(value)]
-    return arguments + switches
+    return arguments + _list_switches(settings, options)
+
+
+def _list_switches(settings: ServerSettings, supported_flags: Collection[str]) -> list[str]:
+    # --special emits special tokens as text for the output parser.
+    switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-webui", "--no-slots", "--offline"]
+    if not settings.maps_file:
+        switches += ["--load-mode", "none"] if "--load-mode" in supported_flags else ["--no-mmap"]
+    if settings.gpu_layers and "--log-prefix" in supported_flags:
+        switches.append("--log-prefix")
+    if settings.pooling:
+        switches.append("--embeddings")
+    if settings.plan.mapped_bytes:
+        switches.append("--no-repack")  # Repacking would copy the mapped experts into RAM.
+    if settings.projector_path and settings.is_cpu_only:
+        switches.append("--no-mmproj-offload")
+    return switches
 
 
 def _select_log_level(settings: ServerSettings, options: Collection[str]) -> int:
@@ -313,7 +325,8 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     }
     if settings.draft_type is None:
         return values
-    draft_device = settings.first_device or "none"
+    draft_device = settings.first_device or "none"  # llama.cpp's name for the CPU alone
+    server_picks_devices = settings.gpu_layers is None
     return values | {
         "--spec-type": f"ngram-simple,{settings.draft_type}",
         "--spec-draft-model": settings.draft_path,
@@ -321,6 +334,6 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
         "--spec-draft-p-min": settings.min_draft_probability,
         "--spec-draft-threads": settings.threads,
         "--spec-draft-threads-batch": settings.threads,
-        "--spec-draft-device": None if settings.gpu_layers is None else draft_device,
-        "--spec-draft-ngl": 0 if settings.gpu_layers == {} else ALL_LAYERS,
+        "--spec-draft-device": None if server_picks_devices else draft_device,
+        "--spec-draft-ngl": 0 if settings.is_cpu_only else ALL_LAYERS,
     }

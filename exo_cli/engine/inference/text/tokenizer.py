@@ -118,27 +118,27 @@ class StreamingDetokenizer:
     def __init__(self, decode: Callable[[list[int]], str]) -> None:
         self._decode = decode
         self._window: list[int] = []  # The tokens of the last returned text, then those not yet returned.
-        self._read_offset = 0  # Where the latter start.
+        self._n_returned = 0
 
     def add_token(self, token: int) -> str:
         """Return the text that a token adds, or "" while its character is incomplete."""
         self._window.append(token)
-        # A token's text can depend on the previous token, so decode both.
-        prefix_text = self._decode(self._window[: self._read_offset])
-        full_text = self._decode(self._window)
-        ends_mid_character = (
-            full_text.endswith(_REPLACEMENT_CHARACTER)
-            and len(self._window) - self._read_offset < _MAX_TOKENS_PER_CHARACTER
-        )
-        if ends_mid_character or len(full_text) <= len(prefix_text):
+        # A token's text can depend on the tokens before it, so the window starts with some that were already returned.
+        returned_text = self._decode(self._window[: self._n_returned])
+        window_text = self._decode(self._window)
+        new_text = window_text[len(returned_text) :]
+        n_pending = len(self._window) - self._n_returned
+        # The limit releases bytes that will never form a character.
+        ends_mid_character = new_text.endswith(_REPLACEMENT_CHARACTER) and n_pending < _MAX_TOKENS_PER_CHARACTER
+        if ends_mid_character or not new_text:
             return ""
-        self._window = self._window[self._read_offset :]
-        self._read_offset = len(self._window)
-        return full_text[len(prefix_text) :]
+        self._window = self._window[self._n_returned :]
+        self._n_returned = n_pending
+        return new_text
 
     def flush(self) -> str:
         """Return the buffered text, even if its last character is incomplete."""
-        return self._decode(self._window)[len(self._decode(self._window[: self._read_offset])) :]
+        return self._decode(self._window)[len(self._decode(self._window[: self._n_returned])) :]
 
 
 def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = False) -> ModelTokenizer:
@@ -154,12 +154,13 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
             folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code
         )
     eos_token_ids = _to_id_set(config.get("eos_token_id"))
+    # `chat_template_type` names a template that is Python code in mlx-lm. exo has its own version of DeepSeek's.
     is_deepseek = uses_deepseek_template(folder, config, tokenizer_config)
     has_python_template = "chat_template_type" in tokenizer_config and not is_deepseek
-    needs_no_python_code = not has_remote_code and not has_python_template and is_known_architecture(config)
-    if needs_no_python_code and (folder / "tokenizer.json").is_file():
+    needs_mlx_lm = has_remote_code or has_python_template or not is_known_architecture(config)
+    if not needs_mlx_lm and (folder / "tokenizer.json").is_file():
         tokenizer = _load_tokenizer_json(folder, tokenizer_config, eos_token_ids)
-    else:
+    else:  # Untrusted remote code has already been refused above.
         tokenizer = _load_with_mlx_lm(
             folder, eos_token_ids, trust_remote_code=has_remote_code, has_python_template=has_python_template
         )
@@ -177,9 +178,12 @@ def uses_deepseek_template(folder: Path, config: dict[str, Any], tokenizer_confi
 
 
 def _create_encoder(encode_text: Callable[..., list[int]], bos_token: str | None) -> TextEncoder:
+    """Wrap a tokenizer's `encode`, so that it never adds a second BOS and no token spans a `BREAK` marker."""
+
     def encode(text: str, *, add_special_tokens: bool = False) -> list[int]:
-        if add_special_tokens and not (bos_token and text.startswith(bos_token)):
-            return encode_text(text, add_special_tokens=True)  # Only raw prompts ask for this, and have no breaks.
+        starts_with_bos = bos_token and text.startswith(bos_token)
+        if add_special_tokens and not starts_with_bos:
+            return encode_text(text, add_special_tokens=True)  # Only raw prompts ask for this, and have no markers.
         return encode_escaped(text, partial(encode_text, add_special_tokens=False))
 
     return encode
@@ -205,22 +209,20 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     tokenizer.no_truncation()
     tokenizer.no_padding()
 
+    def has_token(token: str) -> bool:
+        return tokenizer.token_to_id(token) is not None
+
     for added_token in tokenizer_config.get("added_tokens_decoder", {}).values():  # Some may be missing from the file.
-        if tokenizer.token_to_id(added_token["content"]) is None:
+        if not has_token(added_token["content"]):
             tokenizer.add_tokens([AddedToken(added_token["content"], special=added_token.get("special", False))])
-    token_config = load_optional_model_json(folder, "special_tokens_map.json") | tokenizer_config
-    special_tokens = {
-        name: _token_content(token_config[name]) for name in _SPECIAL_TOKEN_KEYS if token_config.get(name)
-    }
+    special_tokens = _read_special_tokens(folder, tokenizer_config)
     eos_token_id = tokenizer.token_to_id(special_tokens["eos_token"]) if "eos_token" in special_tokens else None
     if eos_token_id is not None:
         eos_token_ids.add(eos_token_id)
 
-    def has_token(token: str) -> bool:
-        return tokenizer.token_to_id(token) is not None
-
     source, tool_source = read_chat_templates(folder, tokenizer_config)
-    defaults = thinking_defaults(has_token) | thinking_defaults(has_token, "<|channel>", "<channel|>")
+    # Thinking is on by default if the vocabulary has either pair of markers: `<think>` or the channel tags.
+    defaults = thinking_defaults(has_token) | thinking_defaults(has_token, start="<|channel>", end="<channel|>")
     template = ChatTemplate(source, {**special_tokens, **defaults}, tool_source)
 
     def encode(text: str, *, add_special_tokens: bool) -> list[int]:
@@ -243,6 +245,11 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     )
 
 
+def _read_special_tokens(folder: Path, tokenizer_config: dict[str, Any]) -> dict[str, str]:
+    token_config = load_optional_model_json(folder, "special_tokens_map.json") | tokenizer_config
+    return {name: _token_content(token_config[name]) for name in _SPECIAL_TOKEN_KEYS if token_config.get(name)}
+
+
 def _load_with_mlx_lm(
     folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool, has_python_template: bool
 ) -> ModelTokenizer:
@@ -252,23 +259,12 @@ def _load_with_mlx_lm(
     # Always pass this option, or transformers prompts on the terminal.
     trust = {"trust_remote_code": trust_remote_code}
     tokenizer = import_mlx_lm_full("utils").load_tokenizer(folder, trust, eos_token_ids=list(eos_token_ids) or None)
-
-    def render_with_code(variables: dict[str, Any]) -> str:
-        variables.pop("thinking", None)  # mlx-lm translates enable_thinking to the model's own name.
-        return str(tokenizer.apply_chat_template(variables.pop("messages"), tokenize=False, **variables))
-
-    source, tool_source = _select_templates(tokenizer.chat_template)
-    may_need_code = trust_remote_code or has_python_template or not source
-    if tokenizer.has_chat_template and may_need_code:
-        template = ChatTemplate(source, {}, tool_source, render_with_code)
-    else:
-        defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
-        template = ChatTemplate(source, tokenizer.special_tokens_map | defaults, tool_source)
+    template = _create_mlx_lm_template(tokenizer, has_python_code=trust_remote_code or has_python_template)
 
     has_token = tokenizer.get_vocab().__contains__
     all_eos_ids = frozenset(tokenizer.eos_token_ids)
-    compiler = None
     special_tokens = list(tokenizer.all_special_tokens)
+    compiler = None  # Grammars need a vocabulary from either `tokenizers` (the backend) or tiktoken.
     if (backend := getattr(tokenizer, "backend_tokenizer", None)) is not None:
         compiler = GrammarCompiler(lambda: export_vocabulary(backend, min(all_eos_ids)), all_eos_ids)
     elif (encoding := _find_tiktoken_encoding(tokenizer._tokenizer)) is not None:
@@ -284,6 +280,20 @@ def _load_with_mlx_lm(
         detect_infill_format(has_token),
         _find_control_tokens(tokenizer.added_tokens_decoder.values(), special_tokens, template),
     )
+
+
+def _create_mlx_lm_template(tokenizer: Any, *, has_python_code: bool) -> ChatTemplate:
+    """Return the chat template of an mlx-lm tokenizer. mlx-lm renders it if it may be more than plain Jinja."""
+
+    def render_with_code(variables: dict[str, Any]) -> str:
+        variables.pop("thinking", None)  # mlx-lm translates enable_thinking to the model's own name.
+        return str(tokenizer.apply_chat_template(variables.pop("messages"), tokenize=False, **variables))
+
+    source, tool_source = _select_templates(tokenizer.chat_template)
+    if tokenizer.has_chat_template and (has_python_code or not source):
+        return ChatTemplate(source, {}, tool_source, override=render_with_code)
+    defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
+    return ChatTemplate(source, tokenizer.special_tokens_map | defaults, tool_source)
 
 
 def _find_tiktoken_encoding(tokenizer: object) -> Any:

@@ -34,6 +34,31 @@ def write_safetensors(
     reader: TensorReader, weights: Sequence[Weight], target: Path, on_written: Callable[[int], None]
 ) -> None:
     """Convert `weights` into the safetensors file `target`, calling `on_written` with the bytes of each."""
+    header, offsets = _build_header(weights)
+
+    # Threads write each chunk of rows at its offset. The safetensors library needs all tensors in memory at once.
+    with target.open("wb") as out:
+        out.write(header)
+        lock = threading.Lock()
+
+        def write_rows(weight: Weight, first_row: int, rows: Array) -> None:
+            for parameter, array in zip(weight.parameters, _convert_rows(rows, weight), strict=True):
+                # Restore the order of the columns, which GGUF may store permuted.
+                data = array.reshape(len(rows), *weight.swapped_columns, -1).swapaxes(1, 2).tobytes()
+                row_offset = first_row * len(data) // len(rows)
+                with lock:
+                    out.seek(len(header) + offsets[parameter.name] + row_offset)
+                    out.write(data)
+
+        for weight in weights:
+            weights_per_row = math.prod(weight.tensor.shape[weight.row_axis + 1 :])
+            rows_per_chunk = max(1, CHUNK_WEIGHTS // weights_per_row)
+            reader.visit_rows(weight, rows_per_chunk, partial(write_rows, weight))
+            on_written(weight.size_bytes)
+
+
+def _build_header(weights: Sequence[Weight]) -> tuple[bytes, dict[str, int]]:
+    """Return the safetensors header, and the offset of each parameter in the data that follows it."""
     index: dict[str, Any] = {"__metadata__": {"format": "mlx"}}
     offsets = dict[str, int]()
     end = 0
@@ -45,24 +70,7 @@ def write_safetensors(
         index[parameter.name] = {"dtype": parameter.dtype, "shape": parameter.shape, "data_offsets": (start, end)}
     encoded = json.dumps(index).encode()
     encoded += b" " * (-len(encoded) % 8)  # Align the data to 8 bytes.
-
-    # Threads write each chunk of rows at its offset. The safetensors library needs all tensors in memory at once.
-    with target.open("wb") as out:
-        data_start = out.write(struct.pack("<Q", len(encoded)) + encoded)
-        lock = threading.Lock()
-
-        def write_rows(weight: Weight, first_row: int, rows: Array) -> None:
-            for parameter, array in zip(weight.parameters, _convert_rows(rows, weight), strict=True):
-                # Restore the order of the columns, which GGUF may store permuted.
-                data = array.reshape(len(rows), *weight.swapped_columns, -1).swapaxes(1, 2).tobytes()
-                with lock:
-                    out.seek(data_start + offsets[parameter.name] + first_row * len(data) // len(rows))
-                    out.write(data)
-
-        for weight in weights:
-            n_rows = max(1, CHUNK_WEIGHTS // math.prod(weight.tensor.shape[weight.row_axis + 1 :]))
-            reader.visit_rows(weight, n_rows, partial(write_rows, weight))
-            on_written(weight.size_bytes)
+    return struct.pack("<Q", len(encoded)) + encoded, offsets
 
 
 def _decode(blocks: Array, kind: TensorType) -> Array:
@@ -71,11 +79,7 @@ def _decode(blocks: Array, kind: TensorType) -> Array:
 
 
 def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
-    """Convert raw GGUF rows to the weight's parameters: one float array, or packed codes, scales and any biases.
-
-    The values are in row-major order but in any shape. An exact format keeps the file's scales and codes; any other is
-    decoded and quantized again.
-    """
+    """Convert raw GGUF rows to floats, or to packed codes, scales and any biases. Each is row-major, in any shape."""
     ggml_type = weight.tensor.type
     target = weight.format
     blocks = rows.reshape(-1, ggml_type.block_bytes)
@@ -86,16 +90,23 @@ def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
         return (blocks if is_float else _decode(blocks, ggml_type).astype(np.float16),)
     if target.mode == "mxfp4":
         return _reorder_nibbles(blocks, ggml_type), blocks[:, 0]  # A block starts with its scale.
-    if not target.is_exact:
-        groups = _decode(blocks, ggml_type).reshape(-1, target.group_size)
-        scales, biases = np.array(fit_scales_and_biases(groups, target.bits), np.float16).astype(np.float32)
-        return _quantize_and_pack(groups, scales, biases, target.bits)
-    scales, biases = _read_scales_and_biases(blocks, ggml_type)
+    if target.is_exact:
+        return _convert_with_stored_scales(blocks, ggml_type, target.bits)
+    # Quantize again. The codes must be computed from the scales and biases as they will be stored, in float16.
+    groups = _decode(blocks, ggml_type).reshape(-1, target.group_size)
+    scales, biases = np.array(fit_scales_and_biases(groups, target.bits), np.float16).astype(np.float32)
+    return _quantize_and_pack(groups, scales, biases, target.bits)
+
+
+def _convert_with_stored_scales(blocks: Array, kind: TensorType, bits: int) -> tuple[Array, ...]:
+    """Return packed codes, scales and biases for a type whose own scales and codes MLX can represent."""
+    scales, biases = _read_scales_and_biases(blocks, kind)
     if biases is None:  # A symmetric type. Derive the bias from the rounded scale, so that the middle code stays zero.
-        biases = scales.astype(np.float16).astype(np.float32) * -(1 << (target.bits - 1))
-    if target.bits == 4:  # A fast path for the bulk of most models: repack the codes without decoding them.
-        return _reorder_nibbles(blocks, ggml_type), scales.astype(np.float16), biases.astype(np.float16)
-    return _quantize_and_pack(_decode(blocks, ggml_type).reshape(-1, GROUP_SIZE), scales, biases, target.bits)
+        middle_code = 1 << (bits - 1)
+        biases = scales.astype(np.float16).astype(np.float32) * -middle_code
+    if bits == 4:  # A fast path for the bulk of most models: repack the codes without decoding them.
+        return _reorder_nibbles(blocks, kind), scales.astype(np.float16), biases.astype(np.float16)
+    return _quantize_and_pack(_decode(blocks, kind).reshape(-1, GROUP_SIZE), scales, biases, bits)
 
 
 def _reorder_nibbles(blocks: Array, kind: TensorType) -> Array:
@@ -117,13 +128,14 @@ def _read_scales_and_biases(blocks: Array, kind: TensorType) -> tuple[Array, Arr
     match kind.name:
         case "Q4_1" | "Q5_1":
             return half_at(0), half_at(2)
-        case "Q4_K" | "Q5_K":
+        case "Q4_K" | "Q5_K":  # The block's two float16 factors multiply each group's 6-bit scale and minimum.
             scales, minimums = Q4_K.get_scale_min(blocks[:, 4 : 4 + Q4_K.K_SCALE_SIZE])
             return (half_at(0) * scales).reshape(-1, 1), (-half_at(2) * minimums).reshape(-1, 1)
         case "IQ4_XS":
             # With its indices zeroed, a group decodes to its scale times the first table entry.
             zeroed = blocks.copy()
-            zeroed[:, 8:] = 0
-            return _decode(zeroed, kind).reshape(-1, GROUP_SIZE)[:, :1] / IQ4_NL.kvalues[0], None
+            zeroed[:, 8:] = 0  # The indices follow 8 bytes of scales.
+            first_values = _decode(zeroed, kind).reshape(-1, GROUP_SIZE)[:, :1]
+            return first_values / IQ4_NL.kvalues[0], None
         case _:
             return half_at(0), None

@@ -54,19 +54,24 @@ class Checkpoint:
 
     def _create_stand_ins(self) -> Weights:
         """Return fake tensors for other ranks' layers, borrowed from the same module of a local layer, or dummies."""
-        modules = defaultdict[str, Weights](dict)
+        local_modules = defaultdict[str, Weights](dict)
         for name, value in sorted(self.tensors.items()):
             path, _, parameter = name.rpartition(".")
-            modules[f"{path}."][parameter] = value
-        # A template is a module's parameters, under its path with a wildcard for the layer index.
-        templates = {LAYER_PATTERN.sub(".*.", prefix): parameters for prefix, parameters in modules.items()}
+            local_modules[path][parameter] = value
+        parameters_by_pattern = {_mask_layer_index(path): parameters for path, parameters in local_modules.items()}
+
         stand_ins = Weights()
-        dummy = mx.zeros((1, 2, 1))  # Fused projections are halved along axis 1.
+        dummy = mx.zeros((1, 2, 1))  # `sanitize` halves fused projections along axis 1.
         for name in self.remote_names:
             path, _, parameter = name.rpartition(".")
-            template = templates.get(LAYER_PATTERN.sub(".*.", f"{path}."), {parameter: dummy})
-            stand_ins.update((f"{path}.{key}", value) for key, value in template.items())
+            parameters = parameters_by_pattern.get(_mask_layer_index(path)) or {parameter: dummy}
+            stand_ins.update((f"{path}.{key}", value) for key, value in parameters.items())
         return stand_ins
+
+
+def _mask_layer_index(module_path: str) -> str:
+    """Replace the layer in a module's path with a wildcard, so that the result is the same for every layer."""
+    return LAYER_PATTERN.sub(".*.", f"{module_path}.")
 
 
 def _replace_prefix(name: str, old: str, new: str) -> str:
@@ -79,6 +84,28 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
     Raises:
         EngineError: A file is missing or unreadable.
     """
+    files, partial_index = _find_needed_files(folder, layers)
+    stored = Weights()
+    for file in files:
+        try:
+            stored.update(load_lazily(file))
+        except (RuntimeError, ValueError) as error:
+            raise EngineError(f"{file} cannot be read: {error}", "bad_model") from error
+
+    # Keep the tensors of `layers`, and only the names of those of the other layers.
+    all_names = partial_index or stored  # After a partial download, only the index names every tensor.
+    remote_layers = set(range(n_layers)).difference(layers)
+    remote_names = [
+        name
+        for name in all_names
+        if LAYER_PATTERN.search(name) and not is_unused_weight(name) and parse_layer_index(name) in remote_layers
+    ]
+    tensors = {name: tensor for name, tensor in stored.items() if is_needed_by(name, layers)}
+    return Checkpoint(layers, tensors, remote_names)
+
+
+def _find_needed_files(folder: Path, layers: range) -> tuple[list[Path], dict[str, str] | None]:
+    """Return the weight files to open and, for a partial download, the index's map from tensor name to file name."""
     try:
         files = weight_files(folder)
     except (OSError, ValueError) as error:
@@ -92,22 +119,7 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
         raise EngineError(f"{folder} is missing {', '.join(missing)}", "bad_model")
     if not files:
         raise EngineError(f"{folder} has no model*.safetensors", "bad_model")
-    stored = Weights()
-    for file in files:
-        try:
-            stored.update(load_lazily(file))
-        except (RuntimeError, ValueError) as error:
-            raise EngineError(f"{file} cannot be read: {error}", "bad_model") from error
-
-    # Keep the tensors of `layers`, and only the names of those of the other layers.
-    remote_layers = set(range(n_layers)).difference(layers)
-    remote_names = [
-        name
-        for name in weight_map or stored
-        if LAYER_PATTERN.search(name) and not is_unused_weight(name) and parse_layer_index(name) in remote_layers
-    ]
-    tensors = {name: tensor for name, tensor in stored.items() if is_needed_by(name, layers)}
-    return Checkpoint(layers, tensors, remote_names)
+    return files, weight_map
 
 
 def open_vision_weights(folder: Path) -> Weights:

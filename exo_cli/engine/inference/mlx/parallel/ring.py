@@ -120,7 +120,6 @@ class FrameHeader:
         return hidden[:, -1:, :] if is_last_only else positions_to_rows(hidden, self.recomputed)
 
     def to_ints(self) -> list[int]:
-        """Serialize the fields in wire order."""
         return [int(getattr(self, name)) for name in self.__slots__]
 
 
@@ -147,7 +146,8 @@ class Ring:
         self._previous = (rank - 1) % self.size
         hosts = [address.rpartition(":")[0] for address in addresses]
         self.local_ranks = hosts.count(hosts[rank])
-        self._is_oversubscribed = self.group is not None and self.local_ranks > usable_cpu_count()
+        busy_waits = self.group is not None  # Only an MLX channel has a group.
+        self._is_oversubscribed = busy_waits and self.local_ranks > usable_cpu_count()
         self._recent_waits: deque[float] = deque(maxlen=_WAIT_HISTORY_SIZE)
         self._waiting_since: float | None = None
         self._vote_history: list[tuple[bool, bool]] = []
@@ -217,10 +217,11 @@ class Ring:
 
         A rank that rejoins keeps its weights, so it raises GroupLostError if a result differs from the recorded one.
         """
-        votes = self._vote_history
-        self._vote_history = []
-        if any(self.all_agree(vote) != result for vote, result in votes):
-            raise GroupLostError(f"rank {self.rank} must load again, because the options of another node changed")
+        recorded_votes = self._vote_history
+        self._vote_history = []  # `all_agree` records each vote again.
+        for vote, recorded_result in recorded_votes:
+            if self.all_agree(vote) != recorded_result:
+                raise GroupLostError(f"rank {self.rank} must load again, because the options of another node changed")
 
     def open_all_reduce(self, is_usable: bool, key: Secret | None) -> "SocketAllReduce | None":
         """Connect an all-reduce over direct sockets. All ranks must call this.
@@ -303,7 +304,8 @@ class LeaderRank(ABC):
         self._drain_results()
         own_result = self.rank_cache.call(method, *args)
         self._ring.send_json(Op.GATHER, [method, args, [own_result]])
-        _, _, results = self._ring.receive_json(self._ring.receive())
+        reply_header = self._ring.receive()  # The frame returns after each follower has appended its result.
+        _method, _args, results = self._ring.receive_json(reply_header)
         return list(results)
 
     def _drain_results(self) -> None:  # noqa: B027  # Only a pipeline has any.
@@ -452,14 +454,8 @@ class FollowerRank(ABC):
         first_failure: Exception | None = None  # Unlike `_failure`, it survives CLEAR.
         while (header := self._receive_frame()).op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
-                is_decode = header.op is Op.COMPUTE and not header.is_prefill
-                if is_decode and self._failure is None:
-                    with self._failing_group_on_error():
-                        self.rows.prepare_decode(header.batch, header.positions, header.tentative)
-                self._handle_compute(header)
-                self._release_buffers(header)
+                self._handle_forward_pass(header)
                 first_failure = first_failure or self._failure
-                self._is_cache_stale |= header.op is Op.FAILED or self._failure is not None
             elif header.op is Op.BROADCAST or header.op is Op.GATHER:
                 self._handle_rank_cache_call(header)
             elif header.op is Op.HEADROOM:
@@ -473,6 +469,17 @@ class FollowerRank(ABC):
             self._ring.send(header)
         mx.clear_cache()
         return header.target, first_failure  # In END, `target` is the number of finished tasks.
+
+    def _handle_forward_pass(self, header: FrameHeader) -> None:
+        """Handle a COMPUTE or FAILED frame, and mark the caches as stale if this rank or an earlier one has failed."""
+        is_decode = header.op is Op.COMPUTE and not header.is_prefill
+        if is_decode and self._failure is None:
+            with self._failing_group_on_error():
+                self.rows.prepare_decode(header.batch, header.positions, header.tentative)
+        self._handle_compute(header)
+        self._release_buffers(header)
+        if header.op is Op.FAILED or self._failure is not None:
+            self._is_cache_stale = True
 
     def _handle_cache_op(self, header: FrameHeader) -> None:
         """Apply a cache operation and pass it on. A rank that has failed applies none until CLEAR resets it."""
@@ -504,26 +511,28 @@ class FollowerRank(ABC):
 
         A BROADCAST is passed on first, so that ranks run it in parallel. A GATHER carries the results to rank 0.
         """
-        call = self._ring.receive_json(header)
-        method, args, results = call
+        method, args, earlier_results = self._ring.receive_json(header)
         if header.op is Op.BROADCAST and not self._is_last_rank:
-            self._ring.send_json(header.op, call)
+            self._ring.send_json(Op.BROADCAST, [method, args, earlier_results])
         with self._failing_group_on_error():
-            results.append(None if self._is_cache_stale else self.rank_cache.call(method, *args))
-        if header.op is Op.GATHER:  # `call` now includes this rank's result.
-            self._ring.send_json(header.op, call)
+            own_result = None if self._is_cache_stale else self.rank_cache.call(method, *args)
+        if header.op is Op.GATHER:
+            self._ring.send_json(Op.GATHER, [method, args, [*earlier_results, own_result]])
 
     def _handle_timer(self, header: FrameHeader) -> None:
-        """Start this rank's timer, or stop it if the frame names this rank. Only STOP_TIMER returns to rank 0."""
+        """Start this rank's timer, or stop it if a STOP_TIMER frame names this rank. Then pass the frame on."""
         if header.op is Op.START_TIMER:
             rank_timer.start()
-        elif header.target == self._ring.rank:
+            if not self._is_last_rank:
+                self._ring.send(header)
+            return
+        if header.target == self._ring.rank:
             compute_seconds = rank_timer.stop()
-            # The reply carries seconds (-1 for unknown) in `source`, and microseconds in `positions`.
-            seconds, microseconds = (-1, 0) if compute_seconds is None else divmod(round(compute_seconds * 1e6), 10**6)
-            header = replace(header, source=seconds, positions=microseconds)
-        if header.op is Op.STOP_TIMER or not self._is_last_rank:
-            self._ring.send(header)
+            seconds, microseconds = -1, 0  # This stands for an unknown time.
+            if compute_seconds is not None:
+                seconds, microseconds = divmod(round(compute_seconds * 1e6), 10**6)
+            header = replace(header, source=seconds, positions=microseconds)  # The header has no fields for a time.
+        self._ring.send(header)  # Even the last rank sends it, because rank 0 collects the times.
 
     def _release_buffers(self, header: FrameHeader) -> None:
         """Empty MLX's buffer pool, which grows with the context: after a GPU's prefill, and now and then in decode."""

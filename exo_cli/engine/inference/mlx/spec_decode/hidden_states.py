@@ -35,15 +35,15 @@ class HiddenStateLog:
         """Log a decode step's positions if it has one row. Return a logits future that also saves hidden states."""
         has_several_rows = len(tokens) > 1
         if batch != self._batch or has_several_rows or len(self._positions) >= _MAX_POSITIONS:
-            self.clear()
+            self.clear()  # The logged positions must be consecutive, of one row, and bounded in number.
         if has_several_rows:
             return logits_future
-        result: list[mx.array] = []
+        result: list[mx.array] = []  # Empty until the step finishes. All its positions share this list.
         self._batch = batch
         self._positions += [(result, index) for index in range(tokens.shape[1])]
 
         def wait_for_logits() -> mx.array:
-            logits = logits_future()
+            logits = logits_future()  # This calls the wrapper from `attach`, which sets `_latest_hidden`.
             result[:] = self._latest_hidden
             return logits
 
@@ -65,7 +65,7 @@ class HiddenStateLog:
         if not self._positions:
             return None, False
         latest_result, _ = self._positions[-1]
-        if not latest_result:  # Its step is still in flight.
+        if not latest_result:  # A result is empty while its step is in flight, and then holds one array [L, 1, D].
             return None, False
         hidden = mx.concatenate([result[0][index] for result, index in self._positions])[None]
         is_continuation = self._is_continuation

@@ -38,11 +38,11 @@ def prune_layers(model: Any, kept: range) -> None:
 
 def prune_outer_modules(model: Any) -> None:
     """Replace the weights outside the decoder layers (embeddings, final norm and LM head) with stand-ins."""
-    layer_lists = {id(items) for items, _ in get_dataflow(model).slots}
+    layer_list_ids = {id(layers) for layers, _ in get_dataflow(model).slots}
 
     def holds_layers(child: Any) -> bool:
         modules = child.modules() if isinstance(child, nn.Module) else ()
-        return any(id(value) in layer_lists for module in modules for value in module.values())
+        return any(id(value) in layer_list_ids for module in modules for value in module.values())
 
     parents = [model]
     for parent in parents:  # The list grows as the search descends toward the layers.
@@ -50,9 +50,12 @@ def prune_outer_modules(model: Any) -> None:
             child = parent[name]
             if holds_layers(child):
                 parents.append(child)
-            elif id(child) not in layer_lists and tree_flatten(parameters):
-                # As a plain attribute, the stand-in is not among the module's parameters.
-                vars(parent)[name] = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)
+                continue
+            if id(child) in layer_list_ids or not tree_flatten(parameters):
+                continue  # The child is the decoder layers themselves, or has no weights.
+            # A module is a dict, so `is_leaf` keeps `tree_map` from descending into it.
+            stand_in = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)
+            vars(parent)[name] = stand_in  # As a plain attribute, it is not among the parent's parameters.
 
 
 def list_outer_stand_ins(model: Any) -> list[RemoteModule]:

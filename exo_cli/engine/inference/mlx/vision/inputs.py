@@ -42,19 +42,20 @@ class ImageInputs:
     @contextmanager
     def applied_to(self, layers: list[Any], local_layers: range) -> Iterator[None]:
         """Patch the RoPE positions, masks and DeepStack inputs of this rank's layers until the context exits."""
-        with ExitStack() as stack:
+        is_bidirectional = self.is_bidirectional is not None  # The array is only a flag.
+        with ExitStack() as undo:
             for index in local_layers:
                 layer = layers[index]
                 attention = getattr(layer, "self_attn", None)
                 if self.positions is not None and attention is not None:
-                    stack.callback(setattr, attention, "rope", attention.rope)
+                    undo.callback(setattr, attention, "rope", attention.rope)
                     attention.rope = _MultimodalRope(attention.rope, self.positions, self.rope_axes)
                 residual = None
                 if self.deepstack is not None and index < len(self.deepstack):
                     residual = self.deepstack[index]
-                if residual is not None or self.is_bidirectional is not None:
-                    stack.callback(layers.__setitem__, index, layer)
-                    layers[index] = _ImageLayer(layer, residual, is_bidirectional=self.is_bidirectional is not None)
+                if residual is not None or is_bidirectional:
+                    undo.callback(layers.__setitem__, index, layer)
+                    layers[index] = _ImageLayer(layer, residual, is_bidirectional=is_bidirectional)
             yield
 
 
@@ -72,9 +73,12 @@ class _MultimodalRope:
             return self._rope(x, offset=self._positions.reshape(-1))
         rows = x.swapaxes(0, 2)  # [L, n_heads, 1, D], because RoPE takes one offset per row.
         # Rotate by the positions of each axis, and then take each feature from the axis of its frequency.
-        time, height, width = (self._rope(rows, offset=mx.contiguous(axis)) for axis in self._positions[0].T)
-        axes = mx.pad(mx.tile(self._axes.reshape(-1), 2), (0, x.shape[-1] - 2 * self._axes.size))
-        return mx.where(axes == 1, height, mx.where(axes == 2, width, time)).swapaxes(0, 2)
+        positions_by_axis = self._positions[0].T  # [3, L]
+        time, height, width = (self._rope(rows, offset=mx.contiguous(positions)) for positions in positions_by_axis)
+        rotated_axes = mx.tile(self._axes.reshape(-1), 2)  # Each frequency rotates two features, one in each half.
+        n_unrotated = x.shape[-1] - rotated_axes.size
+        feature_axes = mx.pad(rotated_axes, (0, n_unrotated))  # [D]: 0 is time, 1 is height and 2 is width.
+        return mx.where(feature_axes == 1, height, mx.where(feature_axes == 2, width, time)).swapaxes(0, 2)
 
 
 class _ImageLayer:
