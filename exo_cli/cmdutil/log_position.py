@@ -24,7 +24,7 @@ def parse_position(text: str, option: str, *, after: int | datetime | None = Non
         pass
     now = datetime.fromtimestamp(time.time(), UTC)  # noqa: TID251 - relative times need the wall clock
     try:
-        if seconds := parse_duration(text.removeprefix("-")):
+        if seconds := parse_duration(text.removeprefix("-")):  # Both 10m and -10m mean ten minutes ago.
             return now - timedelta(seconds=seconds)
         if match := _TIME_OF_DAY.fullmatch(text):
             hour, minute, second = match.groups(default="0")

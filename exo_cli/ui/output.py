@@ -48,10 +48,7 @@ def build_field_table(items: Sequence[views.Item], paths: Sequence[str]) -> Tabl
 
 
 def _format_raw_value(value: object, path: str) -> Iterator[str]:
-    """Yield the lines of `-o value`: one per list element, and an empty one for null.
-
-    Raises UsageError for an object.
-    """
+    """Yield the lines of `-o value`: one per list element, an empty one for null. Raises UsageError for an object."""
     match value:
         case list():
             for element in cast("list[object]", value):
@@ -75,7 +72,6 @@ class OutputPrinter:
     """Prints node responses according to the output options. `path` is the PATH of `-o value=PATH`."""
 
     def __init__(self, console: Console) -> None:
-        """Start with the default output options."""
         self.console = console
         self.output: Format | None = None
         self.path = ""
@@ -119,12 +115,13 @@ class OutputPrinter:
         elif not items and empty_message and self.console.on_terminal:
             self.console.info(empty_message)
         else:
-            if self.fields:
-                table = build_field_table(items, self.fields)
-            else:
-                wide = self.format is Format.WIDE
-                table = views.build_table(kind, items, wide=wide, is_piped=not self.console.on_terminal)
+            table = self._build_list_table(kind, items)
             self.console.table(table, headers=self.headers, plain=not self.truncates_lines)
+
+    def _build_list_table(self, kind: views.Kind, items: Sequence[views.Item]) -> Table:
+        if self.fields:
+            return build_field_table(items, self.fields)
+        return views.build_table(kind, items, wide=self.format is Format.WIDE, is_piped=not self.console.on_terminal)
 
     def show_item(self, kind: views.Kind, reply: views.Item) -> None:
         """Print the reply's single item. Table formats print one row per field."""
@@ -135,6 +132,7 @@ class OutputPrinter:
             self._show_lines(kind, [item])
         else:
             if not self.fields:
+                # Hide the deprecated field names. Piped output keeps those whose values were renamed too.
                 item = kind.hide_aliases(item, keep_values=not self.console.on_terminal)
             table = views.build_item_table(self.select_fields(item))
             self.console.table(table, headers=False, plain=not self.truncates_lines)
@@ -147,7 +145,6 @@ class OutputPrinter:
             self.show_item(kind, reply)
 
     def show_json_lines(self, items: Iterable[object]) -> None:
-        """Print each item as one line of JSON."""
         for item in items:
             self.console.json_line(item)
 
@@ -155,14 +152,17 @@ class OutputPrinter:
         """Print items in a line-oriented format: `jsonl`, `name` or `value`."""
         if self.format is Format.JSONL:
             self.show_json_lines(map(self.select_fields, items))
-            return
+        elif self.format is Format.NAME:
+            self._show_names(kind, items)
+        else:
+            for item in items:
+                for line in _format_raw_value(get_json_path(item, self.path), self.path):
+                    self.console.data(line)
+
+    def _show_names(self, kind: views.Kind, items: Sequence[views.Item]) -> None:
         for item in items:
-            if self.format is Format.NAME:
-                if item.get(kind.key) is not None:  # dry-run items have no ID yet
-                    self.console.data(sanitize(views.format_resource_name(kind, item)))
-                continue
-            for line in _format_raw_value(get_json_path(item, self.path), self.path):
-                self.console.data(line)
+            if item.get(kind.key) is not None:  # dry-run items have no ID yet
+                self.console.data(sanitize(views.format_resource_name(kind, item)))
 
     def _validate_path(self, document: str) -> None:
         """Raise UsageError if the list schema lacks the `-o value` field. A global `-o` is not validated earlier."""

@@ -49,14 +49,15 @@ def load_saved_chat(
         case _:
             raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
     messages = []
-    keys_to_check = [key for key in fields if key not in known_fields]
+    unknown_fields = [key for key in fields if key not in known_fields]
+    message_keys = list[str]()
     for number, entry in enumerate(entries, 1):
         try:
             messages.append(_parse_message(entry))
         except ValueError as error:
             raise BadDataError(f"{path} is not a saved conversation: message {number}: {error}", hint) from None
-        keys_to_check += [key for key, value in entry.items() if value]
-    for warning in format_unknown_keys(str(path), list(map(str, keys_to_check)), _MESSAGE_KEYS):
+        message_keys += [str(key) for key, value in entry.items() if value]  # Ignoring an empty value loses nothing.
+    for warning in format_unknown_keys(str(path), unknown_fields + message_keys, known=_MESSAGE_KEYS):
         warn(warning)
     return fields, messages
 

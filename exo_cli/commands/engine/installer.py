@@ -45,6 +45,14 @@ def rank_backends(gpus: Sequence[Gpu], *, has_engine: bool, has_rocm: bool) -> l
     return backends
 
 
+def _detect_backends() -> list[str]:
+    """Return the backends that suit this machine, the best first."""
+    build = choose_build(AUTO)
+    # The ROCm archive, unlike the CUDA one, needs a runtime that is already installed.
+    has_rocm = Path("/opt/rocm").is_dir() or find_library("amdhip64") is not None
+    return rank_backends(list_gpus(), has_engine=build is not None and not build.fault, has_rocm=has_rocm)
+
+
 class Installer:
     """Installs from the release or the archive that was selected last. Its methods raise ExoError."""
 
@@ -60,14 +68,10 @@ class Installer:
         """
         self._source = ReleaseSource(tag, mirror, self._console.info)
         release_packages = self._source.fetch_packages()
-        backends = [backend]
-        if backend == AUTO:
-            build = choose_build(AUTO)
-            # The ROCm archive, unlike the CUDA one, needs a runtime that is already installed.
-            has_rocm = Path("/opt/rocm").is_dir() or find_library("amdhip64") is not None
-            backends = rank_backends(list_gpus(), has_engine=build is not None and not build.fault, has_rocm=has_rocm)
+        backends = _detect_backends() if backend == AUTO else [backend]
         packages = list[Package]()
         for name in backends:
+            # A name is a backend such as `cuda`, or one of its variants such as `cuda-12.8`.
             matches = [package for package in release_packages if name in (package.backend, package.variant)]
             if matches:
                 packages.append(matches[0])

@@ -219,39 +219,41 @@ class _SegmentScanner:
         offset = self.offset
         last_line = self.last_line
         batch = self._read_batch()
-        # A newline stands in for a last line that was skipped by `seek` or handled as a bad line.
-        last_raw = b"" if last_line is None else b"\n"
+        is_empty = not batch and last_line is None
+        lacks_newline = False
         # An arbitrary file is taken for a log only if its first batch has something like a log line.
-        self.may_be_log = not (self.is_file and self.is_export) or any(map(_has_line_prefix, batch))
+        is_arbitrary_file = self.is_file and self.is_export
+        self.may_be_log = not is_arbitrary_file or any(map(_has_line_prefix, batch))
         while batch:
-            next_batch: list[bytes] | None = None
+            read_ahead: list[bytes] | None = None
             batch_end_number = number + len(batch)
             for raw, line in zip(batch, decode_lines(batch), strict=True):
                 number += 1
-                if last_line is None or isinstance(line, BadLineError):
+                if last_line is None or isinstance(line, BadLineError):  # Slow path: the first line, or a bad one.
                     self.line_number = number
                     self.offset = offset
+                    is_last = False
                     if number == batch_end_number and isinstance(line, BadLineError):
-                        next_batch = self._read_batch()  # Read ahead, because only the last line can be torn.
-                    is_last = next_batch == []  # None means that nothing was read ahead.
+                        read_ahead = self._read_batch()  # Only the segment's last line can be torn.
+                        is_last = not read_ahead
                     yield from self._check_line(raw, line, is_last=is_last)
                     last_line = self.last_line
                 else:
                     last_line = self.last_line = line
                     yield new_tuple(ScannedLine, (line, number, offset, path, len(raw)))
-                last_raw = b"\n" if isinstance(line, BadLineError) else raw
+                # If a bad line is torn, `_check_line` has reported that.
+                lacks_newline = raw[-1] != _NEWLINE and not isinstance(line, BadLineError)
                 offset += len(raw)
-            batch = self._read_batch() if next_batch is None else next_batch
-        is_empty = not last_raw
-        if is_empty or (self.newest and not last_raw.endswith(b"\n")):
-            yield TornTail(path, offset, 0)
+            batch = self._read_batch() if read_ahead is None else read_ahead
+        if is_empty or (self.newest and lacks_newline):
+            yield TornTail(path, offset, bytes=0)
 
     def _read_batch(self) -> list[bytes]:
         """Read a size-bounded batch of lines from a file, or a single line from a stream, which may block."""
         if self.deferred_error is not None:
             raise self.deferred_error
         lines = list[bytes]()
-        budget_bytes = _CHUNK_BYTES if self.is_file else 1
+        budget_bytes = _CHUNK_BYTES if self.is_file else 1  # Any line uses up a budget of one byte.
         try:
             while budget_bytes > 0 and len(lines) < _BATCH_LINES and not self.at_eof:
                 if not (raw := self.stream.readline(MAX_LOG_LINE_BYTES)):
@@ -259,7 +261,8 @@ class _SegmentScanner:
                 lines.append(raw)
                 budget_bytes -= len(raw)
                 # An unterminated line ends the scan, even if the writer completes it a moment later.
-                self.at_eof = raw[-1] != _NEWLINE and len(raw) < MAX_LOG_LINE_BYTES
+                is_cut_at_limit = len(raw) >= MAX_LOG_LINE_BYTES
+                self.at_eof = raw[-1] != _NEWLINE and not is_cut_at_limit
         except (OSError, BadDataError) as error:
             if not lines:
                 raise
@@ -275,16 +278,18 @@ class _SegmentScanner:
             content = raw.strip()
             if content.startswith(_LINE_PREFIXES):
                 [line] = decode_lines([content + b"\n"])
-            elif not content and not self._exceeds_skip_limit():
+            elif not content and not self._exceeds_skip_limit():  # The limit ends an endless run of blank lines.
                 return
         if isinstance(line, BadLineError):
             yield from self._handle_bad_line(raw, line, is_last=is_last)
-        elif self.last_line or isinstance(line, SegmentHeader) or self.skip_bad:
-            self.last_line = line
-            yield ScannedLine(line, self.line_number, self.offset, self.path, len(raw))
-        else:
-            missing_header = BadLineError("segment does not start with a header")
-            yield from self._handle_bad_line(raw, missing_header, is_last=is_last)
+            return
+        lacks_header = not self.last_line and not isinstance(line, SegmentHeader)
+        if lacks_header and not self.skip_bad:
+            error = BadLineError("segment does not start with a header")
+            yield from self._handle_bad_line(raw, error, is_last=is_last)
+            return
+        self.last_line = line
+        yield ScannedLine(line, self.line_number, self.offset, self.path, len(raw))
 
     def _handle_bad_line(self, raw: bytes, error: BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
         """Report an undecodable line as a torn tail, or as skipped if that is allowed. Otherwise raise BadDataError."""
@@ -298,31 +303,33 @@ class _SegmentScanner:
         if isinstance(error, NewerFormatError):
             raise self._bad_data_error(f"is not supported: {error}", upgrade_command()) from None
 
-        unpadded = raw.rstrip(b"\0")
-        if is_last and self.newest:
-            is_zero_padded = len(unpadded) < len(raw)
-            recovered = self._recover_line(unpadded) if is_zero_padded else None
-            if recovered:  # The line is intact, and only the zeros after it are torn.
-                self.last_line = recovered
-                yield ScannedLine(recovered, self.line_number, self.offset, self.path, len(unpadded))
-                yield TornTail(self.path, self.offset + len(unpadded), len(raw) - len(unpadded))
-                return
-            if self._is_torn(raw, unpadded):
-                yield TornTail(self.path, self.offset, len(raw))
-                return
-
+        may_be_torn = is_last and self.newest
+        if may_be_torn and (tail_items := self._read_torn_tail(raw)):
+            yield from tail_items
+            return
         if self._exceeds_skip_limit():
             raise BadDataError(
                 f"{self.path} is not an event log: no valid record in {self.line_number} lines", "exo replay --help"
             )
+        if self.skip_bad:
+            yield SkippedLine(self.path, self.line_number, self.offset, str(error), unknown=False)
+            return
         looks_like_log = self.may_be_log or bool(self.last_line)
-        if not self.skip_bad and not looks_like_log:
+        if not looks_like_log:
             raise BadDataError(f"{self.path} is not an event log", "exo replay --help")
-        if not self.skip_bad:
-            raise self._bad_data_error(
-                f"is corrupt: {error}", f"exo replay --skip-bad {quote_path(self.path)}"
-            ) from None
-        yield SkippedLine(self.path, self.line_number, self.offset, str(error), unknown=False)
+        raise self._bad_data_error(f"is corrupt: {error}", f"exo replay --skip-bad {quote_path(self.path)}") from None
+
+    def _read_torn_tail(self, raw: bytes) -> list[ScanItem]:
+        """Return the items for a bad last line that an interrupted write left, or none if it is corrupt."""
+        unpadded = raw.rstrip(b"\0")
+        n_zeros = len(raw) - len(unpadded)
+        if n_zeros and (recovered := self._recover_line(unpadded)):  # Only the zeros after the line are torn.
+            self.last_line = recovered
+            return [
+                ScannedLine(recovered, self.line_number, self.offset, self.path, len(unpadded)),
+                TornTail(self.path, self.offset + len(unpadded), n_zeros),
+            ]
+        return [TornTail(self.path, self.offset, len(raw))] if self._is_torn(raw, unpadded) else []
 
     def _exceeds_skip_limit(self) -> bool:
         return self.last_line is None and (self.line_number > _MAX_SKIPPED_LINES or self.offset > _MAX_SKIPPED_BYTES)
@@ -336,20 +343,18 @@ class _SegmentScanner:
         return line if self.last_line or isinstance(line, SegmentHeader) else None
 
     def _is_torn(self, raw: bytes, unpadded: bytes) -> bool:
-        """Return whether a bad last line is an interrupted write rather than corruption.
-
-        A torn line starts like a valid one. It either ends before its CRC and newline, or has a run of zeros (unwritten
-        blocks) and no data after its CRC. `unpadded` is `raw` without trailing zeros.
-        """
+        """Return whether a bad last line is an interrupted write. `unpadded` is `raw` without trailing zeros."""
+        # A torn line starts like a valid one, as far as it was written. Unwritten blocks read as zeros.
         prefixes = _LINE_PREFIXES if self.last_line else (_HEADER_PREFIX,)
-        start = unpadded[: len(_HEADER_PREFIX)].split(b"\0", 1)[0]
-        starts_like_line = any(start.startswith(prefix[: len(start)]) for prefix in prefixes)
-        if not starts_like_line:
+        written, _, _ = unpadded.partition(b"\0")
+        expected_starts = tuple(prefix[: len(written)] for prefix in prefixes)
+        if not written.startswith(expected_starts):
             return False
         crc_match = _CRC_SUFFIX.search(unpadded)
-        if raw[-1] != _NEWLINE:
+        if not raw.endswith(b"\n"):  # An unterminated line is torn if it stops before its CRC.
             return crc_match is None
-        has_data_after_crc = crc_match is not None and crc_match.end() != len(raw) - 1
+        # A terminated line is torn if a block inside it is unwritten, and only the newline follows any CRC.
+        has_data_after_crc = crc_match is not None and raw[crc_match.end() :] != b"\n"
         return _ZERO_RUN in raw and not has_data_after_crc
 
     def _bad_data_error(self, problem: str, *hints: str) -> BadDataError:
@@ -378,12 +383,13 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
         BadDataError: a complete line is invalid.
         OSError: the log cannot be read.
     """
+    is_export = directory is None
     current: Path | None = path
     while current is not None:
         is_compressed = current.suffix == ZSTD_SUFFIX
         lines = _read_compressed_lines(current) if is_compressed else _tail_segment(current, directory, wait)
         for number, raw in enumerate(lines, 1):
-            content = raw.strip() if directory is None else raw  # An editor may have added whitespace to an export.
+            content = raw.strip() if is_export else raw  # An editor may have added whitespace to an export.
             if not content:
                 continue
             try:
@@ -419,21 +425,21 @@ def _read_compressed_lines(path: Path) -> Iterator[bytes]:
 
 
 def _tail_segment(path: Path, directory: Path | None, wait: Callable[[], None]) -> Iterator[bytes]:
-    """Yield complete lines as they are appended, until the segment is finished. An oversized line has no newline."""
+    """Yield complete lines as they are appended, until the segment is finished."""
     with path.open("rb", buffering=0) as file:
-        offset = 0
-        partial = b""
+        line_offset = 0
+        partial = b""  # The unterminated line that starts at `line_offset`.
         is_final_read = False
         while True:
-            chunk = os.pread(file.fileno(), _TAIL_CHUNK_BYTES, offset + len(partial))
+            chunk = os.pread(file.fileno(), _TAIL_CHUNK_BYTES, line_offset + len(partial))
             partial += chunk
             *complete_lines, partial = partial.split(b"\n")
             for line in complete_lines:
-                offset += len(line) + 1
+                line_offset += len(line) + 1
                 yield line + b"\n"
             if len(partial) > MAX_LOG_LINE_BYTES:
-                yield partial
-            if chunk:
+                yield partial  # Stop waiting for its newline, so that the caller reports it as corrupt.
+            if chunk:  # Read on to the end of the file.
                 continue
             if is_final_read:
                 return

@@ -68,10 +68,10 @@ def close_endpoint(endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float
     """
     refcount_api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
     acquire_reference, release_reference = refcount_api or (None, None)
-    reference = ctypes.c_void_p()
+    reference = ctypes.c_void_p()  # It stays null unless `acquire_reference` exists and succeeds.
 
     # This closure also keeps the socket from being garbage-collected meanwhile, since its finalizer would block.
-    def release() -> None:
+    def finish_closing() -> None:
         if release_reference is not None and reference.value:
             release_reference(reference)
         if with_socket:
@@ -83,9 +83,9 @@ def close_endpoint(endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float
         endpoint.close()
     finally:
         if reference.value:
-            _call_later(grace_seconds, release)
-        else:
-            release()
+            _call_later(grace_seconds, finish_closing)
+        else:  # Nothing holds the endpoint, so waiting would not help.
+            finish_closing()
 
 
 def _call_later(seconds: float, callback: Callable[[], None]) -> None:
@@ -100,7 +100,7 @@ def _call_later(seconds: float, callback: Callable[[], None]) -> None:
 
 def close_socket(sock: pynng.Socket) -> None:
     """Close a socket, after giving its TLS listeners and connecting dialers the grace period of `close_endpoint`."""
-    may_be_connecting = len(sock.pipes) < len(sock.dialers)
+    may_be_connecting = len(sock.pipes) < len(sock.dialers)  # A dialer has a pipe once it is connected.
     connecting_dialers = sock.dialers if may_be_connecting else ()
     if connecting_dialers and isinstance(sock, pynng.Req0):
         # A REQ socket has one dialer. This case is routine while a peer is down, so close it without blocking.

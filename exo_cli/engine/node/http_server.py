@@ -39,9 +39,10 @@ class ServerSupervisor:
         while True:
             started_at = trio.current_time()
             error = await self._run_once()
-            if error.message != self.item.get("error"):
+            if error.message != self.item.get("error"):  # Log a repeated error only once.
                 _LOG.warning("the HTTP server is down: %s", error.message)
-            state = "restarting" if self.item["state"] == "running" else "failed"
+            had_started = self.item["state"] == "running"
+            state = "restarting" if had_started else "failed"
             self.item = {"state": state, "error": error.message, "hints": list(error.hints)}
             if trio.current_time() - started_at > MAX_RETRY_SECONDS:  # A long run resets the backoff.
                 delay_seconds = MIN_RETRY_SECONDS
@@ -59,17 +60,15 @@ class ServerSupervisor:
         except OSError as error:
             return FailedError(f"cannot run {self._argv[0]}: {error.strerror}")
         assert process.stdin and process.stdout and process.stderr, "all three are pipes"  # noqa: PT018
-        last_line = ""
         async with process.stdin, process.stdout, process.stderr, trio.open_nursery() as nursery:
             nursery.start_soon(self._read_address, process.stdout, process.pid)
             try:
-                async for last_line in _read_lines(process.stderr):
-                    if not last_line.startswith('{"error"'):  # `run` logs the error
-                        _LOG.info("%s", last_line)
+                last_line = await _log_stderr(process.stderr)
                 await process.wait()
             finally:
                 await _stop(process)
-        return parse_server_error(await process.wait(), last_line, "exo node restart")
+        exit_code = await process.wait()
+        return parse_server_error(exit_code, last_line, node_command="exo node restart")
 
     async def _read_address(self, stream: trio.abc.ReceiveStream, pid: int) -> None:
         """Mark the server as running, with the address that it prints on stdout as JSON."""
@@ -77,6 +76,15 @@ class ServerSupervisor:
             with suppress(ValueError, TypeError):
                 self.item = json.loads(line) | {"state": "running", "pid": pid}
                 _LOG.info("serving %s", self.item.get("url"))
+
+
+async def _log_stderr(stream: trio.abc.ReceiveStream) -> str:
+    """Log the server's stderr until it closes. Return the last line, where a failing server prints its error."""
+    line = ""
+    async for line in _read_lines(stream):
+        if not line.startswith('{"error"'):  # `ServerSupervisor.run` logs the error.
+            _LOG.info("%s", line)
+    return line
 
 
 async def _read_lines(stream: trio.abc.ReceiveStream) -> AsyncIterator[str]:

@@ -98,21 +98,20 @@ class PeerDownloader:
     async def run(self) -> None:
         """Query peers and download in rounds, until done or until it is this node's turn to use the hub.
 
-        Failures only cost time: received data is kept, and the hub supplies the rest.
-
-        Raises:
-            FailedError: a local model, which the hub cannot supply, cannot be stored.
+        Failures only cost time: received data is kept, and the hub supplies the rest. The hub cannot supply a local
+        model, so a failure to store one raises FailedError.
         """
         try:
             await self._run_rounds()
         except OSError as error:
-            if self.card.digest:
+            if self.card.digest:  # Only a local model has a digest.
                 folder = await trio.to_thread.run_sync(self.store.download_folder, self.card)
+                is_temporary = isinstance(error, BlockingIOError)
                 raise FailedError(
                     f"cannot store {self.card.model_id}: {error.strerror or error}",
                     f"df -h {quote_path(folder.parent)}",
                     code="no_space" if error.errno in {errno.ENOSPC, errno.EDQUOT} else None,
-                    details={"permanent": not isinstance(error, BlockingIOError)},
+                    details={"permanent": not is_temporary},
                 ) from None
             # The hub download will hit the same error and report it properly.
             _LOG.info("stopped downloading %s from peers: %s", self.card.model_id, error)
@@ -128,7 +127,7 @@ class PeerDownloader:
         """In each round, ask the peers what they have, and then download it, wait, or leave the rest to the hub."""
         while addresses := self.addresses():
             local_sizes = await trio.to_thread.run_sync(self._read_local_sizes)
-            if self._needed_manifest is not None and not self._missing_files(local_sizes):
+            if self._is_complete(local_sizes):
                 return
             self.coordinator.begin_round()
             responses = await self._query_peers(addresses)
@@ -140,12 +139,15 @@ class PeerDownloader:
             self.coordinator.update_inventories(inventories, now)
             if self._select_sources(local_sizes):
                 local_sizes = await self._download_files(addresses)
-            else:
+            else:  # No peer has more data, but one may be about to fetch it from the hub.
                 missing = self._missing_files(local_sizes) if self._needed_manifest else ()
                 if self.coordinator.should_fetch_from_hub(now, missing):
                     return
-            if self._needed_manifest is None or self._missing_files(local_sizes):
-                await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)
+            if not self._is_complete(local_sizes):
+                await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)  # Each round queries every peer.
+
+    def _is_complete(self, local_sizes: Mapping[str, int]) -> bool:
+        return self._needed_manifest is not None and not self._missing_files(local_sizes)
 
     def _read_local_sizes(self) -> Mapping[str, int]:
         """Return the downloaded bytes per file, adopting the manifest on disk if any. Empty without a manifest."""
@@ -157,29 +159,28 @@ class PeerDownloader:
         return resume_offsets(directory, self._needed_manifest) if self._needed_manifest else {}
 
     def _accept_manifest(self, manifest: Manifest) -> bool:
-        """Adopt a manifest if it is the first usable one of the card's model and revision.
-
-        Return True if it matches the card and some manifest has been adopted, now or earlier.
-        """
-        repository = resolve_short_name(self.card.model_id).partition("@")[0]
-        is_same_model = (
-            has_digest(manifest, self.card.digest) if self.card.digest else manifest.repository == repository
-        )
-        if not is_same_model or manifest.commit != self.card.revision:
+        """Adopt the first usable manifest of the card's model. Return whether this one's files can be downloaded."""
+        if not self._matches_card(manifest):
             return False
-        # A manifest that lacks a needed vision projector is not adopted, but its peer can still supply the weights.
-        if self._full_manifest is None and (manifest.projector_file or not self.need.projector):
-            self._needed_manifest = manifest.select(self.need)
-            self._full_manifest = manifest
-        return self._full_manifest is not None
+        if self._full_manifest is not None:
+            return True  # Even a peer that lacks the vision projector can supply the weights.
+        if self.need.projector and not manifest.projector_file:
+            return False
+        self._needed_manifest = manifest.select(self.need)
+        self._full_manifest = manifest
+        return True
+
+    def _matches_card(self, manifest: Manifest) -> bool:
+        repository, _, _ = resolve_short_name(self.card.model_id).partition("@")
+        digest = self.card.digest
+        is_same_model = has_digest(manifest, digest) if digest else manifest.repository == repository
+        return is_same_model and manifest.commit == self.card.revision
 
     def _missing_files(self, local_sizes: Mapping[str, int]) -> list[str]:
         """Return the incomplete files that peers may supply. Code comes only from the hub."""
         assert self._needed_manifest is not None, "the manifest must be known"
         files = self._needed_manifest.files.items()
         return [file for file, size in files if local_sizes.get(file, 0) < size and not is_code_file(file)]
-
-    # Peer queries
 
     async def _query_peers(self, addresses: Mapping[str, str]) -> dict[str, ModelInventory]:
         """Ask the peers which files of the model they have. Return their inventories by node ID."""
@@ -191,14 +192,13 @@ class PeerDownloader:
         return {node_id: response for node_id, response in responses.items() if isinstance(response, ModelInventory)}
 
     def _process_inventory(self, response: ModelInventory, local_sizes: Mapping[str, int]) -> PeerInventory:
-        """Convert a peer's response for the coordinator, and adopt any manifest or checksums that this node lacks.
-
-        `response.doing` is the peer's download status, and `response.here` its bytes per file. Files that this node
-        does not need are included, because their growth shows that the peer makes progress.
-        """
+        """Convert a peer's response for the coordinator, and adopt any manifest or checksums that this node lacks."""
+        status = response.doing
+        bytes_by_file = response.here
+        hashed_bytes = response.hashed_bytes or 0
         peer_manifest = parse_manifest(response.manifest)
         if peer_manifest is None or not self._accept_manifest(peer_manifest):
-            return PeerInventory(response.doing, {}, progress_bytes=response.hashed_bytes or 0)
+            return PeerInventory(status, {}, progress_bytes=hashed_bytes)  # It offers no files.
         assert self._full_manifest is not None, "a manifest was accepted"
         # If a mirror gives no checksums, the peer's manifest gains them as it completes files.
         merged = adopt_checksums(self._full_manifest, peer_manifest, self._missing_files(local_sizes))
@@ -207,18 +207,14 @@ class PeerDownloader:
             self._full_manifest = merged
             self._close_transfer()  # The next download reopens it with the new checksums.
 
-        needed_files = None
-        if response.doing != "nothing":  # a peer's needs are unknown until it starts
+        files_peer_needs = None
+        if status != "nothing":  # A peer's needs are unknown until it starts.
             peer_layers = range(*response.layers) if response.layers else None
-            needed_files = frozenset(self._full_manifest.select(FileSelection(peer_layers)).files)
-        return PeerInventory(
-            response.doing,
-            usable_peer_bytes(self._full_manifest, peer_manifest, response.here),
-            needed_files,
-            progress_bytes=sum(response.here.values()) + (response.hashed_bytes or 0),
-        )
-
-    # Transfer
+            files_peer_needs = frozenset(self._full_manifest.select(FileSelection(peer_layers)).files)
+        offered_bytes = usable_peer_bytes(self._full_manifest, peer_manifest, bytes_by_file)
+        # Count all of its files, because the growth of any one shows that the peer makes progress.
+        progress_bytes = sum(bytes_by_file.values()) + hashed_bytes
+        return PeerInventory(status, offered_bytes, files_peer_needs, progress_bytes=progress_bytes)
 
     def _select_sources(self, local_sizes: Mapping[str, int]) -> dict[str, tuple[str, int]]:
         """Map each missing file, smallest first, to a source node ID and the bytes available there."""

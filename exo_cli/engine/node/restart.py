@@ -31,32 +31,28 @@ class Restarter:
 
         This runs before the node stops, because nobody may be at the machine to recover from a failed restart.
         """
-        # These defaults describe a timeout.
-        reason = f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s"
-        exit_code = ExitCode.FAILED
-        hint = "exo doctor"
         with trio.move_on_after(rpc.RESTART_CHECK_SECONDS):
-            try:
-                process = await trio.run_process(
-                    [*_build_argv(options), "--check", "--color=never"],
-                    stdout=subprocess.DEVNULL,
-                    capture_stderr=True,
-                    check=False,
-                    env=self._environment,
-                )
-            except OSError as error:
-                reason = f"cannot run {sys.executable}: {error.strerror}"
-                hint = "exo node stop && exo node start --detach"
-            else:
-                if process.returncode == 0:
-                    return
-                lines = process.stderr.decode(errors="replace").strip().splitlines() or ["no error message"]
-                error_line = next((line for line in lines if line.startswith("error: ")), lines[-1])
-                reason = error_line.removeprefix("error: ")
-                if process.returncode == ExitCode.USAGE:
-                    exit_code = ExitCode.USAGE
-        message = f"the node keeps running, because it would not start again: {reason[:500]}"
-        raise FailedError(message, Hint(hint, "on that machine"), exit_code=exit_code)
+            if (refusal := await self._run_check(options)) is not None:
+                raise refusal
+            return
+        raise _build_refusal(f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s")
+
+    async def _run_check(self, options: JsonObject) -> FailedError | None:
+        """Run the check in a subprocess, and return the error to raise if it fails."""
+        argv = [*_build_argv(options), "--check", "--color=never"]
+        try:
+            process = await trio.run_process(
+                argv, stdout=subprocess.DEVNULL, capture_stderr=True, check=False, env=self._environment
+            )
+        except OSError as error:
+            reason = f"cannot run {sys.executable}: {error.strerror}"
+            return _build_refusal(reason, hint="exo node stop && exo node start --detach")
+        if process.returncode == 0:
+            return None
+        lines = process.stderr.decode(errors="replace").strip().splitlines() or ["no error message"]
+        error_line = next((line for line in lines if line.startswith("error: ")), lines[-1])
+        exit_code = ExitCode.USAGE if process.returncode == ExitCode.USAGE else ExitCode.FAILED
+        return _build_refusal(error_line.removeprefix("error: "), exit_code=exit_code)
 
     def execute(self, options: JsonObject) -> NoReturn:
         """Exec a new node with `options`, once this process's node has stopped. Raises FailedError."""
@@ -66,6 +62,11 @@ class Restarter:
             os.execve(sys.executable, _build_argv(options), self._environment)
         except OSError as error:
             raise FailedError(f"cannot run {sys.executable}: {error.strerror}", "exo node start --detach") from None
+
+
+def _build_refusal(reason: str, *, hint: str = "exo doctor", exit_code: ExitCode = ExitCode.FAILED) -> FailedError:
+    message = f"the node keeps running, because it would not start again: {reason[:500]}"
+    return FailedError(message, Hint(hint, "on that machine"), exit_code=exit_code)
 
 
 def _build_argv(options: JsonObject) -> list[str]:

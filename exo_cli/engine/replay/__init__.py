@@ -69,14 +69,15 @@ def replay(
 
         # Next best: replay the segments in parallel.
         final_state_only = query.needs_final_state_only(at) and not must_read_in_order
-        fold = fold_in_parallel(source) if final_state_only else None
-        if fold is not None:
-            query.attach(fold, at)
-            return _build_result(fold, query.build_report(fold.result(), path), check=False, strict=strict)
+        if final_state_only and (parallel_fold := fold_in_parallel(source)) is not None:
+            query.attach(parallel_fold, at)
+            report = query.build_report(parallel_fold.result(), path)
+            return _build_result(parallel_fold, report, check=False, strict=strict)
 
         # Otherwise read the whole log in order.
-        if source.remote is not None and at is None and source.remote.index >= 0:
-            at = source.remote.index  # the log may have grown since the state was fetched
+        upstream = source.remote
+        if at is None and upstream is not None and upstream.index >= 0:  # Its index is -1 before the first event.
+            at = upstream.index  # Stop at the state that the server reported, since its log may have grown.
         # Entity histories and timelines both include findings.
         needs_checks = check or query.timeline or query.explain is not None
         fold = create_fold(source, check=needs_checks)
@@ -86,8 +87,8 @@ def replay(
         raise make_no_timestamps_error()
     _require_stop_records(path, fold, at=stop_index, last=query.stop_index)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
-    if source.remote is not None:
-        _add_upstream_differences(result, fold, source.remote)
+    if upstream is not None:
+        _add_upstream_differences(result, fold, upstream)
     return result
 
 
@@ -127,7 +128,7 @@ def _replay_from_sidecar(
     fold_native_log(fold, source, SkipPolicy(), locate_checkpoint(source, checkpoint))
     _require_stop_records(path, fold, at=stop_index)
     fold_result = fold.result()
-    if query.explain is not None:
+    if query.explain is not None:  # An entity's history includes findings, and this fold has run no checks.
         fold_result["findings"] = sidecar.get("findings")
         fold_result["notes"] = sidecar.get("notes")
     return _build_result(fold, query.build_report(fold_result, path), check=False, strict=strict)
@@ -135,12 +136,14 @@ def _replay_from_sidecar(
 
 def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundError:
     """Build the error for the missing record `at`, which lies before the log's start, in a gap, or after its end."""
-    if fold.first_index is None and fold.state.index > at:
-        return make_lookup_error(f"the log {path} begins at record {fold.state.index + 1}, after {at}", path)
-    if fold.is_done:  # The log continues past `at`, so it skips that index.
-        location = f"after record {fold.state.index}" if fold.state.index < at else f"before {fold.state.index + 1}"
+    reached = fold.state.index
+    has_applied_nothing = fold.first_index is None
+    if has_applied_nothing and reached > at:  # The log's base state is already past `at`.
+        return make_lookup_error(f"the log {path} begins at record {reached + 1}, after {at}", path)
+    if fold.is_done:  # The fold stopped before the end of the log, so the log skips that index.
+        location = f"after record {reached}" if reached < at else f"before {reached + 1}"
         return make_lookup_error(f"the log {path} has no record {at}: it has a gap {location}", path, "--check")
-    return make_lookup_error(f"the log {path} has no record {at}; the last record is {fold.state.index}", path)
+    return make_lookup_error(f"the log {path} has no record {at}; the last record is {reached}", path)
 
 
 def _build_result(fold: LogFold, item: Replay, *, check: bool, strict: bool) -> Result[Replay]:

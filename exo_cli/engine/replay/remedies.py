@@ -37,16 +37,16 @@ def _list_candidate_remedies(
 ) -> list[str | None]:
     """List the remedies for an incident and its open outages, best first. Those that do not apply are None or empty."""
     has_stopped_retrying = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
-    # First place deleted models again, and fix failures of known cause: `is_retried=True` omits generic hints.
+    # First place deleted models again, and fix failures of known cause.
     remedies = [_suggest_placement(outage, fold) for outage in outages]
     failed_outages = _list_outages_due_to_failure(incident, outages, fold)
-    remedies += [_suggest_failure_fix(outage, fold, is_retried=True) for outage in failed_outages]
-    # Then address the fault itself.
+    remedies += [_suggest_failure_fix(outage, fold, allows_generic=False) for outage in failed_outages]
+    # Then address the fault itself. Preventing its return would not revive an instance that is no longer retried.
     if is_recurring and not has_stopped_retrying:
         remedies.append(_suggest_prevention(incident, fold, names))
     remedies += [fault.remedy for fault in incident.faults if fault.cleared is None]
     # Finally, give generic advice.
-    remedies += [_suggest_failure_fix(outage, fold, is_retried=not has_given_up(outage, fold)) for outage in outages]
+    remedies += [_suggest_failure_fix(outage, fold, allows_generic=has_given_up(outage, fold)) for outage in outages]
     remedies += [_suggest_last_resort(incident, outage, fold) for outage in outages]
     return remedies
 
@@ -66,8 +66,9 @@ def has_given_up(outage: Outage, fold: LogFold) -> bool:
     """Return whether the cluster has stopped retrying an outage's instance: a runner or download failed for good."""
     failures = fold.state.failures.get(outage.latest_instance_id)
     downloads = (fold.state.downloads.get(node_id, {}).get(outage.model_id) for node_id in outage.node_ids)
-    is_terminal = fold.timed and failures is not None and failures.terminal
-    return is_terminal or any(progress is not None and progress.permanent for progress in downloads)
+    is_native_log = fold.timed  # Only the logs of upstream exo lack timestamps.
+    has_terminal_failure = is_native_log and failures is not None and failures.terminal
+    return has_terminal_failure or any(progress is not None and progress.permanent for progress in downloads)
 
 
 def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
@@ -78,15 +79,15 @@ def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
     return f"exo place {quote(instance.path or shorten_model_name(outage.model_id))}"
 
 
-def _suggest_failure_fix(outage: Outage, fold: LogFold, *, is_retried: bool) -> str | None:
+def _suggest_failure_fix(outage: Outage, fold: LogFold, *, allows_generic: bool) -> str | None:
     """Return the first hint of `exo status` for an outage's instance, or None if it is deleted or there is no hint.
 
-    With `is_retried`, only a failure of known cause has a hint. Otherwise the fallback is its logs or a restart.
+    A failure of unknown cause has a hint only with `allows_generic`: to read its logs or to restart it.
     """
     instance = fold.state.instances.get(outage.latest_instance_id)
     if instance is None:
         return None
-    hints = list_failure_hints(fold.state, instance, is_retried=is_retried)
+    hints = list_failure_hints(fold.state, instance, is_retried=not allows_generic)
     return next(iter(hints), None)
 
 
@@ -95,11 +96,8 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
     host = incident.node_id
     peer = incident.peer_id or "its peers"
     runner_logs = f"exo runners logs {quote(incident.runner_id)}"
-    is_member = host in fold.state.nodes
-    node_logs = f"exo node logs {quote(names.select_host_argument(host))}" if is_member else "exo node logs"
-    where_to_run = "" if is_member else f", on {host} once its node runs,"
-    # A condition has its own remedy, which is used unless the condition was a runner's and has cleared.
-    if incident.condition is not None and (not incident.runner_id or incident.cleared is None):
+    is_cleared_runner_fault = bool(incident.runner_id) and incident.cleared is not None
+    if incident.condition is not None and not is_cleared_runner_fault:  # A condition has its own remedy.
         command, advice = split_hint(incident.remedy)
         return Hint(command, f"it keeps returning: {advice}")
     match incident.root_cause:
@@ -111,8 +109,8 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
         case "address":
             return Hint("exo doctor network", f"give {host} a fixed address, e.g. by a DHCP reservation")
         case "host":
-            advice = f"check the power and memory of {host}; this{where_to_run} shows why its node keeps ending"
-            return Hint(node_logs, advice)
+            preface = f"check the power and memory of {host}; "
+            return _suggest_node_logs(host, fold, names, shows="why its node keeps ending", preface=preface)
         case "memory" if incident.cleared is not None:
             return Hint("exo status", f"{host} keeps running out of memory: close other programs, or place less on it")
         case "runner" if incident.failure_cause is FailureCause.SIGNAL:
@@ -124,11 +122,17 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
             return Hint(
                 f"exo models verify {quote(incident.model_id)}", f"check the disk of {host}, and what else writes to it"
             )
-        case _:
-            is_runner_fault_or_over = incident.kind in RUNNER_KINDS or incident.end is not None
-            if not is_runner_fault_or_over:
-                return None
-            return Hint(node_logs, f"this{where_to_run} shows what preceded each failure")
+        case _ if incident.kind in RUNNER_KINDS or incident.end is not None:
+            return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
+        case _:  # Another kind of incident that is still ongoing is left to the remedies of its faults and outages.
+            return None
+
+
+def _suggest_node_logs(host: str, fold: LogFold, names: Names, *, shows: str, preface: str = "") -> Hint:
+    """Return the hint to read a node's logs: from any machine if it is a member, and otherwise on its own."""
+    if host in fold.state.nodes:
+        return Hint(f"exo node logs {quote(names.select_host_argument(host))}", f"{preface}this shows {shows}")
+    return Hint("exo node logs", f"{preface}this, on {host} once its node runs, shows {shows}")
 
 
 def _suggest_last_resort(incident: Incident, outage: Outage, fold: LogFold) -> str:

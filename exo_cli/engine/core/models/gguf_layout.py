@@ -16,7 +16,7 @@ from exo_cli.engine.core.models.gguf_header import Header, Tensor, is_causal, re
 from exo_cli.engine.core.models.gguf_metadata import flag_all_but_every
 from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
 
-_LAYER_TENSOR = re.compile(r"blk\.(\d{1,5})\.(.+)")
+_LAYER_TENSOR = re.compile(r"blk\.(?P<layer>\d{1,5})\.(?P<name>.+)")
 _EXPERT_TENSOR = re.compile(r"ffn_\w+_(ch)?exps\.")
 _INPUT_PREFIXES = ("token_embd.", "per_layer_token_embd.", "position_embd.", "token_types.")
 _RECURRENT_PREFIXES = ("ssm_", "shortconv.", "time_mix_")
@@ -29,27 +29,18 @@ Tensors = Mapping[str, Tensor]
 
 def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     """Return the card of a GGUF model with its `gguf_layout`."""
-    by_layer: list[dict[str, Tensor]] = [{} for _ in range(card.n_layers)]
-    non_layer_sizes: dict[str, int] = {}
-    all_tensors = [tensor for header in headers for tensor in header.tensors]
-    for tensor in all_tensors:
-        match = _LAYER_TENSOR.fullmatch(tensor.name)
-        if match and int(match[1]) < card.n_layers:
-            layer_index, name_in_layer = match.groups()
-            by_layer[int(layer_index)][name_in_layer] = tensor
-        else:
-            non_layer_sizes[tensor.name] = tensor.size_bytes
-
+    by_layer, non_layer_sizes = _group_tensors(headers, card.n_layers)
     input_bytes = sum(size for name, size in non_layer_sizes.items() if name.startswith(_INPUT_PREFIXES))
     pooling = read_pooling(headers)
     is_encoder = pooling is not None and not is_causal(headers[0])
     tied_bytes = _count_tied_bytes(non_layer_sizes, is_encoder=is_encoder)
     reader = _LayerReader(card, headers[0].metadata, is_encoder=is_encoder)
     layers = [reader.read_layer(index, tensors) for index, tensors in enumerate(by_layer)]
-    spec_indexes = {spec: index for index, spec in enumerate(dict.fromkeys(layers))}
+    distinct_layers = tuple(dict.fromkeys(layers))  # Equal layers are stored once, and `pattern` indexes them.
+    spec_indexes = {layer: index for index, layer in enumerate(distinct_layers)}
     tensor_sizes = [tensor.size_bytes for tensors in by_layer for tensor in tensors.values()]
     layout = GgufLayout(
-        specs=tuple(spec_indexes),
+        specs=distinct_layers,
         pattern=tuple(spec_indexes[layer] for layer in layers),
         input_bytes=input_bytes,
         output_bytes=sum(non_layer_sizes.values()) - input_bytes + tied_bytes,
@@ -60,6 +51,20 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         pooling=pooling,
     )
     return copy_with(card, {"gguf_layout": layout})
+
+
+def _group_tensors(headers: Sequence[Header], n_layers: int) -> tuple[Sequence[Tensors], dict[str, int]]:
+    """Return the tensors of each layer, and the size of each other tensor by name."""
+    by_layer: list[dict[str, Tensor]] = [{} for _ in range(n_layers)]
+    non_layer_sizes: dict[str, int] = {}
+    for header in headers:
+        for tensor in header.tensors:
+            match = _LAYER_TENSOR.fullmatch(tensor.name)
+            if match and (layer := int(match["layer"])) < n_layers:
+                by_layer[layer][match["name"]] = tensor
+            else:
+                non_layer_sizes[tensor.name] = tensor.size_bytes
+    return by_layer, non_layer_sizes
 
 
 def _count_tied_bytes(sizes: Mapping[str, int], *, is_encoder: bool) -> int:
@@ -93,15 +98,17 @@ class _LayerReader:
             return [flag is True for flag in pattern]
         matching_families = (family for family in FAMILIES if any(entry.name == architecture for entry in family.gguf))
         family = next(matching_families, find_family(architecture))
-        period = parse_optional_size(pattern) or family.layout.window_period or 1  # With 1, no layer slides.
+        # The last layer of each period has full attention, so with a period of 1 no layer slides.
+        period = parse_optional_size(pattern) or family.layout.window_period or 1
         return flag_all_but_every(period, n_layers)
 
     def read_layer(self, index: int, tensors: Tensors) -> GgufLayer:
         """Return the sizes of a layer's weights, KV cache and recurrent state."""
         expert_bytes = sum(tensor.size_bytes for name, tensor in tensors.items() if _EXPERT_TENSOR.match(name))
         is_recurrent = any(name.startswith(_RECURRENT_PREFIXES) for name in tensors)
-        # A recurrent layer may use attention's tensor names for itself. With its own `ssm_in`, they mean attention.
-        may_attend = index < self._n_cached and (not is_recurrent or "ssm_in.weight" in tensors)
+        # A recurrent layer without its own `ssm_in` may use attention's tensor names for its input projections.
+        is_only_recurrent = is_recurrent and "ssm_in.weight" not in tensors
+        may_attend = index < self._n_cached and not is_only_recurrent
         return GgufLayer(
             dense_bytes=sum(tensor.size_bytes for tensor in tensors.values()) - expert_bytes,
             expert_bytes=expert_bytes,
@@ -115,22 +122,28 @@ class _LayerReader:
         """Describe the draft head that is the whole file, or the MTP layers after the model's own, or return None."""
         card = self._card
         if card.family in {"eagle3", "dflash"}:
-            inputs = self._metadata.get(f"{card.family}.target_layers")  # An array, summarized as (length, maximum).
-            dflash_kind: Literal["dspark", "dflash"] = "dspark" if "markov_w1.weight" in other_names else "dflash"
-            return DraftHead(
-                kind="eagle3" if card.family == "eagle3" else dflash_kind,
-                hidden_size=self._get_size("target_hidden_size") or card.hidden_size,
-                n_inputs=inputs[0] if isinstance(inputs, tuple) else 0,
-                last_input_layer=self._get_size("target_layers"),
-            )
+            return self._read_feature_head(other_names)
         if card.family == "gemma4-assistant":  # It attends to the model's caches.
             return DraftHead(kind="mtp", hidden_size=self._get_size("embedding_length_out"))
-        mtp_layers = [tensors for tensors in layers[self._n_cached :] if "nextn.eh_proj.weight" in tensors]
+        uncached_layers = layers[self._n_cached :]
+        mtp_layers = [tensors for tensors in uncached_layers if "nextn.eh_proj.weight" in tensors]
         if not mtp_layers:
             return None
         kv_size = min(_MAX_SIZE, sum(map(self._count_kv_elements, mtp_layers)))
         has_model_layers = bool(layers[0])
         return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=not has_model_layers)
+
+    def _read_feature_head(self, tensor_names: Collection[str]) -> DraftHead:
+        """Describe an EAGLE-3, DFlash or DSpark head, whose inputs are the hidden states of some target layers."""
+        card = self._card
+        target_layers = self._metadata.get(f"{card.family}.target_layers")  # Summarized as (length, maximum).
+        dflash_kind: Literal["dspark", "dflash"] = "dspark" if "markov_w1.weight" in tensor_names else "dflash"
+        return DraftHead(
+            kind="eagle3" if card.family == "eagle3" else dflash_kind,
+            hidden_size=self._get_size("target_hidden_size") or card.hidden_size,
+            n_inputs=target_layers[0] if isinstance(target_layers, tuple) else 0,
+            last_input_layer=self._get_size("target_layers"),  # This gives the maximum.
+        )
 
     def _count_inactive_bytes(self, expert_bytes: int) -> int:
         n_experts = self._get_size("expert_count")
@@ -155,25 +168,26 @@ class _LayerReader:
         """Return the elements of a recurrent layer's convolution state and recurrent state, per sequence."""
         conv_size = 0
         for name, tensor in tensors.items():
-            if "conv" in name and "proj" not in name and len(tensor.shape) > 1:
+            is_conv_kernel = "conv" in name and "proj" not in name and len(tensor.shape) > 1
+            if is_conv_kernel:  # Each channel keeps its last `kernel_size - 1` inputs.
                 *channels, kernel_size = tensor.shape
                 conv_size += math.prod(channels) * max(0, kernel_size - 1)
-        # The state of Mamba or gated delta, of Kimi's delta attention, and of RWKV. Only one of them is nonzero.
-        return conv_size + max(
-            self._get_size("ssm.state_size") * self._get_size("ssm.inner_size"),
-            self._get_size("kda.head_dim") ** 2 * self._card.n_heads,
-            (self._get_size("wkv.head_size") + self._get_size("token_shift_count")) * self._card.hidden_size,
-        )
+        mamba_size = self._get_size("ssm.state_size") * self._get_size("ssm.inner_size")  # Also for gated delta.
+        kimi_delta_size = self._get_size("kda.head_dim") ** 2 * self._card.n_heads
+        rwkv_size = (self._get_size("wkv.head_size") + self._get_size("token_shift_count")) * self._card.hidden_size
+        return conv_size + max(mamba_size, kimi_delta_size, rwkv_size)  # Only one of them is nonzero.
 
     def count_activations(self, tensors: Tensors) -> int:
         """Estimate a layer's peak activations per token: three per MLP or Mamba channel, plus some hidden states."""
         n_active_experts = self._get_size("expert_used_count") if "ffn_down_exps.weight" in tensors else 0
-        inner_size = self._get_size("ssm.inner_size") if "ssm_in.weight" in tensors else 0
+        n_channels = self._get_size("ssm.inner_size") if "ssm_in.weight" in tensors else 0
         uses_per_token = {"ffn_down.weight": 1, "ffn_down_shexp.weight": 1, "ffn_down_exps.weight": n_active_experts}
         for name, n_uses in uses_per_token.items():
             if name in tensors:
-                inner_size += tensors[name].shape[-1] * n_uses
-        return 3 * inner_size + (6 + n_active_experts) * self._card.hidden_size
+                mlp_width = tensors[name].shape[-1]  # A down projection has a column for each channel.
+                n_channels += mlp_width * n_uses
+        n_hidden_states = 6 + n_active_experts
+        return 3 * n_channels + n_hidden_states * self._card.hidden_size
 
 
 def _count_rows(tensors: Tensors, module: str) -> int:

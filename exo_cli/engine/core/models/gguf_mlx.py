@@ -74,7 +74,6 @@ class Parameter:
 
     @property
     def size_bytes(self) -> int:
-        """Size on disk and in memory."""
         return math.prod(self.shape) * _DTYPE_BYTES[self.dtype]
 
 
@@ -123,7 +122,6 @@ class Weight:
 
     @property
     def size_bytes(self) -> int:
-        """Size on disk and in memory."""
         if self.is_native:
             return math.prod(self.shape) // self.tensor.type.block_size * self.tensor.type.block_bytes
         return sum(parameter.size_bytes for parameter in self.parameters)
@@ -131,15 +129,12 @@ class Weight:
 
 @dataclass(frozen=True, slots=True)
 class ConversionPlan:
-    """A model's config and weights. The config lacks the stop tokens, and the settings in `rope_tensors`.
-
-    `cuts` are as in `ModelCard`.
-    """
+    """A model's config and weights. The config lacks the stop tokens, and the settings in `rope_tensors`."""
 
     config: Config
     weights: tuple[Weight, ...]
     rope_tensors: tuple[Tensor, ...] = ()
-    cuts: tuple[int, ...] | None = None
+    cuts: tuple[int, ...] | None = None  # As in `ModelCard`.
 
 
 def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> ConversionPlan:
@@ -149,16 +144,17 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
     """
     metadata = headers[0].metadata
     tensors = [tensor for header in headers for tensor in header.tensors]
-    # Shapes are looked up by name, both without and (below) with the layer prefix.
-    shapes = {re.sub(r"^blk\.\d+\.", "", tensor.name): tensor.shape for tensor in tensors}
-    architecture = _select_architecture(str(metadata.get("general.architecture")), shapes)
-    shapes |= {tensor.name: tensor.shape for tensor in tensors}
+    shapes_by_short_name = {re.sub(r"^blk\.\d+\.", "", tensor.name): tensor.shape for tensor in tensors}
+    shapes_by_full_name = {tensor.name: tensor.shape for tensor in tensors}
+    shapes = shapes_by_short_name | shapes_by_full_name
+    architecture = _select_architecture(str(metadata.get("general.architecture")), shapes_by_short_name)
     config = build_config(architecture, metadata, shapes) | {"vocab_size": check_vocabulary(metadata)}
     if reason := find_unsupported_setting(normalize_config(config)):
         raise UnsupportedGgufError(f"model ({reason})")
     rope_tensors = _find_rope_tensors(architecture, config, tensors)
-    # Some converters store the key and value projection of latent attention in both forms.
-    skipped_suffixes = (*_ROPE_TENSORS, ".attn_kv_b.weight") if "attn_k_b.weight" in shapes else _ROPE_TENSORS
+    skipped_suffixes: tuple[str, ...] = _ROPE_TENSORS
+    if "attn_k_b.weight" in shapes:  # Latent attention's split projections make a combined copy redundant.
+        skipped_suffixes += (".attn_kv_b.weight",)
     weight_tensors = [tensor for tensor in tensors if not tensor.name.endswith(skipped_suffixes)]
     weights = _plan_weights(architecture, config, weight_tensors, native=native)
     cuts = tuple(architecture.list_cuts(config)) if architecture.list_cuts else None
@@ -182,9 +178,10 @@ def _plan_weights(
     if native:
         weights = tuple(
             replace(weight, format=None, is_native=True) if _can_stay_native(weight, target) else weight
-            for weight, (_, target) in zip(weights, weights_and_targets, strict=True)
+            for weight, (_unformatted, target) in zip(weights, weights_and_targets, strict=True)
         )
-    if len({weight.name for weight in weights}) < len(weights):
+    distinct_names = {weight.name for weight in weights}
+    if len(distinct_names) < len(weights):
         raise UnsupportedGgufError("model that stores a weight twice")
     return weights
 
@@ -213,8 +210,7 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
         return
     targets = _find_targets(architecture, config, stem, layer)
     backbone = ARCHITECTURES[architecture.model_type].backbone_name
-    # A layer's tensor must map to a module in that layer, and any other tensor to one outside the layers.
-    if not targets or _is_outside_layers(targets[0], backbone) != (layer is None):
+    if not targets or _is_misplaced(targets[0], layer, backbone):
         raise UnsupportedGgufError(f"tensor {tensor.name!a:.80}")
     if tensor.type.name in UNDECODABLE_TYPES:
         raise UnsupportedGgufError(f"tensor type {tensor.type.name}")
@@ -233,8 +229,11 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
     yield from zip(weights, targets, strict=True)
 
 
-def _is_outside_layers(target: Target, backbone: str) -> bool:
-    return target.path.startswith((f"{backbone}.", "lm_head"))
+def _is_misplaced(target: Target, layer: int | None, backbone: str) -> bool:
+    """Return whether a tensor of a layer maps to a module outside the layers, or the reverse."""
+    is_layer_tensor = layer is not None
+    is_layer_module = not target.path.startswith((f"{backbone}.", "lm_head"))
+    return is_layer_tensor != is_layer_module
 
 
 def _is_unused(architecture: GgufArchitecture, config: Config, layer: int | None, stem: str) -> bool:
@@ -253,7 +252,7 @@ def _find_targets(architecture: GgufArchitecture, config: Config, stem: str, lay
     is_ambiguous = stem in architecture.attention_tensors and layer is not None
     if is_ambiguous and config["layer_types"][layer] == "full_attention":
         entry = architecture.attention_tensors[stem]
-    if isinstance(entry, str):
+    if isinstance(entry, str):  # An entry is a module's path, a target, or several targets.
         return (Target(entry),)
     return entry if isinstance(entry, tuple) else (entry,)
 
@@ -264,10 +263,11 @@ def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, ta
     swapped_columns = target.swapped_columns(config) if target.swapped_columns else (1, 1)
     shape = list(tensor.shape)
     shape[row_axis] = sum(part.size for part in rows)
-    axis = target.new_axis
-    # Restore an axis of size one that llama.cpp's converter removed, unless the file still has it.
-    if axis is not None and not name.endswith(".bias") and shape[axis : axis + 1] != [1]:
-        shape.insert(axis, 1)
+    if target.new_axis is not None and not name.endswith(".bias"):
+        # llama.cpp's converter removes an axis of size one. Restore it, unless this file still has it.
+        has_axis = shape[target.new_axis : target.new_axis + 1] == [1]
+        if not has_axis:
+            shape.insert(target.new_axis, 1)
     if target.is_flat:
         shape = [math.prod(shape)]
     return Weight(name, layer, tuple(shape), tensor, row_axis, rows, swapped_columns, target.function)
@@ -285,18 +285,25 @@ def _covers_tensor(weights: Sequence[Weight], tensor: Tensor, row_axis: int) -> 
 
 def _find_source(weight: Weight, target: Target) -> Source | None:
     """Return the tensor type and column alignment that limit a weight's quantized format, or None if it is floats."""
-    if target.is_float or target.is_parameter or target.function or weight.tensor.type.block_size == 1:
+    is_stored_as_float = weight.tensor.type.block_size == 1
+    if is_stored_as_float or _needs_floats(target):
         return None
-    n_columns = weight.tensor.shape[-1] // math.prod(weight.swapped_columns)
-    if n_columns % GROUP_SIZE != 0:
+    # The conversion may reorder runs of columns within a row, and a quantization group must not span two runs.
+    run_columns = weight.tensor.shape[-1] // math.prod(weight.swapped_columns)
+    if run_columns % GROUP_SIZE != 0:
         return None
-    return Source(weight.tensor.type, math.gcd(n_columns, 128))  # No format has larger groups.
+    return Source(weight.tensor.type, math.gcd(run_columns, 128))  # No format has groups larger than 128.
+
+
+def _needs_floats(target: Target) -> bool:
+    """Return whether a target cannot be quantized: it is marked so, is a bare array, or has recomputed values."""
+    return target.is_float or target.is_parameter or target.function is not None
 
 
 def _can_stay_native(weight: Weight, target: Target) -> bool:
     """Return whether the CPU kernels can read a weight as the file stores it."""
     is_vector = weight.row_axis == len(weight.shape) - 1
-    if target.is_float or target.is_parameter or target.function or is_vector:
+    if is_vector or _needs_floats(target):
         return False
     if weight.tensor.type.block_size == 1:  # Plain floats.
         return True
@@ -374,15 +381,15 @@ def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     bytes_by_layer = _count_layer_bytes(plan)
     native_bytes_by_layer = _count_layer_bytes(plan_conversion(headers, native=True))
     embedding_bytes = sum(w.size_bytes for w in plan.weights if w.tensor.name.startswith(EMBEDDING_PREFIXES))
-    # The config gives the proportions within each layer, which are then scaled to its real size. A huge placeholder
-    # size keeps them from rounding to zero.
-    estimate = card_from_config(card.model_id, plan.config, 1 << 50)
+    # Each estimated layer is then scaled to its real size. A huge placeholder keeps its parts from rounding to zero.
+    placeholder_bytes = 1 << 50
+    estimate = card_from_config(card.model_id, plan.config, placeholder_bytes)
     assert estimate.layout is not None
     layers = [_resize_layer(layer, bytes_by_layer[index]) for index, layer in enumerate(estimate.layout.layers)]
 
     update = {name: getattr(card, name) for name in _STORED_FIELDS}
-    forbids_some_cuts = plan.cuts is not None and len(plan.cuts) < len(layers) - 1
-    if forbids_some_cuts:  # A cut is a layer at which a pipeline stage may start.
+    n_possible_cuts = len(layers) - 1  # A cut is a layer at which a pipeline stage after the first may start.
+    if plan.cuts is not None and len(plan.cuts) < n_possible_cuts:
         update |= {"cuts": plan.cuts} if plan.cuts else {"splittable": False}
     native_layer_bytes = [native_bytes_by_layer[index] for index in range(len(layers))]
     native_outer_bytes = native_bytes_by_layer[None]

@@ -16,13 +16,15 @@ def is_text_half(config: Mapping[str, object]) -> bool:
     """Return whether a config is a text-only `TYPE_text` of a verified family that mlx-lm can only run as `TYPE`."""
     model_type = str(config.get("model_type"))
     family = find_family(model_type)
-    if not model_type.endswith("_text") or not family.is_verified or model_type in family.architectures:
+    if not model_type.endswith("_text") or not family.is_verified:
+        return False
+    if model_type in family.architectures:  # It runs under its own name.
         return False
     rules = family.limits.rules_by_type.get(model_type)
-    if rules is None:
+    if rules is None:  # mlx-lm has no separate text model for this type.
         return True
-    # mlx-lm has a separate text model for this type. `TYPE` is needed only if a setting breaks that model's rules.
-    return any(config.get(key) is not None and not holds(config[key], dict(config)) for key, _, holds in rules)
+    # mlx-lm has one, so `TYPE` is needed only if a setting breaks that model's rules.
+    return not all(rule.holds(config[rule.key], dict(config)) for rule in rules if config.get(rule.key) is not None)
 
 
 def wrap_text_half(config: Mapping[str, object]) -> Config:

@@ -155,7 +155,6 @@ class Plan:
 
     @property
     def uses_gpu(self) -> bool:
-        """Whether any part of the model is on a GPU."""
         return self.gpu_fraction > 0
 
     @property
@@ -198,17 +197,19 @@ class Plan:
             return [self.shards[0]._replace(layers=range(self.problem.card.n_layers))]
         return self.shards
 
-    def _list_former_layers(self, node_id: str, *, needs_file: bool) -> list[range]:
-        """Return the layers that a node held for the replaced instances, whose files it should still have.
+    def _list_former_file_layers(self, node_id: str) -> list[range]:
+        """Return the layers whose files a node should still have from the instances that this plan replaces.
 
-        The state itself forgets the files of a lost node. With llama.cpp, only a former rank 0 has the model file, and
-        other ranks cached just their layers: `needs_file` selects the first case, or else the second.
+        The state cannot tell, because it forgets the files of a lost node.
         """
         former = [shard for shards in self.problem.scope.former for shard in shards if shard.node_id == node_id]
-        if not self.problem.is_offloaded:
-            return [shard.layers for shard in former]
-        if needs_file:
+        if self.problem.is_offloaded:  # With llama.cpp, rank 0 had the whole file, and the other ranks had none.
             return [range(shard.n_layers) for shard in former if shard.rank == 0]
+        return [shard.layers for shard in former]
+
+    def _list_former_cached_layers(self, node_id: str) -> list[range]:
+        """Return the layers that llama.cpp's rank 0 sent to a node for the instances that this plan replaces."""
+        former = [shard for shards in self.problem.scope.former for shard in shards if shard.node_id == node_id]
         return [shard.layers for shard in former if shard.rank > 0]
 
     @cached_property
@@ -220,9 +221,10 @@ class Plan:
         for shard in self.file_shards:
             if len(shard.layers) <= storable_layers(state, shard.node_id, card):
                 continue
-            had_files = shard.layers in self._list_former_layers(shard.node_id, needs_file=True)
-            if not had_files or has_full_disk(state, shard.node_id, card):
-                without_disk.append(shard)
+            had_files = shard.layers in self._list_former_file_layers(shard.node_id)
+            if had_files and not has_full_disk(state, shard.node_id, card):
+                continue  # Assume that it still has them, since no download has failed for lack of space.
+            without_disk.append(shard)
         return without_disk
 
     @cached_property
@@ -231,7 +233,7 @@ class Plan:
         n_layers = sum(map(self._count_missing_layers, self.file_shards))
         if self.problem.is_offloaded:  # The other ranks cache what rank 0 has sent them.
             for shard in self.shards[1:]:
-                cached = self._list_former_layers(shard.node_id, needs_file=False)
+                cached = self._list_former_cached_layers(shard.node_id)
                 n_layers += len(set(shard.layers).difference(*cached))
         return n_layers / self.problem.card.n_layers
 
@@ -243,7 +245,7 @@ class Plan:
         """Return how many of a shard's layers its node must fetch, prorated if only the downloaded bytes are known."""
         state = self.problem.state
         card = self.problem.card
-        former_layers = self._list_former_layers(shard.node_id, needs_file=True)
+        former_layers = self._list_former_file_layers(shard.node_id)
         missing = set(shard.layers).difference(*former_layers)
         progress = state.downloads.get(shard.node_id, {}).get(card.model_id)
         if progress is not None and progress.layers is not None:
@@ -297,12 +299,11 @@ class Plan:
         return threads if has_enough_cores else None
 
     def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
-        """Return whether a tensor split on MLX is encrypted although the command names no transport.
-
-        It is on CPUs, where that costs little, or if its predecessor was. A GPU would have to stop for each all-reduce.
-        """
+        """Return whether this is a tensor split on MLX that is encrypted although the command names no transport."""
         command = self.problem.command
-        is_tensor_split = bool(self.shares)
-        if not is_tensor_split or command.transport is not None or command.engine != "mlx":
+        is_mlx_tensor_split = bool(self.shares) and command.engine == "mlx"
+        if not is_mlx_tensor_split or command.transport is not None:
             return False
-        return not self.uses_gpu or (predecessor is not None and predecessor.prefers_tls)
+        if self.uses_gpu:  # A GPU would have to stop for each all-reduce, so only keep what the predecessor had.
+            return predecessor is not None and predecessor.prefers_tls
+        return True  # On CPUs, encryption costs little.

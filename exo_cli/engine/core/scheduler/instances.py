@@ -82,7 +82,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
     """Return the events that place a model, evictions first; none if a matching instance exists."""
     if existing := find_existing_instance(state, command):
         return _raise_min_context(existing, command)
-    if find_retried_placement(state, command, command_id):
+    if find_retried_placement(state, command, command_id):  # This command has already taken effect.
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
     if isinstance(plan, Rejection):
@@ -112,10 +112,12 @@ def _build_placement(state: State, command: PlaceInstance, instance: Instance) -
 
 
 def _raise_min_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
-    """Return the event that keeps an exo-chosen context from being shortened below what a user now asks for, if any."""
+    """Return the event, if one is needed, that makes an instance's replacements keep the command's context length."""
     placement = instance.placement
-    required_tokens = 0 if command.is_default_context else command.context_tokens or 0
-    if placement is None or not placement.default_context_tokens or required_tokens <= placement.min_context_tokens:
+    if placement is None or not placement.default_context_tokens:
+        return ()  # A replacement may shorten the context only if exo chose it.
+    required_tokens = 0 if command.is_default_context else (command.context_tokens or 0)  # Only a user's choice binds.
+    if required_tokens <= placement.min_context_tokens:
         return ()
     updated = copy_with(placement, {"min_context_tokens": required_tokens})
     return (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)
@@ -255,7 +257,9 @@ def decide_forget_runner(state: State, command: ForgetRunner) -> Decision:
     if runner is None:
         return Rejection("not_found", f"runner {command.runner_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
     shard = state.shard_of_runner(command.runner_id)
-    if shard is not None and shard.node_id in state.nodes and not isinstance(runner.status, RunnerFailed):
+    is_orphaned = shard is None or shard.node_id not in state.nodes  # Its instance or its node is gone.
+    may_forget = is_orphaned or isinstance(runner.status, RunnerFailed)
+    if not may_forget:
         return Rejection(
             "conflict",
             f"runner {command.runner_id} is {runner.status.type} on a live node",

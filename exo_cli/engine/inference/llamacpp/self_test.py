@@ -80,13 +80,14 @@ def _measure(engine: Engine, trial: rpc.SelfTestTrial, references: dict[rpc.Self
     """Record in `trial` the engine's logprob error in each mode, its decode speed, and any failure."""
     for mode in MODES:
         requests = [build_forced_request(prompt[:_MAX_PROMPT_TOKENS], mode) for prompt in PROMPTS[mode]]
-        responses = _generate(engine, requests)
-        if any(tuple(entry.token for entry in logprobs) != OUTPUT for logprobs, _ in responses):
-            raise EngineError("wrong logits: the model did not generate the forced tokens")
-        logprobs = [entry for response, _ in responses for entry in response]
+        logprobs = list[SampledTokenLogprob]()
+        for response, _usage in _generate(engine, requests):
+            if tuple(entry.token for entry in response) != OUTPUT:
+                raise EngineError("wrong logits: the model did not generate the forced tokens")
+            logprobs += response
         if mode in references:
-            rows = map(_align_top_logprobs, logprobs, references[mode])
-            rms_error = compare(rows, Tolerance(RMS, LIMIT)).error
+            actual_and_expected = map(_align_top_logprobs, logprobs, references[mode])
+            rms_error = compare(actual_and_expected, Tolerance(RMS, LIMIT)).error
             trial["errors"][mode] = min(rms_error, 1e9)  # JSON has no infinity.
         else:  # The first device, the CPU, supplies the reference.
             references[mode] = logprobs
@@ -135,7 +136,7 @@ def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Itera
     )
     engine = create_engine(EngineConfig(instance, shard, threads=1, precision="stored", cache_folder=file.parent))
     try:
-        engine.load(file, lambda _loaded, _total: None, lambda: False)
+        engine.load(file, on_progress=lambda _loaded, _total: None, cancelled=lambda: False)
         yield engine
     finally:
         engine.close()
@@ -195,12 +196,7 @@ def write_model(file: Path, n_experts: int) -> None:
         elif name.endswith("ffn_gate_inp"):  # The router, which scores expert i by hidden dimension i.
             writer.add_tensor(f"{name}.weight", 0.5 * np.eye(*shape, dtype=np.float32))
         else:
-            if name == "token_embd":
-                # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
-                is_active_expert = weight[:, :_N_EXPERTS].argsort() < _N_ACTIVE_EXPERTS
-                weight[:, :_N_EXPERTS] = 8 * is_active_expert
-            else:  # Larger queries sharpen attention. If it were uniform, it would average a wrong key or value away.
-                weight *= (2 if name.endswith("attn_q") else 1) / np.sqrt(shape[-1])
+            _shape_random_matrix(name, weight)
             kind = gguf.GGMLQuantizationType.Q4_0 if ".ffn_" in name else gguf.GGMLQuantizationType.Q8_0
             writer.add_tensor(f"{name}.weight", gguf.quantize(weight, kind), raw_dtype=kind)
     writer.write_header_to_file()
@@ -209,26 +205,39 @@ def write_model(file: Path, n_experts: int) -> None:
     writer.close()
 
 
+def _shape_random_matrix(name: str, weight: np.ndarray[Any, Any]) -> None:
+    """Adapt a standard normal matrix, in place, to the role of the tensor `name`."""
+    if name == "token_embd":
+        # The router reads the first dimensions. A wide margin there keeps rounding from selecting other experts.
+        random_ranks = weight[:, :_N_EXPERTS].argsort()  # A random permutation for each token.
+        is_active_expert = random_ranks < _N_ACTIVE_EXPERTS
+        weight[:, :_N_EXPERTS] = 8 * is_active_expert
+    else:
+        # Larger queries sharpen attention. If it were uniform, it would average a wrong key or value away.
+        gain = 2 if name.endswith("attn_q") else 1
+        weight *= gain / np.sqrt(weight.shape[-1])
+
+
 def _list_shapes(n_experts: int) -> Iterator[tuple[str, tuple[int, ...]]]:
     """Yield the GGUF name and shape of each tensor. With no experts, the feed-forward layers are dense."""
     square = (_HIDDEN_SIZE, _HIDDEN_SIZE)
     kv_shape = (_N_KV_HEADS * _HEAD_DIM, _HIDDEN_SIZE)
-    yield from ((name, (VOCAB_SIZE, _HIDDEN_SIZE)) for name in ("token_embd", "output"))
+    yield "token_embd", (VOCAB_SIZE, _HIDDEN_SIZE)
+    yield "output", (VOCAB_SIZE, _HIDDEN_SIZE)
     yield "output_norm", (_HIDDEN_SIZE,)
     layer_shapes: dict[str, tuple[int, ...]] = {
         "attn_q": square,
         "attn_k": kv_shape,
         "attn_v": kv_shape,
         "attn_output": square,
+        "attn_norm": (_HIDDEN_SIZE,),
+        "ffn_norm": (_HIDDEN_SIZE,),
     }
-    layer_shapes |= dict.fromkeys(("attn_norm", "ffn_norm"), (_HIDDEN_SIZE,))
-    for name in ("ffn_gate", "ffn_up", "ffn_down"):
-        if n_experts:
-            layer_shapes[f"{name}_exps"] = (n_experts, *square)
-        else:
-            layer_shapes[name] = square
     if n_experts:
+        layer_shapes |= dict.fromkeys(("ffn_gate_exps", "ffn_up_exps", "ffn_down_exps"), (n_experts, *square))
         layer_shapes["ffn_gate_inp"] = (n_experts, _HIDDEN_SIZE)
+    else:
+        layer_shapes |= dict.fromkeys(("ffn_gate", "ffn_up", "ffn_down"), square)
     for layer in range(_N_LAYERS):
         for name, shape in layer_shapes.items():
             yield f"blk.{layer}.{name}", shape

@@ -51,7 +51,7 @@ class TokenizerMetadata:
         self.first_byte_token = tokens.index("<0x00>") if "<0x00>" in vocab else None
         self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, template_source)
         self.infill_format = detect_infill_format(vocab.__contains__)
-        variables: dict[str, object] = {
+        variables: dict[str, object] = {  # What a template calls the special tokens, such as `bos_token`.
             variable: tokens[ids_by_name[name]] for name, variable in _TEMPLATE_VARIABLES.items() if name in ids_by_name
         }
         self.template = ChatTemplate(template_source, variables | thinking_defaults(vocab.__contains__), tool_template)
@@ -76,20 +76,22 @@ class TokenizerMetadata:
         parts = self.split_leading_special_token(first, raw=raw)
         for piece in pieces:
             if self.adds_space_prefix:
-                # The server puts a space before each text, so a text can start only at a space or a control token.
-                control_start = self.control_tokens.find(piece)
-                space = piece.find(" ", 0, max(0, control_start - 1))
-                if space < 0:
-                    head, rest = piece[:control_start], piece[control_start:]
-                else:
-                    head, rest = piece[:space], piece[space + 1 :]
+                head, rest = self._split_at_text_start(piece)
+            elif len(parts) == 1:  # There is no token ID yet, so the server would take the texts for several prompts.
+                head, rest = piece[:1], piece[1:]
             else:
-                # Without any token ID, the server would take the texts for a batch of prompts.
-                head_length = 1 if len(parts) == 1 else 0
-                head = piece[:head_length]
-                rest = piece[head_length:]
+                head, rest = "", piece
             parts += [*self._spell(head), rest]
         return parts
+
+    def _split_at_text_start(self, piece: str) -> tuple[str, str]:
+        """Split at the first place where the server can start a text, given that it puts a space before each text."""
+        control_start = self.control_tokens.find(piece)  # The length of `piece` if it has no control token.
+        search_end = max(0, control_start - 1)  # At least one character of plain text must follow the space.
+        space = piece.find(" ", 0, search_end)
+        if space >= 0:
+            return piece[:space], piece[space + 1 :]  # The server restores the dropped space.
+        return piece[:control_start], piece[control_start:]
 
     def spell_continuation(self, text: str) -> list[int | str]:
         """Return the prompt parts that append generated text whose tokens are unknown."""
@@ -112,12 +114,11 @@ class TokenizerMetadata:
                 raise EngineError(f"the model's vocabulary cannot represent {character!a} as text", "bad_request")
 
     def split_leading_special_token(self, prompt: str, *, raw: bool = False) -> list[int | str]:
-        """Replace a leading special token with its ID, so that llama.cpp does not prepend a second BOS.
-
-        A `raw` prompt still needs BOS unless it starts with one.
-        """
+        """Replace a leading special token with its ID. llama.cpp prepends BOS only if a prompt starts with a text."""
         special_token = next(filter(prompt.startswith, self.special_tokens), None)
-        if special_token is None or (raw and special_token != self._bos_token):
+        if special_token is None:
+            return [prompt]
+        if raw and special_token != self._bos_token:  # No template has added BOS to a raw prompt, so llama.cpp must.
             return [prompt]
         return [self.special_token_ids[special_token], prompt.removeprefix(special_token)]
 

@@ -40,13 +40,10 @@ def answer_tokenizer_query(
 ) -> list[TextDelta | GenerationResult]:
     """Return the outputs that answer `params.tokenizer_query`: a JSON object as text, then the result.
 
-    Without a `tokenizer`, `formats` must be a `ModelTokenizer`.
-
-    Raises:
-        EngineError: The request is invalid.
+    Without a `tokenizer`, `formats` must be a `ModelTokenizer`. Raises EngineError if the request is invalid.
     """
     assert params.tokenizer_query is not None
-    form = params.tokenizer_query.form
+    form = params.tokenizer_query.form  # "text", "tokens", or "pieces" for the tokens and the text of each.
     prompt, _ = prepare_prompt("", params, formats)
     content = prompt.content  # text or token IDs
     if params.images:
@@ -55,8 +52,8 @@ def answer_tokenizer_query(
         raise EngineError(f"the prompt has more than {MAX_QUERY_CHARACTERS} characters or tokens", "bad_request")
 
     answer: dict[str, object] = {"context_tokens": context_tokens}
-    if isinstance(content, str) and form == "text":
-        answer["text"] = content.replace(BREAK, "")
+    if isinstance(content, str) and form == "text":  # This needs no tokenizer.
+        answer["text"] = content.replace(BREAK, "")  # `BREAK` is an internal marker in quoted control tokens.
     else:
         if tokenizer is None:
             assert isinstance(formats, ModelTokenizer)
@@ -66,14 +63,18 @@ def answer_tokenizer_query(
         else:
             tokens = list(content)
             check_tokens("the prompt", tokens, tokenizer.vocab_size or 1 << 31)  # Without a size, IDs must fit int32.
-        if form == "text":
-            answer["text"] = tokenizer.decode(tokens)
-        else:
-            answer["tokens"] = tokens
-        if form == "pieces":
-            pieces = {token: tokenizer.decode_token(token) for token in set(tokens)}
-            answer["pieces"] = [pieces[token] for token in tokens]
+        answer |= _describe_tokens(tokens, form, tokenizer)
 
     text = json.dumps(answer)
-    deltas = [TextDelta(text[start : start + _DELTA_CHARACTERS], 0) for start in range(0, len(text), _DELTA_CHARACTERS)]
+    chunks = (text[start : start + _DELTA_CHARACTERS] for start in range(0, len(text), _DELTA_CHARACTERS))
+    deltas = [TextDelta(chunk, tokens=0) for chunk in chunks]
     return [*deltas, GenerationResult("stop", Usage())]
+
+
+def _describe_tokens(tokens: list[int], form: str, tokenizer: QueryTokenizer) -> dict[str, object]:
+    if form == "text":
+        return {"text": tokenizer.decode(tokens)}
+    if form == "pieces":
+        pieces = {token: tokenizer.decode_token(token) for token in set(tokens)}
+        return {"tokens": tokens, "pieces": [pieces[token] for token in tokens]}
+    return {"tokens": tokens}

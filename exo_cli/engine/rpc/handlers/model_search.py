@@ -43,13 +43,15 @@ class ModelSearchHandlers:
         if query and not params.get("catalog_only"):
             try:
                 for hit in await self._search_hub(query):
+                    # A hit that the catalog has too adds to that item, which keeps its own size and bits.
                     item = items.setdefault(hit["repository"], _hub_item(hit["repository"], hit["bytes"]))
                     item |= {"downloads": hit["downloads"], "gated": hit["gated"], "bits": item["bits"] or hit["bits"]}
             except ExoError as error:
                 response["note"] = f"only the built-in catalog was searched ({error.message})"
-        for name, item in items.items():
-            aliases = (item["name"], *list_model_ids(item["name"] or name))
-            item["local"] = any(alias in local_names for alias in aliases)
+        for repository, item in items.items():
+            catalog_name = item["name"]  # None for a model that only the hub has.
+            model_ids = list_model_ids(catalog_name or repository)
+            item["local"] = any(name in local_names for name in (catalog_name, *model_ids))
         return {**response, "items": list(items.values())}
 
     async def _search_hub(self, query: str) -> Sequence[Mapping[str, Any]]:
@@ -90,14 +92,14 @@ class ModelSearchHandlers:
         recommender = Recommender.for_idle_cluster(state, self._node.engine_name(None), await self._list_stored())
         if purpose is not None:
             return {"revision": state.index, "items": await trio.to_thread.run_sync(recommender.list_choices, purpose)}
-        items, note = await trio.to_thread.run_sync(recommender.recommend_all)
-        notes = [note]
+        items, recommender_note = await trio.to_thread.run_sync(recommender.recommend_all)
+        notes = [recommender_note]
         if state.instances:
             notes.append("these figures assume that the placed models are deleted first")
         notes += await trio.to_thread.run_sync(lambda: list(recommender.describe_unused_cards()))
         response: rpc.ListResult[rpc.Recommendation] = {"revision": state.index, "items": items}
-        if any(notes):
-            response["note"] = "\n".join(filter(None, notes))
+        if lines := list(filter(None, notes)):
+            response["note"] = "\n".join(lines)
         return response
 
     def _copy_state(self) -> State:

@@ -84,21 +84,14 @@ class LocalModelHandlers:
             name = await resolve_stored_name(self._node, source)
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         conversions = await trio.to_thread.run_sync(store.conversions.entries, name)
-        is_preset_or_conversion = bool(items or conversions)
-        if name is None or not is_preset_or_conversion:
+        names_preset_or_conversion = name is not None and bool(items or conversions)
+        if not names_preset_or_conversion:  # For a preset, the store would list the copies of its base model.
             stored = await trio.to_thread.run_sync(store.models, name)
             items += map(self._model_item, stored)
         items += map(self._model_item, conversions)
         for item in items:
-            path = item.get("path")
-            if not path:
-                continue
-            item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, Path(path)))
-            warning = await trio.to_thread.run_sync(read_format_warning, item["model"], Path(path))
-            if warning:
-                item |= {"state": "unsupported", "capabilities": [], "warning": warning}
-            elif name and params.get("details"):
-                await trio.to_thread.run_sync(_add_details, item, Path(path))
+            if path := item.get("path"):
+                await _add_file_facts(item, Path(path), with_details=bool(name and params.get("details")))
         return {"revision": self._node.state.index, "items": items}
 
     async def pull_model(self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Model]:
@@ -194,15 +187,15 @@ class LocalModelHandlers:
         """Like `remove_model`, but refuse whatever the hub cannot supply again, such as an import or a preset."""
         name = await self._require_full_name(params)
         store = self._node.store
-        is_preset = await find_preset(self._node, name) is not None
-        if not is_preset:
-            if await trio.to_thread.run_sync(store.is_download, name):
-                return await self.remove_model({"model": name}, emit)
-            if not await trio.to_thread.run_sync(store.models, name):
-                raise not_stored_error(name)
-        raise UsageError(
+        refusal = UsageError(
             f"cannot delete {name}: it is not an unmodified download by exo", f"exo models rm {quote(name)}"
         )
+        if await find_preset(self._node, name) is not None:
+            raise refusal
+        if await trio.to_thread.run_sync(store.is_download, name):
+            return await self.remove_model({"model": name}, emit)
+        copies = await trio.to_thread.run_sync(store.models, name)
+        raise refusal if copies else not_stored_error(name)
 
     async def _require_full_name(self, params: rpc.ModelParams) -> str:
         """Return the name of the preset or model to delete. Raises NotFoundError for an abbreviation."""
@@ -252,20 +245,31 @@ class LocalModelHandlers:
         return instance_ids
 
     async def _instances_using_files(self, name: str) -> list[str]:
-        """Return the IDs of local instances that read `name`'s files: placed by path, or run from its conversion."""
+        """Return the IDs of the instances on this node that read the files of `name` under another name."""
         node = self._node
         local = [instance for instance in node.state.instance_components() if instance.shard_on_node(node.node_id)]
 
         def uses_files(instance: "Instance") -> bool:
             card = instance.model_card
             if card.path and any(Path(card.path).is_relative_to(folder) for folder in node.store.own_folders(name)):
-                return True
+                return True  # It was placed by a path inside one of the model's folders.
+            # The mlx engine runs a GGUF file from a cached conversion, and `name` may be that conversion.
             return instance.engine == "mlx" and name in conversion_names(node.store.find(card))
 
-        return await trio.to_thread.run_sync(lambda: [each.instance_id for each in local if uses_files(each)])
+        instances = await trio.to_thread.run_sync(lambda: list(filter(uses_files, local)))
+        return [instance.instance_id for instance in instances]
 
     def _model_item(self, stored: "StoredModel") -> rpc.Model:
         return {**stored_model_item(stored), "instances": self._instances_using(stored.name)}
+
+
+async def _add_file_facts(item: rpc.Model, path: Path, *, with_details: bool) -> None:
+    """Add a stored model's capabilities and, if asked, its details. Mark it as unsupported if its format is."""
+    item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, path))
+    if warning := await trio.to_thread.run_sync(read_format_warning, item["model"], path):
+        item |= {"state": "unsupported", "capabilities": [], "warning": warning}
+    elif with_details:
+        await trio.to_thread.run_sync(_add_details, item, path)
 
 
 def _add_details(item: rpc.Model, path: Path) -> None:
@@ -279,15 +283,16 @@ def _add_details(item: rpc.Model, path: Path) -> None:
         return
     if card.lora or card.supports("image"):
         return
-    gguf_type_match = None
+    quantization = f"{card.bits or 16}-bit"
     n_parameters = 0
-    if headers:
-        file_name = Path(card.path or "").name
-        gguf_type_match = _GGUF_FILE_TYPE.search(file_name.upper())
+    if headers:  # A GGUF file lists its tensors, and its name may have a type such as Q4_K_M.
         n_parameters = sum(math.prod(tensor.shape) for header in headers for tensor in header.tensors)
+        file_name = Path(card.path or "").name
+        if file_type := _GGUF_FILE_TYPE.search(file_name.upper()):
+            quantization = file_type.group()
     item["architecture"] = card.family
     item["parameters"] = n_parameters or read_parameter_count(path) or estimate_parameter_count(card)
-    item["quantization"] = gguf_type_match[0] if gguf_type_match else f"{card.bits or 16}-bit"
+    item["quantization"] = quantization
     item["context_length"] = card.context_length
 
 
@@ -416,19 +421,8 @@ class ModelImportHandlers:
         if bits not in (None, 4, 8):
             raise UsageError(f"cannot quantize to {bits} bits: expected 4 or 8", "exo models convert --help")
         source_name = await resolve_model_source(self._node, source_name)
-        # Validate before starting a large download.
         card = await self._node.store.resolve(source_name)
-        is_quantized = card.loaded_bytes or (card.bits or 16) < 16
-        if is_quantized:
-            precision = f" to {card.bits} bits" if card.bits else ""
-            raise UsageError(
-                f"{source_name} is already quantized{precision}",
-                Hint("exo models search", "find a 16-bit model"),
-            )
-        if not card.supports("completion"):
-            raise UsageError(f"cannot quantize {source_name}: it does not generate text", "exo models search")
-        if card.own_code:
-            raise UsageError(f"cannot quantize {source_name}: it requires remote code", "exo models search")
+        _check_quantizable(source_name, card)  # Validate before starting a large download.
         name = params.get("name")
         if name is None:
             name = f"{_default_name(card.model_id)}-{bits or 4}bit"
@@ -442,9 +436,21 @@ class ModelImportHandlers:
         async def report(done_bytes: int, total_bytes: int) -> None:
             await emit(progress_event(name, "packing", f"to {bits or '4-8'} bits", done_bytes, total_bytes))
 
-        await report(0, 0)
+        await report(done_bytes=0, total_bytes=0)
         await _run_conversion(target, "--pack", source, target, str(bits or ""), on_progress=report)
         return await self._local_models.complete_model_response(name)
+
+
+def _check_quantizable(name: str, card: "ModelCard") -> None:
+    """Raise UsageError unless a model is a 16-bit text generator that needs no remote code."""
+    has_foreign_quantization = bool(card.loaded_bytes)  # It is set only for another library's quantized formats.
+    if has_foreign_quantization or (card.bits or 16) < 16:
+        precision = f" to {card.bits} bits" if card.bits else ""
+        raise UsageError(f"{name} is already quantized{precision}", Hint("exo models search", "find a 16-bit model"))
+    if not card.supports("completion"):
+        raise UsageError(f"cannot quantize {name}: it does not generate text", "exo models search")
+    if card.own_code:
+        raise UsageError(f"cannot quantize {name}: it requires remote code", "exo models search")
 
 
 def _default_name(model_id: str) -> str:
@@ -501,8 +507,7 @@ class StandaloneHost:
 def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[Any], None]) -> ResultT:
     """Run one of `model_methods` in this process, passing events to `on_event`. Ctrl-C aborts it immediately.
 
-    Raises:
-        ExoError: the method failed, as it would on a node.
+    A method that fails raises the same ExoError as on a node.
     """
 
     async def emit(event: object) -> None:
@@ -525,12 +530,12 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
 
 def _needs_hardware_probe(request: rpc.Request[Any, Any], store: ModelStore) -> bool:
     """Return whether a request depends on the hardware: it asks what fits, or must choose between MLX and GGUF."""
-    name = str(request.params.get("model") or request.params.get("from"))
-    model_ids = list_model_ids(resolve_tagged_name(name) or name)
+    name = str(request.params.get("model") or request.params.get("from"))  # `from` is a new preset's base model.
+    model_ids = list_model_ids(resolve_tagged_name(name) or name)  # A catalog name can have an MLX and a GGUF ID.
     has_one_format = len(model_ids) == 1
     if has_one_format:
-        return request.method in (rpc.fit_models, rpc.recommend_models)
-    if request.method in (rpc.pull_model, rpc.add_preset):
+        return request.method in (rpc.fit_models, rpc.recommend_models)  # These ask what fits.
+    if request.method in (rpc.pull_model, rpc.add_preset):  # These may choose a format that is not stored yet.
         return True
     # Other methods choose only among the stored formats, so there is a choice only if both are stored.
     return all(store.models(model_id) for model_id in model_ids)

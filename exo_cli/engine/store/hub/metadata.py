@@ -6,7 +6,7 @@ files are always listed; the caller decides whether to download them.
 
 import base64
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
@@ -87,12 +87,11 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
     """
     commit, entries = _fetch_entries(hub, name)
     top_level = {path: entry for path, entry in entries.items() if "/" not in path}
-    has_safetensors = CONFIG in top_level and any(path.endswith(".safetensors") for path in top_level)
     weight_map = dict[str, str]()
     tag = parse_hub_name(name).tag
     if diffusers_layout.is_diffusion_model(entries.__contains__) and not tag:
         paths = _select_diffusion_paths(hub, name, commit, entries)
-    elif accepts_gguf and (tag or (not has_safetensors and gguf_variants(entries))):
+    elif accepts_gguf and (tag or _has_only_gguf(entries, top_level)):
         paths = select_gguf_paths(name, entries)
         read_header = partial(_fetch_parsed_header, hub, name, commit, entries)
         projector_path = select_projector(paths[0], entries, read_header, is_repository=True) if projector else None
@@ -111,6 +110,11 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
         sizes[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
     manifest = Manifest(repository=name.partition("@")[0], commit=commit, files=sizes, hashes=hashes)
     return Listing(manifest, urls, weight_map)
+
+
+def _has_only_gguf(entries: Mapping[str, "RepoSibling"], top_level: Mapping[str, object]) -> bool:
+    has_safetensors = CONFIG in top_level and any(path.endswith(".safetensors") for path in top_level)
+    return not has_safetensors and bool(gguf_variants(entries))
 
 
 def _fetch_parsed_header(
@@ -137,7 +141,8 @@ def _select_safetensors_paths(
     weight_files = _require_weight_files(name, top_level, index)
     paths = sorted(file for file in top_level if is_auxiliary_file(file) or is_code_file(file) or file in weight_files)
     weight_map = cast("dict[object, object]", index["weight_map"]) if index else {}
-    is_index_current = set(map(str, weight_map.values())) == set(weight_files)
+    indexed_files = set(map(str, weight_map.values()))
+    is_index_current = indexed_files == set(weight_files)
     if not is_index_current:
         return paths, {}  # A stale index cannot tell which files a shard needs.
     return paths, {str(weight): str(file) for weight, file in weight_map.items()}
@@ -211,14 +216,18 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
         return metadata | {"pipeline": diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)}
     if is_adapter(manifest.files):
         return metadata | {"adapter": fetch_json_file(ADAPTER_CONFIG)}
+    return metadata | _fetch_config_metadata(manifest, fetch_json_file)
 
-    model_config = fetch_json_file(CONFIG)
+
+def _fetch_config_metadata(manifest: Manifest, fetch_json: Callable[[str], dict[str, object]]) -> dict[str, object]:
+    """Return a safetensors model's config, whether it needs remote code, and whether an adapter lies beside it."""
+    model_config = fetch_json(CONFIG)
+    model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json)
+    # The tokenizer's config is read only to see whether it refers to the repository's code.
     has_code = any(map(is_code_file, manifest.files))
-    model_config |= read_pooling_settings(manifest.files.__contains__, fetch_json_file)
-    tokenizer_config = fetch_json_file(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
+    tokenizer_config = fetch_json(TOKENIZER) if has_code and TOKENIZER in manifest.files else {}
     remote_code = requires_remote_code(model_config, tokenizer_config)
-    has_adapter = ADAPTER_CONFIG in manifest.files
-    return metadata | {"config": model_config, "own_code": remote_code, "has_unused_adapter": has_adapter}
+    return {"config": model_config, "own_code": remote_code, "has_unused_adapter": ADAPTER_CONFIG in manifest.files}
 
 
 def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
@@ -245,20 +254,24 @@ def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
 
 
 def _summarize_hit(hit: "ModelInfo") -> dict[str, object]:
-    """Summarize one search hit, estimating its size from the parameter counts per dtype if present.
-
-    For quantized weights, the hub counts the parameters packed in each U32, and leaves out their scales.
-    """
     dtype_counts = hit.safetensors.parameters if hit.safetensors else {}
     bits = _read_bits(hit)
-    size = None
-    has_counts = bool(dtype_counts) and all(isinstance(count, int) for count in dtype_counts.values())
-    if has_counts and (bits or "U32" not in dtype_counts):  # Packed weights can be sized only if their bits are known.
-        bytes_per_packed_weight = ((bits or 0) + _SCALE_BITS) / 8
-        dtype_bytes = {**_DTYPE_BYTES, "U32": bytes_per_packed_weight}
-        size = int(sum(count * dtype_bytes.get(dtype, 1) for dtype, count in dtype_counts.items()))
+    size = _estimate_bytes(dtype_counts, bits)
     downloads = hit.downloads if isinstance(hit.downloads, int) else None
     return {"repository": str(hit.id), "bytes": size, "bits": bits, "downloads": downloads, "gated": bool(hit.gated)}
+
+
+def _estimate_bytes(dtype_counts: Mapping[str, int], bits: int | None) -> int | None:
+    """Estimate a model's size from the hub's number of parameters per dtype, or return None if that is impossible."""
+    has_counts = bool(dtype_counts) and all(isinstance(count, int) for count in dtype_counts.values())
+    if not has_counts:
+        return None
+    # Under U32, the hub counts the quantized weights that are packed into those words, and leaves out their scales.
+    if "U32" in dtype_counts and not bits:
+        return None
+    bytes_per_packed_weight = ((bits or 0) + _SCALE_BITS) / 8
+    dtype_bytes = {**_DTYPE_BYTES, "U32": bytes_per_packed_weight}
+    return int(sum(count * dtype_bytes.get(dtype, 1) for dtype, count in dtype_counts.items()))
 
 
 def _read_bits(hit: "ModelInfo") -> int | None:
@@ -302,16 +315,22 @@ def _fetch_size_and_hash(hub: HubEndpoint, name: str, url: str) -> tuple[int, st
             etag = hub.etag(response)
             _, size = content_range(response)
             if size is None:
-                size = 0
-                for chunk in response.iter_bytes():
-                    size += len(chunk)
-                    if size > _MAX_INDEX_BYTES:
-                        raise BadDataError(f"the hub did not report the size of {url}", details=PERMANENT)
+                size = _count_body_bytes(response.iter_bytes(), url)
             is_sha256 = re.fullmatch(r"[0-9a-f]{64}", etag)
             file_hash = etag if is_sha256 else f"etag:{etag}"
             return size, file_hash
 
     return hub.with_retries(name, measure)
+
+
+def _count_body_bytes(chunks: Iterable[bytes], url: str) -> int:
+    """Return the size of a small file by reading it. Raises BadDataError rather than reading a large one."""
+    size = 0
+    for chunk in chunks:
+        size += len(chunk)
+        if size > _MAX_INDEX_BYTES:
+            raise BadDataError(f"the hub did not report the size of {url}", details=PERMANENT)
+    return size
 
 
 def _fetch_json(hub: HubEndpoint, name: str, url: str, limit_bytes: int) -> dict[str, object]:

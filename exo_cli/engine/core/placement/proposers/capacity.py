@@ -27,9 +27,9 @@ class RankCapacity:
 def can_hold_model(ranks: Sequence[RankCapacity], n_layers: int, rules: Strategy) -> bool:
     """Return whether the ranks together can hold `n_layers`."""
     limits = [rank.max_layers for rank in ranks]
-    if min(limits) < 1 or rules.total_layer_capacity(limits) < n_layers:
-        return False
-    return sum(rank.max_share for rank in ranks) >= 1
+    has_room_for_layers = min(limits) >= 1 and rules.total_layer_capacity(limits) >= n_layers
+    # In an uneven tensor split, the ranks' fractions of a layer must also add up to a whole one.
+    return has_room_for_layers and sum(rank.max_share for rank in ranks) >= 1
 
 
 def split_layers(

@@ -76,7 +76,8 @@ def _compact_windows(cache: PromptCache) -> None:
     for leaf in cache:
         if type(leaf) is import_model_module("cache").RotatingKVCache and not leaf.empty():
             keys, values, offset, n_sink_tokens, window, _ = leaf.state
-            if not n_sink_tokens and keys.shape[2] > window:
+            n_positions = keys.shape[2]
+            if n_positions > window and not n_sink_tokens:  # Keeping only the end would drop the sink tokens.
                 keys, values = (mx.contiguous(array[:, :, -window:]) for array in (keys, values))
                 write_index = window
                 leaf.state = keys, values, offset, n_sink_tokens, window, write_index
@@ -120,15 +121,10 @@ class KVCacheStore:
             self._pending_forks.setdefault(cache_id, []).append((self.new_cache(), length))
             return
         clone = copy.deepcopy(self.get(source))
-        for layer_cache in iter_leaf_caches(clone):
-            if _can_trim(layer_cache):
-                layer_cache.trim(layer_cache.offset - length)
-            if keeps_all_positions(layer_cache) and not layer_cache.empty():
-                # Otherwise the first write would copy the source's whole buffer, however short the prefix.
-                arrays = (layer_cache.keys, layer_cache.values)
-                layer_cache.keys, layer_cache.values = tree_map(lambda array: array[..., :length, :], arrays)
+        for leaf in iter_leaf_caches(clone):
+            _trim_to_prefix(leaf, length)
         _compact_recurrent_states(clone)
-        self._pending_forks.setdefault(cache_id, []).append((clone, 0))
+        self._pending_forks.setdefault(cache_id, []).append((clone, 0))  # This row has no left padding.
 
     def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
         """Copy the sliding windows and recurrent states of a detached cache. `drop` frees the copy."""
@@ -137,8 +133,9 @@ class KVCacheStore:
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
         """Copy a checkpoint into the layers that `fork` could not trim. The fork must be at its position."""
         for leaf, saved in zip(select_checkpointed(self.get(cache_id)), self.get(checkpoint_id), strict=True):
-            # Copy all attributes where `state` is read-only (DeepSeek V4.1) or lacks the offsets (mlx-vlm's caches).
-            if type(leaf).state.fset is None or hasattr(type(leaf), "meta_state"):
+            is_state_read_only = type(leaf).state.fset is None  # As in DeepSeek V4.1.
+            state_lacks_offsets = hasattr(type(leaf), "meta_state")  # As in mlx-vlm's caches.
+            if is_state_read_only or state_lacks_offsets:
                 vars(leaf).update(copy.deepcopy(vars(saved)))
             else:
                 leaf.state = copy.deepcopy(saved.state)
@@ -193,14 +190,15 @@ class KVCacheStore:
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
         """Remove a row from a batch and store it under `cache_id`, or discard it if that is 0."""
         source = self._batches[batch]
-        removed = source.rows[row]
-        remaining = [index for index in source.rows if index != removed]
-        if cache_id:
-            self._detached[cache_id] = _extract_row(source.cache, removed) if remaining else source.cache
-        if len(remaining) > 1:
-            self._batches[batch] = _BatchCache(source.cache, remaining, has_removed_rows=True)
-        elif remaining:  # The last row becomes an unbatched cache, which decodes faster.
-            self._batches[batch] = _BatchCache.create(_extract_row(source.cache, remaining[0]), 1)
+        # `source.cache` may still hold rows that were removed earlier, so `row` is not an index into it.
+        removed_index = source.rows[row]
+        kept_indexes = [index for index in source.rows if index != removed_index]
+        if cache_id:  # The cache of a lone row is already unbatched.
+            self._detached[cache_id] = _extract_row(source.cache, removed_index) if kept_indexes else source.cache
+        if len(kept_indexes) > 1:  # The cache is filtered when it is next used.
+            self._batches[batch] = _BatchCache(source.cache, kept_indexes, has_removed_rows=True)
+        elif kept_indexes:  # The last row becomes an unbatched cache, which decodes faster.
+            self._batches[batch] = _BatchCache.create(_extract_row(source.cache, kept_indexes[0]), n_rows=1)
         else:
             del self._batches[batch]
 
@@ -263,6 +261,15 @@ def _can_trim(leaf: Any) -> bool:
     return hasattr(leaf, "keys") and leaf.is_trimmable() and not getattr(leaf, "start_position", 0)
 
 
+def _trim_to_prefix(leaf: Any, length: int) -> None:
+    """Keep only the first `length` positions of a leaf cache, if it can be trimmed."""
+    if _can_trim(leaf):
+        leaf.trim(leaf.offset - length)
+    if keeps_all_positions(leaf) and not leaf.empty():
+        # Trimming only moves the offset. Slice the shared buffers too, or the first write would copy them in full.
+        leaf.keys, leaf.values = tree_map(lambda array: array[..., :length, :], (leaf.keys, leaf.values))
+
+
 def _count_bytes(cache: PromptCache) -> int:
     return sum(leaf.nbytes for leaf in iter_leaf_caches(cache) if getattr(leaf, "keys", ()) is not None)
 
@@ -292,9 +299,11 @@ def _merge_caches(caches: Sequence[PromptCache], left_padding: tuple[int, ...]) 
     """Merge caches into a batch, with extra `left_padding` for each row."""
     if len(caches) == 1:
         return caches[0]
-    merged = [layer_caches[0].merge(layer_caches) for layer_caches in zip(*caches, strict=True)]
-    for layer_cache, source in zip(merged, caches[0], strict=True):
-        layer_cache.is_float16 = getattr(source, "is_float16", False)
+    rows_by_layer = zip(*caches, strict=True)
+    merged = [rows[0].merge(rows) for rows in rows_by_layer]
+    for layer_cache, first_row in zip(merged, caches[0], strict=True):
+        # This flag is exo's, for float16 storage on the CPU, so mlx-lm's `merge` does not copy it.
+        layer_cache.is_float16 = getattr(first_row, "is_float16", False)
         layer_cache.left_padding += mx.array(left_padding)
         layer_cache.offset -= mx.array(left_padding)
     return merged

@@ -41,16 +41,18 @@ class SnapshotLog:
 
         Call this before a forward pass of `length` positions, after which the last `n_tentative` may be discarded.
         """
-        start = self._position
+        pass_start = self._position
         self._position += length
-        oldest_needed = self._position - n_tentative
-        if not are_windows(leaves):
-            # A recurrent state cannot be trimmed, so a rollback returns to the start of a pass.
-            earlier_starts = [position for position in (*self.snapshots, start) if position <= oldest_needed]
-            oldest_needed = max(earlier_starts, default=oldest_needed)
+        first_tentative = self._position - n_tentative
+        if are_windows(leaves):  # A window can be trimmed to any position in its last pass.
+            oldest_needed = first_tentative
+        else:  # A recurrent state cannot, so a rollback returns to the start of the pass that had that position.
+            pass_starts = (*self.snapshots, pass_start)
+            oldest_needed = max((start for start in pass_starts if start <= first_tentative), default=first_tentative)
         self.snapshots = {position: saved for position, saved in self.snapshots.items() if position >= oldest_needed}
-        if leaves and n_tentative and start >= oldest_needed:
-            self.snapshots[start] = copy.deepcopy(list(leaves))
+        may_return_here = n_tentative and pass_start >= oldest_needed
+        if leaves and may_return_here:
+            self.snapshots[pass_start] = copy.deepcopy(list(leaves))
 
     def rewind(self, leaves: Sequence[Any], count: int) -> int:
         """Roll `leaves` back by at least `count` positions and return the actual number. This drops all snapshots."""
@@ -59,16 +61,16 @@ class SnapshotLog:
         self.snapshots = {}
         if are_windows(leaves):
             # Restore the nearest snapshot at or after the target, if there is one, and trim the rest.
-            position = min((position for position in snapshots if position >= target), default=self._position)
+            trim_from = min((position for position in snapshots if position >= target), default=self._position)
         else:
             # A recurrent state cannot be trimmed, so the target moves back to a snapshot.
             target = max(position for position in snapshots if position <= target)
-            position = target
-        if position in snapshots:
-            restore_snapshot(leaves, snapshots[position])
-        if position > target:
+            trim_from = target
+        if trim_from in snapshots:
+            restore_snapshot(leaves, snapshots[trim_from])
+        if trim_from > target:
             for leaf in leaves:
-                _trim_window(leaf, position - target)
+                _trim_window(leaf, trim_from - target)
         count = self._position - target
         self._position = target
         return count

@@ -21,13 +21,9 @@ class InputTokenizer(InputEncoder):
             raise EngineError(f"cannot load {folder}/tokenizer.json: {error}", "bad_model") from error
         self._tokenizer.no_padding()
         self._tokenizer.no_truncation()
-        # Encode a sample to find the special tokens that surround a text.
-        probe = self._tokenizer.encode("a")
-        text_positions = [index for index, sequence in enumerate(probe.sequence_ids) if sequence is not None] or [0]
-        prefix_ids = probe.ids[: text_positions[0]]
-        suffix_ids = probe.ids[text_positions[-1] + 1 :]
+        prefix_ids, suffix_ids = _find_surrounding_tokens(self._tokenizer)
         super().__init__(max_tokens, vocab_size, prefix_ids, suffix_ids)
-        self._check_room(max_tokens - self._tokenizer.num_special_tokens_to_add(True))
+        self._check_room(max_tokens - self._tokenizer.num_special_tokens_to_add(is_pair=True))
         self._tokenizer.enable_truncation(max_tokens)
         self._lowercase = bool(load_optional_model_json(folder, TRANSFORMER_CONFIG).get("do_lower_case"))
         config = load_optional_model_json(folder, SENTENCE_CONFIG)
@@ -61,3 +57,11 @@ class InputTokenizer(InputEncoder):
             return text, is_cut
         _, last_token_end = encoding.offsets[-1]
         return text[:last_token_end], True
+
+
+def _find_surrounding_tokens(tokenizer: Tokenizer) -> tuple[list[int], list[int]]:
+    """Return the special tokens that a tokenizer adds before and after a text, by encoding a sample."""
+    sample = tokenizer.encode("a")
+    # An added token belongs to no sequence. If the sample has no other token, the first one stands in for the text.
+    text_positions = [index for index, sequence in enumerate(sample.sequence_ids) if sequence is not None] or [0]
+    return sample.ids[: text_positions[0]], sample.ids[text_positions[-1] + 1 :]

@@ -36,5 +36,11 @@ def find_whole_pages(extents: Iterable[range], page_bytes: int) -> list[range]:
             merged[-1] = range(merged[-1].start, max(merged[-1].stop, extent.stop))
         else:
             merged.append(extent)
-    aligned = (range(run.start + -run.start % page_bytes, run.stop - run.stop % page_bytes) for run in merged)
+    aligned = (_shrink_to_pages(extent, page_bytes) for extent in merged)
     return [pages for pages in aligned if pages]
+
+
+def _shrink_to_pages(extent: range, page_bytes: int) -> range:
+    first_page = (extent.start + page_bytes - 1) // page_bytes  # Round up.
+    end_page = extent.stop // page_bytes
+    return range(first_page * page_bytes, end_page * page_bytes)

@@ -54,6 +54,8 @@ _MIN_EXPERT_PANEL_SIZE = 128
 _INPUT_SLOT, _OUTPUT_SLOT, _CONVERSION_SLOTS = 4, 5, slice(1, 3)
 """Columns of a task row that hold addresses: a matmul's input and output, and a conversion's source and target."""
 _TENSOR_NAMES = ("weight", "scales", "biases")
+_WORD_BYTES = 4
+"""The size of a float32, and of a word in a block of converted input."""
 
 
 class WeightMatrix:
@@ -68,9 +70,10 @@ class WeightMatrix:
         mx.eval(tensors)
         module.update(tensors)
         self._arrays = [_numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
-        bases_and_strides = [(array.ctypes.data, array.shape[-1] * array.itemsize) for array in self._arrays]
-        bases_and_strides += [(0, 0)] * (len(_TENSOR_NAMES) - len(bases_and_strides))  # For absent scales or biases.
-        self.bases, self.strides = np.transpose(bases_and_strides)
+        # Each tensor's address and bytes per row. Both stay 0 for absent scales or biases.
+        self.bases, self.strides = np.zeros((2, len(_TENSOR_NAMES)), np.int64)
+        for index, array in enumerate(self._arrays):
+            self.bases[index], self.strides[index] = array.ctypes.data, array.shape[-1] * array.itemsize
         self.rows = module.weight.shape[-2]
         self.columns = _input_dims(module)
         self._format = _weight_format(module)
@@ -110,10 +113,16 @@ class WeightMatrix:
         self._layouts += [Interleaving(1, 1, array.itemsize) for array in scales_and_biases]
         self.input_format = input_format
         self._compile_panel_kernel = partial(compile_panel_matmul, self._format, input_format, isa)
-        first_rows = np.arange(0, len(weights), _INTERLEAVE_TASK_ROWS)
-        row_counts = np.minimum(_INTERLEAVE_TASK_ROWS, len(weights) - first_rows)
+        self._apply_layouts(module, n_rows=len(weights))
+
+    def _apply_layouts(self, module: Any, n_rows: int) -> None:
+        """Rearrange each tensor in place on the thread pool, with one task per block of rows."""
+        first_rows = np.arange(0, n_rows, _INTERLEAVE_TASK_ROWS)
+        row_counts = np.minimum(_INTERLEAVE_TASK_ROWS, n_rows - first_rows)
+        # There are fewer layouts than names if the module has no scales or biases.
         for name, layout, base, stride in zip(_TENSOR_NAMES, self._layouts, self.bases, self.strides, strict=False):
-            pool.run(build_tasks(compile_interleave(layout), base + stride * first_rows, row_counts, stride))
+            block_addresses = base + stride * first_rows
+            pool.run(build_tasks(compile_interleave(layout), block_addresses, row_counts, stride))
             # The module keeps a lazy array in the original order, which takes memory only if the model reads it.
             module[name] = layout.restore(module[name])
 
@@ -142,9 +151,10 @@ class WeightMatrix:
         else:
             rows = [array[indices] for array in self._arrays]
         out = np.empty((len(indices), self.columns), np.float32)
-        addresses = [*map(buffer_address, rows), 0, 0][:3]  # The weights, and any scales and biases.
-        dequantize = compile_matmul(self._format, 0)  # A tile size of 0 only dequantizes.
-        dequantize(*addresses, None, buffer_address(out), len(indices), self.columns, 0, 0)
+        weights, scales, biases, *_ = *map(buffer_address, rows), 0, 0  # Absent scales or biases have address 0.
+        # With a tile size of 0, the matmul kernel only dequantizes. It needs no x (None), and no P or O (0, 0).
+        dequantize = compile_matmul(self._format, 0)
+        dequantize(weights, scales, biases, None, buffer_address(out), len(indices), self.columns, 0, 0)
         return out
 
 
@@ -183,11 +193,13 @@ def plan_conversion(
             continue
         address_by_format[input_format] = scratch_address + used_bytes
         starts = bounds[:-1]
-        block_bytes = 4 * input_format.block_words
-        targets = address_by_format[input_format] + starts // input_format.block_columns * block_bytes
-        tasks.append(build_tasks(matrix.select_input_kernel(), x_address + 4 * starts, targets, np.diff(bounds)))
+        sources = x_address + _WORD_BYTES * starts
+        first_blocks = starts // input_format.block_columns
+        block_bytes = _WORD_BYTES * input_format.block_words
+        targets = address_by_format[input_format] + first_blocks * block_bytes
+        tasks.append(build_tasks(matrix.select_input_kernel(), sources, targets, np.diff(bounds)))
         used_bytes += input_format.size_bytes(n_values)
-    if used_bytes > 4 * scratch_floats(n_values, 1):
+    if used_bytes > _WORD_BYTES * scratch_floats(positions, matrices[0].columns):
         raise ValueError("the matrices that share an input have too many formats")
     rounds = [np.concatenate(tasks)] if tasks else []
     return rounds, [address_by_format[matrix.input_format] for matrix in matrices]
@@ -200,11 +212,13 @@ def plan_matmul(
 
     Without `converts`, the caller must already have run `plan_conversion`, with the room after x as its scratch.
     """
-    rounds = _plan_rounds(tuple(matrices), positions, pool.thread_count)
+    # The last round multiplies. A round that converts x precedes it, unless all matrices read float32.
+    cached_rounds = _plan_rounds(tuple(matrices), positions, pool.thread_count)
     if not converts:
-        rounds = rounds[-1:]
-    rounds = [tasks.copy() for tasks in rounds]  # The cached plan has its addresses relative to 0.
-    if len(rounds) > 1:  # The first round converts x.
+        cached_rounds = cached_rounds[-1:]
+    # The cached addresses are relative to 0, so add those of the buffers to a copy.
+    rounds = [tasks.copy() for tasks in cached_rounds]
+    if len(rounds) > 1:
         rounds[0][:, _CONVERSION_SLOTS] += x_address
     rounds[-1][:, _INPUT_SLOT : _OUTPUT_SLOT + 1] += (x_address, out_address)
     return rounds
@@ -225,46 +239,56 @@ def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: in
     """Plan a matmul with its input and output at address 0. Each task has a block of rows and a batch of positions."""
     columns = matrices[0].columns
     total_rows = sum(matrix.rows for matrix in matrices)
-    conversion, input_offsets = plan_conversion(matrices, positions, 0, 4 * padded_positions(positions) * columns)
+    x_bytes = _WORD_BYTES * padded_positions(positions) * columns
+    conversion, input_offsets = plan_conversion(matrices, positions, x_address=0, scratch_address=x_bytes)
     batch_bounds = _split_positions(matrices, positions, threads)
     n_batches = len(batch_bounds) - 1
-    row_threads = -(-threads // n_batches)
+    threads_per_batch = math.ceil(threads / n_batches)
     tasks = []
     out_column = 0
     for matrix, x_offset in zip(matrices, input_offsets, strict=True):
-        row_bounds = [0]
-        while row_bounds[-1] < matrix.rows:
-            # Guided scheduling: long tasks stream memory well, and short ones at the end balance the threads.
-            rows_left = total_rows - out_column - row_bounds[-1]
-            min_rows = _MIN_TASK_MULTIPLIES // (positions * columns)
-            task_rows = max(rows_left // (2 * row_threads - 1), min_rows, 1)
-            task_rows += -task_rows % matrix.row_multiple(positions)  # Round up.
-            row_bounds.append(min(matrix.rows, row_bounds[-1] + task_rows))
+        row_bounds = _split_rows(matrix, positions, columns, threads_per_batch, rows_left=total_rows - out_column)
         # Build one task for each combination of a block of rows and a batch of positions.
         block, batch = np.indices((len(row_bounds) - 1, n_batches)).reshape(2, -1)
         first_rows = np.array(row_bounds)[block]
         first_positions = batch_bounds[batch]
         weight_addresses = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
         source = x_offset + first_positions * matrix.input_format.size_bytes(columns)
-        target = 4 * (first_positions * total_rows + out_column + first_rows)
-        sizes = np.diff(row_bounds)[block], columns, np.diff(batch_bounds)[batch], total_rows
+        target = _WORD_BYTES * (first_positions * total_rows + out_column + first_rows)
+        row_counts = np.diff(row_bounds)[block]
+        position_counts = np.diff(batch_bounds)[batch]
+        sizes = row_counts, columns, position_counts, total_rows
         tasks.append(build_tasks(matrix.select_kernel(positions), *weight_addresses, source, target, *sizes))
         out_column += matrix.rows
     return [*conversion, np.concatenate(tasks)[::-1].copy()]  # The pool starts with the last task.
 
 
-def _split_positions(matrices: Sequence[WeightMatrix], positions: int, threads: int) -> Array:
-    """Divide the positions into batches, and return the start of each followed by `positions`.
+def _split_rows(matrix: WeightMatrix, positions: int, columns: int, threads: int, rows_left: int) -> list[int]:
+    """Return the bounds of a matrix's blocks of rows. `rows_left` counts its rows and those of the later matrices."""
+    bounds = [0]
+    while (start := bounds[-1]) < matrix.rows:
+        # Guided scheduling: each task takes about half of a thread's share of the remaining rows, or all of them with
+        # one thread. Long tasks stream memory well, and short ones at the end balance the threads.
+        guided_rows = (rows_left - start) // (2 * threads - 1)
+        min_rows = _MIN_TASK_MULTIPLIES // (positions * columns)
+        task_rows = max(guided_rows, min_rows, 1)
+        task_rows += -task_rows % matrix.row_multiple(positions)  # Round up.
+        bounds.append(min(matrix.rows, start + task_rows))
+    return bounds
 
-    There are several batches only if the matrices have too few panels to balance the threads.
-    """
-    n_panels = sum(-(-matrix.rows // PANEL_ROWS) for matrix in matrices)
-    batches_to_balance = -(-_MIN_PANELS_PER_THREAD * (threads - 1) // n_panels)
-    n_batches = min(batches_to_balance, positions // _MIN_BATCH_POSITIONS)
-    if n_batches < 2 or any(matrix.uses_blas for matrix in matrices):
+
+def _split_positions(matrices: Sequence[WeightMatrix], positions: int, threads: int) -> Array:
+    """Divide the positions into batches, and return the start of each followed by `positions`."""
+    # Several batches are needed only if the matrices have too few panels to balance the threads.
+    n_panels = sum(math.ceil(matrix.rows / PANEL_ROWS) for matrix in matrices)
+    wanted_tasks = _MIN_PANELS_PER_THREAD * (threads - 1)
+    wanted_batches = math.ceil(wanted_tasks / n_panels)
+    n_batches = min(wanted_batches, positions // _MIN_BATCH_POSITIONS)
+    if n_batches < 2 or any(matrix.uses_blas for matrix in matrices):  # BLAS's rounding depends on the batch size.
         return np.array([0, positions])
     starts = np.arange(n_batches) * positions // n_batches
-    return np.append(starts // _BATCH_MULTIPLE * _BATCH_MULTIPLE, positions)
+    aligned_starts = starts - starts % _BATCH_MULTIPLE
+    return np.append(aligned_starts, positions)
 
 
 def precompile_kernels(matrices: Sequence[WeightMatrix]) -> None:
@@ -274,15 +298,14 @@ def precompile_kernels(matrices: Sequence[WeightMatrix]) -> None:
 
 
 def supports_module(module: Any) -> bool:
-    """Return whether the CPU kernels support the module's weight shape and quantization.
-
-    A thread's scratch buffer must hold a block of rows, and for experts also a batch of inputs and outputs.
-    """
+    """Return whether the CPU kernels support the module's weight shape and quantization."""
     if hasattr(module, "ggml_matrix"):  # GGUF weights are loaded straight into the kernels' layout.
         return True
     columns = _input_dims(module)
     is_dense = module.weight.ndim == 2
-    max_columns = SCRATCH_FLOATS // BLOCK_ROWS // (1 if is_dense else 3)
+    # A thread's scratch buffer must hold a block of rows, and for experts also a batch of inputs and one of outputs.
+    n_scratch_blocks = 1 if is_dense else 3
+    max_columns = SCRATCH_FLOATS // (n_scratch_blocks * BLOCK_ROWS)
     has_global_scale = getattr(module, "global_scale", None) is not None
     return columns % COLUMN_MULTIPLE == 0 and columns <= max_columns and not has_global_scale
 

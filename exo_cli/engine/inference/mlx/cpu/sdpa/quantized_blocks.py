@@ -51,14 +51,15 @@ class _QuantizedBlockEmitter(BlockEmitter):
         """Pack `lanes` keys like the base class, multiplying their levels by each group's multiplier."""
         lanes = self.lanes
         [(rows, _, width)] = self.key_rows(key, lanes)
-        scales, multipliers = self._compute_scales(rows, width, _MAX_KEY_NORM / math.sqrt(width))
+        max_feature = _MAX_KEY_NORM / math.sqrt(width)  # This bounds the L2 norm of a row.
+        scales, multipliers = self._compute_scales(rows, width, limit=max_feature)
         (self.key_scales + key).store(scales)
-        for group, multiplier in enumerate(multipliers):
+        for group, multiplier in enumerate(multipliers):  # Both halves of a word belong to one key and group.
             (self._key_multipliers + group * lanes).store(pack_pair(multiplier, multiplier))
         with self._emitter.loop(width, 2 * lanes) as column:
             progress(2 * lanes * lanes)
             group_multipliers = self._key_multipliers + column // KV_GROUP_SIZE * lanes
-            order = [lane + side for lane in range(lanes) for side in (0, lanes)]  # Pair features like a query.
+            order = _pair_lanes(start=0, count=lanes, distance=lanes)  # A query pairs its features in this order too.
             vectors = []
             for index, row in enumerate(rows):
                 levels = _as_quantized(row + column).load_levels(2 * lanes).shuffle(order)
@@ -82,27 +83,39 @@ class _QuantizedBlockEmitter(BlockEmitter):
             progress(2 * self.strip)
             first, second = (_as_quantized(self.value_row(key + i) + column).load_levels(self.strip) for i in (0, 1))
             for feature in range(0, self.strip, self.lanes):
-                order = [feature + lane + side for lane in range(self.lanes) for side in (0, self.strip)]
+                # The shuffle sees `first` followed by `second`, so a feature's two levels lie a strip apart.
+                order = _pair_lanes(start=feature, count=self.lanes, distance=self.strip)
                 group = column // KV_GROUP_SIZE + feature // KV_GROUP_SIZE
                 multipliers = self._value_multipliers + group * KEY_BLOCK + key
                 vector = _scale_levels(first.shuffle(order, second), multipliers)
-                self.locate_values(target, key.like(feature), key).store(vector)
+                feature_constant = key.like(feature)
+                self.locate_values(target, feature_constant, key).store(vector)
 
     def _compute_scales(self, rows: Sequence[Row], width: int, limit: float) -> tuple[Value, list[Value]]:
         """Return the scales that keep `lanes` packed rows within `limit`, and a vector of multipliers per group."""
-        n_groups = width // KV_GROUP_SIZE
-        lanes = self.lanes
-        # Concatenate the rows' stored scales, then split them into a vector per group, with a lane per row.
-        stored = [_as_quantized(row).scales.cast("int16").load(n_groups) for row in rows]
-        while len(stored) > 1:
-            stored = [a.shuffle(range(2 * a.lanes), b) for a, b in zip(stored[::2], stored[1::2], strict=True)]
-        groups = [stored[0].shuffle(range(group, lanes * n_groups, n_groups)) for group in range(n_groups)]
-        # The magnitudes of floats are ordered like their bits, with NaN above all others.
-        largest_bits = functools.reduce(Value.at_least, (group & 0x7FFF for group in groups))
+        group_scales = self._load_group_scales(rows, n_groups=width // KV_GROUP_SIZE)
+        # Find each row's largest scale. Without the sign bit, floats are ordered like their bits, with NaN on top.
+        magnitudes = (bits & 0x7FFF for bits in group_scales)
+        largest_bits = functools.reduce(Value.at_least, magnitudes)  # `at_least` is the maximum of two vectors.
         largest = _float16_bits_to_float32(largest_bits).at_least(1e-8)
-        inverse = largest.like(limit) / largest
-        scales = largest * ((1 << (self._kind.bits - 1)) / limit)
-        return scales, [round_scaled(_float16_bits_to_float32(group), inverse) for group in groups]
+        # The group with the largest scale gets the multiplier `limit`, to which its largest level is then packed.
+        to_multiplier = largest.like(limit) / largest
+        max_level = 1 << (self._kind.bits - 1)
+        row_scales = largest * (max_level / limit)
+        return row_scales, [round_scaled(_float16_bits_to_float32(bits), to_multiplier) for bits in group_scales]
+
+    def _load_group_scales(self, rows: Sequence[Row], n_groups: int) -> list[Value]:
+        """Return the bits of the rows' float16 scales as one vector per group, with a lane per row."""
+        vectors = [_as_quantized(row).scales.cast("int16").load(n_groups) for row in rows]
+        while len(vectors) > 1:  # Concatenate neighbors, until one vector holds [row, group].
+            vectors = [a.shuffle(range(2 * a.lanes), b) for a, b in zip(vectors[::2], vectors[1::2], strict=True)]
+        [all_scales] = vectors
+        return [all_scales.shuffle(range(group, self.lanes * n_groups, n_groups)) for group in range(n_groups)]
+
+
+def _pair_lanes(start: int, count: int, distance: int) -> list[int]:
+    """Return the shuffle order that follows each of `count` lanes from `start` with the lane `distance` after it."""
+    return [index for lane in range(start, start + count) for index in (lane, lane + distance)]
 
 
 def _as_quantized(row: Row) -> QuantizedRow:
