@@ -15,6 +15,7 @@ only; the message goes to the client in Done.
 """
 
 import argparse
+import gc
 import os
 import signal
 import sys
@@ -85,6 +86,13 @@ from exo_cli.engine.system.machine.numa import interleave_memory
 from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
 
 CACHE_VARIABLE = "EXO_RUNNER_CACHE"
+
+
+def _freeze_heap() -> None:
+    """Exempt the live objects from garbage collection, which would pause every stream while it scans the model."""
+    gc.unfreeze()  # After a reconnection, objects that were frozen before may be garbage.
+    gc.collect()
+    gc.freeze()
 
 
 class RunnerLoop:
@@ -252,6 +260,7 @@ class RunnerLoop:
         self._require_status(command, "RunnerLoaded")
         self._report_status(RunnerWarmingUp())
         self._engine.warmup(self._inbox.is_stopping)
+        _freeze_heap()
         self._worker = Worker(
             self._engine,
             self._engine_config.shard.rank,
