@@ -88,7 +88,6 @@ class Exchange:
             pass
 
     async def reply(self, status: int, body: object, headers: Headers | None = None) -> None:
-        """Send a complete JSON response."""
         data = json.dumps(body).encode()
         self.start_response(
             status, {"content-type": "application/json", "content-length": str(len(data)), **(headers or {})}

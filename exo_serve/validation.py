@@ -21,7 +21,7 @@ from pydantic import (
     model_validator,
 )
 from pydantic.json_schema import JsonSchemaValue
-from pydantic_core import core_schema
+from pydantic_core import ErrorDetails, core_schema
 
 from exo_cli.api import JsonObject, UsageError, rpc
 from exo_serve.multipart import parse_multipart_form
@@ -86,7 +86,6 @@ def field_error(param: str, reason: str) -> UsageError:
 
 
 def _allow_null(schema: dict[str, Any]) -> None:
-    """Edit a model's JSON schema so that every optional field also accepts null."""
     null = {"type": "null"}
     for name, field in schema["properties"].items():
         is_optional = name not in schema.get("required", ())
@@ -111,6 +110,15 @@ class RequestModel(BaseModel):
             warn_ignored("unknown field", name)
 
 
+def _takes_effect(name: str, value: object) -> bool:
+    """Return whether a field's value asks for something, as opposed to being empty, zero, false or the default."""
+    if name == "web_search_options" and isinstance(value, dict):  # Even {} turns search on.
+        return True
+    if name == "prompt_logprobs" and value == 0:  # Even 0 asks for log probabilities, but False also equals 0.
+        return value is not False
+    return bool(value) and value != -1  # -1 selects the default.
+
+
 class GenerationRequest(RequestModel):
     """Base class for the body of an inference request."""
 
@@ -119,13 +127,9 @@ class GenerationRequest(RequestModel):
     def model_post_init(self, context: object, /) -> None:
         """Raise UsageError for an unknown field that would constrain the answer."""
         for name, value in (self.model_extra or {}).items():
-            is_in_use = value and value != -1  # -1 selects the default.
-            if name in _UNSUPPORTED_CONSTRAINTS and is_in_use:
+            if name in _UNSUPPORTED_CONSTRAINTS and _takes_effect(name, value):
                 raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
             match name, value:
-                # These two take effect even as {} or 0. The guard is needed because False equals 0.
-                case ("web_search_options", dict()) | ("prompt_logprobs", 0) if value is not False:
-                    raise field_error(name, _UNSUPPORTED_CONSTRAINTS[name])
                 # A JSON format, nested as in the Responses or Anthropic API.
                 case "text" | "output_config", {"format": {"type": "json_object" | "json_schema"}}:
                     raise field_error(f"{name}.format", _UNSUPPORTED_CONSTRAINTS["format"])
@@ -215,7 +219,7 @@ def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Bod
     try:
         parsed = query_type.model_validate(last_values, strict=False)
         for name, value in query:
-            if value != last_values[name]:
+            if value != last_values[name]:  # An overridden value is validated in place of the last one.
                 query_type.model_validate(last_values | {name: value}, strict=False)
     except ValidationError as error:
         raise _to_usage_error(error) from None
@@ -225,14 +229,19 @@ def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Bod
 def _to_usage_error(error: ValidationError) -> UsageError:
     """Convert pydantic's errors to one message about the first invalid top-level field."""
     errors = error.errors(include_url=False, include_input=False)
-    first_field = errors[0]["loc"][:1]
+    first_field = errors[0]["loc"][:1]  # Empty if the error is about the whole body.
     field_errors = [detail for detail in errors if detail["loc"][:1] == first_field]
-    # A union has one error per branch. Report the deepest, and on a tie prefer a bad value to a wrong type.
-    best_match = max(field_errors, key=lambda detail: (len(detail["loc"]), not detail["type"].endswith("_type")))
+    best_match = max(field_errors, key=_rank_specificity)  # A union has one error per branch.
     location = [str(part) for part in best_match["loc"]]
     param = ".".join(part for part in location if not _UNION_BRANCH_PATTERN.match(part))
     message = best_match["msg"].removeprefix("Value error, ").replace("Input should", "should")
     return field_error(param, message[:1].lower() + message[1:])
+
+
+def _rank_specificity(error: ErrorDetails) -> tuple[int, bool]:
+    """Rank a deeper error higher, and on a tie a bad value above a wrong type."""
+    is_wrong_type = error["type"].endswith("_type")
+    return len(error["loc"]), not is_wrong_type
 
 
 def normalize_stops(stops: Stops | None) -> list[str]:

@@ -31,10 +31,8 @@ def adapt(implementation: object, protocol: type) -> None:
         if new in own_names:
             if callable(instance_dict.get(old)):  # The instance overrides the method under its old name.
                 instance_dict[new] = instance_dict[old]
-            continue
-        # `hasattr` also finds the members that `__getattr__` provides.
-        has_only_old_name = old in own_names or (not hasattr(implementation, new) and hasattr(implementation, old))
-        if has_only_old_name:
+        # `dir` misses the members that `__getattr__` provides, so also look for the old name with `hasattr`.
+        elif old in own_names or (not hasattr(implementation, new) and hasattr(implementation, old)):
             try:
                 setattr(type(implementation), new, _forward_to(old))
             except TypeError:  # A built-in type, such as SimpleNamespace, is immutable, so patch the instance.
@@ -130,9 +128,10 @@ def _alias_globals(module: ModuleType) -> None:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     namespace["__getattr__"] = resolve
-    if "__all__" in namespace:
+    if "__all__" in namespace:  # Export an old name wherever its new name is exported.
         namespace["__all__"] += [old for old, (new, _) in renames.items() if new in namespace["__all__"]]
-    for name in renames.keys() & namespace.keys():  # Only the keywords changed, so `__getattr__` would never run.
+    # `__getattr__` never runs for a name that still exists, with only its keywords renamed, so wrap those now.
+    for name in renames.keys() & namespace.keys():
         resolve(name)
 
 
@@ -148,36 +147,46 @@ def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str
             setattr(cls, old, _make_alias(old, member, keywords))
         else:  # a data attribute
             setattr(cls, old, _forward_to(new))
+    _hook_subclasses(cls, renames)
 
+
+def _hook_subclasses(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str]]]) -> None:
+    """Extend `cls.__init_subclass__`, so that an override under an old name applies to the new name too."""
     original_hook = vars(cls).get("__init_subclass__")
 
     def init_subclass(subclass: Any, /, **kwargs: object) -> None:
-        """Run the class's usual hook, then make each override under an old name apply to the new name too."""
         if original_hook:
-            original_hook.__get__(None, subclass)(**kwargs)
+            original_hook.__get__(None, subclass)(**kwargs)  # Bind the classmethod to the subclass.
         else:
             super(cls, subclass).__init_subclass__(**kwargs)  # type: ignore[arg-type]  # mypy wants a literal class
         for old, new, keywords in renames:
-            # Find the most derived class that defines either name.
-            members = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
-            overrides_old_name = new not in members and members[old] is not vars(cls)[old]
-            if overrides_old_name:
-                override = members[old]
-                # Share a method. Forward to a data attribute, since an instance may assign it under the old name.
-                setattr(subclass, new, override if hasattr(override, "__get__") else _forward_to(old))
+            _apply_old_override(subclass, old, new, alias=vars(cls)[old])
             if keywords:
                 _pass_old_keywords(subclass, new, keywords)
 
     cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[assignment, method-assign]  # deliberate
 
 
+def _apply_old_override(subclass: type, old: str, new: str, *, alias: object) -> None:
+    """If `subclass` overrides only the old name, whose inherited value is `alias`, make the new name use that too."""
+    # Find the most derived class that defines either name.
+    members = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
+    if new in members or members[old] is alias:
+        return
+    override = members[old]
+    if hasattr(override, "__get__"):  # a method or another descriptor
+        setattr(subclass, new, override)
+    else:  # Forward to a data attribute, since an instance may assign it under the old name.
+        setattr(subclass, new, _forward_to(old))
+
+
 def _pass_old_keywords(cls: type, name: str, old_to_new: Mapping[str, str]) -> None:
     """If the method `name` still declares old keyword names, wrap it so that callers can pass the current ones."""
     method = getattr(cls, name)
     code = getattr(method, "__code__", None)
-    if code is None:
+    if code is None:  # It is not a Python function.
         return
-    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]  # Local variables follow them.
     new_to_old = {new: old for old, new in old_to_new.items() if old in parameters}
     if new_to_old:
         setattr(cls, name, _accept_keywords(method, new_to_old))

@@ -68,18 +68,19 @@ def _list_choices(client: Client, purpose: str) -> list[ModelChoice]:
     choices = {
         item["name"]: ModelChoice(item["name"], describe_recommendation(item), item["options"]) for item in recommended
     }
-    capability = "vision" if purpose == "vision" else "completion"
-    models = client.call(rpc.models(), deadline_seconds=_DEADLINE_SECONDS)["items"]
-    stored = [
-        item for item in models if item.get("state") == "complete" and capability in (item.get("capabilities") or ())
-    ]
-    newest_first = sorted(stored, key=lambda item: item.get("modified_at") or "", reverse=True)
-    for item in newest_first[:_MAX_STORED_CHOICES]:
-        name = shorten_model_name(item["model"])
+    for name in _list_latest_downloads(client, capability="vision" if purpose == "vision" else "completion"):
         choices.setdefault(name, ModelChoice(name, "downloaded"))
     if purpose == "chat":
         choices.setdefault(_TRIAL_MODEL.name, _TRIAL_MODEL)
     return list(choices.values())
+
+
+def _list_latest_downloads(client: Client, capability: str) -> list[str]:
+    models = client.call(rpc.models(), deadline_seconds=_DEADLINE_SECONDS)["items"]
+    complete = [item for item in models if item.get("state") == "complete"]
+    suitable = [item for item in complete if capability in (item.get("capabilities") or ())]
+    newest_first = sorted(suitable, key=lambda item: item.get("modified_at") or "", reverse=True)
+    return [shorten_model_name(item["model"]) for item in newest_first[:_MAX_STORED_CHOICES]]
 
 
 def _ask(console: Console, choices: Sequence[ModelChoice]) -> ModelChoice:
@@ -101,6 +102,7 @@ def _ask(console: Console, choices: Sequence[ModelChoice]) -> ModelChoice:
         for choice in choices:
             if choice.name == answer:
                 return choice
+        # Accept a model that is not listed, but ask again after a stray key or a number that is out of range.
         may_be_model_name = len(answer) > 1 and not answer.isdigit()
         if may_be_model_name:
             return ModelChoice(answer)

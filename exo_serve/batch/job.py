@@ -3,8 +3,8 @@
 import fcntl
 import os
 import sqlite3
-from collections.abc import Iterable
-from contextlib import ExitStack, closing
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from exo_cli.api import (
@@ -39,23 +39,18 @@ def run_job(
 
     Raises BadStateError if the file is complete but some rows failed, and another ExoError if the job cannot finish.
     """
+    is_csv = out.suffix.lower() == ".csv"
     try:
-        with ExitStack() as stack:
-            index = stack.enter_context(closing(RowIndex()))
-            is_csv = out.suffix.lower() == ".csv"
+        with closing(RowIndex()) as index:
             columns = _check_rows(file, rows, builder, index, is_csv=is_csv)
+            with _open_journal(out, csv_columns=columns if is_csv else None) as journal:
+                index.add_records(journal.recover(host.console.info))  # The results of earlier runs.
+                n_failed = _run_pending(host, file, index, journal, options)
 
-            is_special_file = out.exists() and not out.is_file()  # Such as a pipe, which `Journal` will reject.
-            path = out if is_special_file else Path(os.path.realpath(out))
-            stack.enter_context(lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB))
-            journal = stack.enter_context(closing(Journal(path, columns if is_csv else None)))
-            index.add_records(journal.recover(host.console.info))
-            n_failed = _run_pending(host, file, index, journal, options)
-
-            if unmatched_records := index.list_orphans():
-                old_path = journal.set_aside(unmatched_records)
-                host.console.info(f"moved {len(unmatched_records)} results that match no input row to {old_path}")
-            journal.rewrite(index.iter_records())
+                if unmatched_records := index.list_orphans():
+                    old_path = journal.set_aside(unmatched_records)
+                    host.console.info(f"moved {len(unmatched_records)} results that match no input row to {old_path}")
+                journal.rewrite(index.iter_records())
     except BlockingIOError:
         raise ConflictError(f"another exo batch is writing {out}", f"wc -l {quote(out)}", code="locked") from None
     except OSError as error:
@@ -69,6 +64,15 @@ def run_job(
     host.console.success(f"{out} has all {index.n_rows} rows")
 
 
+@contextmanager
+def _open_journal(out: Path, csv_columns: list[str] | None) -> Iterator[Journal]:
+    """Lock and open the output file, following symlinks. Raises BlockingIOError if another job holds the lock."""
+    is_special_file = out.exists() and not out.is_file()  # Such as a pipe, which `Journal` will reject.
+    path = out if is_special_file else Path(os.path.realpath(out))
+    with lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB), closing(Journal(path, csv_columns)) as journal:
+        yield journal
+
+
 def _check_rows(
     file: str, rows: Iterable[Row | BadDataError], builder: RequestBuilder, index: RowIndex, *, is_csv: bool
 ) -> list[str]:
@@ -80,13 +84,16 @@ def _check_rows(
     n_errors = 0
     columns = dict[str, None]()  # An ordered set.
     for row in rows:
-        error = row if isinstance(row, BadDataError) else _index_row(file, row, builder, index, is_csv=is_csv)
+        if isinstance(row, BadDataError):  # The row could not be parsed.
+            error: BadDataError | None = row
+        else:
+            error = _index_row(file, row, builder, index, is_csv=is_csv)
+            if is_csv and error is None:
+                columns.update(dict.fromkeys(row.fields))
         if error is not None:
             n_errors += 1
             if len(errors) < MAX_REPORTED_ROWS:
                 errors.append(error)
-        elif is_csv and isinstance(row, Row):
-            columns.update(dict.fromkeys(row.fields))
     if n_errors == 1:
         raise errors[0]
     if errors:

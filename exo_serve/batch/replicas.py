@@ -37,8 +37,9 @@ def provide_replicas(
     if not instances:
         if not options.place:
             raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code="no_instance")
+        # `again` reuses the keep-alive of the model's last instance.
         instance = host.place(client, {"model": model, "evict": True, "again": True, "capability": capability})
-        instances = [host.wait_until_ready(client, instance, None)]
+        instances = [host.wait_until_ready(client, instance, timeout_seconds=None)]
     extra_replica_ids = list[str]()
     try:
         if options.spread:
@@ -57,7 +58,9 @@ def _place_extra_replicas(host: Host, client: Client, model: str, instances: lis
     original = cast("JsonObject", instances[0])
     occupied_node_ids = {node_id for item in instances for node_id in item["nodes"]}
     params = {name: original[name] for name in _SHARED_OPTIONS if original.get(name) is not None}
+    # If `model` names an adapter, place its base model with that adapter.
     params |= {"model": original.get("base_model") or model, "adapter": original.get("adapter")}
+    # Each replica is an additional, temporary instance, which is not replaced if its node is lost.
     params |= {"new": True, "reschedule": False, "keep_alive_seconds": _KEEP_ALIVE_SECONDS}
     for node in client.call(rpc.nodes())["items"]:
         # Client-only and cordoned nodes accept no new instances.

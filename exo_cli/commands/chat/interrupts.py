@@ -16,7 +16,6 @@ class InterruptGate:
 
     @contextmanager
     def install(self) -> Iterator[None]:
-        """Handle SIGINT for the duration of the block."""
         previous_handler = signal.signal(signal.SIGINT, self._handle_signal)
         try:
             yield

@@ -45,10 +45,12 @@ class OptionsModel(BaseModel):
         """Turn each inherited option into a pydantic field with its default and bounds, unless `cls` redeclares it."""
         super().__init_subclass__(**kwargs)
         for key, option in options_of(cls).items():
-            if key not in vars(cls):
-                # An option added after protocol 1 is not serialized at its default, so older states keep their hashes.
-                exclude_if = partial(eq, option.default) if option.since_protocol > 1 else None
-                setattr(cls, key, Field(option.default, ge=option.minimum, le=option.maximum, exclude_if=exclude_if))
+            if key in vars(cls):
+                continue
+            is_default = partial(eq, option.default)
+            # An option added after protocol 1 is not serialized at its default, so older states keep their hashes.
+            exclude_if = is_default if option.since_protocol > 1 else None
+            setattr(cls, key, Field(option.default, ge=option.minimum, le=option.maximum, exclude_if=exclude_if))
 
 
 class ResolvedOptions(InstanceOptions, OptionsModel, FrozenModel):
@@ -140,14 +142,15 @@ class Shard(FrozenModel):
 
     def split_layers_by_device(self) -> list[range]:
         """Return the layer range on the CPU, followed by the range on each of `devices`. GPUs hold the last layers."""
-        # llama.cpp counts the output head as one more layer, which the returned ranges exclude.
+        # llama.cpp counts the output head as one more layer, after the last.
         has_gpu_head = self.offload is not None and self.offload.has_gpu_head
-        end_with_head = self.end_layer + 1 if has_gpu_head else self.end_layer
+        gpu_end = self.end_layer + 1 if has_gpu_head else self.end_layer
         gpu_layer_counts = [device.n_layers for device in self.devices]
-        first_gpu_layer = max(self.start_layer, end_with_head - sum(gpu_layer_counts))
-        gpu_bounds = accumulate(gpu_layer_counts, initial=first_gpu_layer)
-        bounds = [self.start_layer, *(min(bound, self.end_layer) for bound in gpu_bounds)]
-        return [range(start, stop) for start, stop in pairwise(bounds)]
+        gpu_start = max(self.start_layer, gpu_end - sum(gpu_layer_counts))
+        # The CPU's range ends at `gpu_start`, and each GPU's begins where the previous one ends.
+        range_ends = accumulate(gpu_layer_counts, initial=gpu_start)
+        ends_without_head = [min(end, self.end_layer) for end in range_ends]
+        return [range(start, end) for start, end in pairwise([self.start_layer, *ends_without_head])]
 
 
 def split_counts(strategy: str, shards: Sequence[Shard]) -> tuple[int, ...]:

@@ -60,7 +60,6 @@ class ConditionBoard:
         self._by_monitor[monitor] = conditions
 
     async def flush(self, enqueue: Callable[[Input], Awaitable[None]]) -> None:
-        """Send the conditions to the replica if they have changed."""
         if (conditions := self.conditions) != self._sent:
             self._sent = conditions
             await enqueue(ConditionsChanged(conditions))

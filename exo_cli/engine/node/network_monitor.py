@@ -34,7 +34,8 @@ def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: boo
     A working address is kept, because a change can restart split models. Otherwise, the route to a known peer takes
     precedence over the default route, which may lead into a VPN.
     """
-    if not is_isolated and not is_loopback(current) and is_local_ip(current):
+    needs_new_host = is_isolated or is_loopback(current) or not is_local_ip(current)
+    if not needs_new_host:
         return current
 
     def is_usable(ip: str) -> bool:
@@ -43,17 +44,17 @@ def choose_host(current: str, peer_addresses: Sequence[str], *, is_isolated: boo
 
     source_ips = (source_ip(address_host(address)) for address in peer_addresses)
     route_ips = list(filter(is_usable, source_ips))
-    candidates = sort_hosts(route_ips) or list(filter(is_usable, [default_host()]))
-    if current in candidates or not candidates:
-        return current
-    return candidates[0]
+    candidates = sort_hosts(route_ips)
+    if not candidates:
+        default_ip = default_host()
+        return default_ip if is_usable(default_ip) else current
+    return current if current in candidates else candidates[0]
 
 
 class NetworkMonitor:
     """Keeps the advertised address current, and reconnects after it changes or the machine wakes."""
 
     def __init__(self, event_loop: EventLoop, discovery: Discovery, *, follows_address: bool) -> None:
-        """The address is fixed unless `follows_address` is set."""
         self._event_loop = event_loop
         self._discovery = discovery
         self._follows_address = follows_address
@@ -79,6 +80,17 @@ class NetworkMonitor:
 
     async def _check_address(self) -> None:
         """Advertise another address if the current one is gone, or some or all peers cannot reach it."""
+        is_isolated = self._poll_isolation()
+        current_host, port = split_address(self._address)
+        peers = [address for address in self._discovery.peer_addresses if not leads_to_self(address, self._address)]
+        host = self._find_better_host() or choose_host(current_host, peers, is_isolated=is_isolated)
+        if host != current_host:
+            self._address = join_address(host, port)
+            self._reconnect()
+            await self._event_loop.enqueue(AddressChanged(self._address))
+
+    def _poll_isolation(self) -> bool:
+        """Count the polls in a row at which no peer can reach this node. Return True at every `ISOLATED_POLLS`th."""
         replica = self._event_loop.replica
         now = trio.current_time()
         is_reachable = replica.is_member and any(
@@ -88,14 +100,7 @@ class NetworkMonitor:
         is_isolated = self._isolated_polls == ISOLATED_POLLS
         if is_isolated:
             self._isolated_polls = 0  # Give the next address as many polls.
-
-        current_host, port = split_address(self._address)
-        peers = [address for address in self._discovery.peer_addresses if not leads_to_self(address, self._address)]
-        host = self._find_better_host() or choose_host(current_host, peers, is_isolated=is_isolated)
-        if host != current_host:
-            self._address = join_address(host, port)
-            self._reconnect()
-            await self._event_loop.enqueue(AddressChanged(self._address))
+        return is_isolated
 
     def _find_better_host(self) -> str | None:
         """Return a local IP that all peers reach if some peer has never reached the advertised one, or else None."""

@@ -189,7 +189,7 @@ def _read_lines(file: BinaryIO, name: str) -> Iterator[_Line]:
                 continue
             if line.endswith(b"\n"):
                 yield _Line(number, content + b"\n", is_complete=True)
-            else:
+            else:  # The file ends mid-line. Leave it unstripped, because its size is reported.
                 yield _Line(number, line, is_complete=False)
     except OSError as error:
         raise BadDataError(f"cannot read {name}: {error.strerror}", f"ls -l {quote(name)}") from None
@@ -206,7 +206,7 @@ def _serialize_difference(difference: StepDifference) -> InputDifference:
     changes = difference.changes[:MAX_REPORTED_CHANGES]
     return {
         "input": difference.number,
-        "line": difference.number + 1,
+        "line": difference.number + 1,  # The header is line 1.
         "type": str(difference.step.input["type"]),
         "fields": {name: value for name, value in difference.step.input.items() if name != "type"},
         "at": format_rfc3339(difference.step.at),
@@ -299,7 +299,6 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
 
 
 def _load_event(file: Path) -> Event:
-    """Load an event from a JSON file in the native or upstream exo format."""
     try:
         value = json.loads(_read_event_file(file))
         # A native event has a "type" field. An upstream one has the form {KIND: FIELDS}.
@@ -414,14 +413,15 @@ def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
         )
     path, symbol, literal = parts
     compare = _OPERATORS[symbol]
-    value = _parse_literal(literal)
+    literal_value = _parse_literal(literal)
     is_id_field = path.endswith(("master", "successor", "node_id", "model_id"))
 
     def predicate(state: State) -> bool:
-        actual = _resolve_path(state, names.resolve_path(path, state.downloads))
+        path_with_ids = names.resolve_path(path, state.downloads)
+        actual = _resolve_path(state, path_with_ids)
         # If VALUE is the host or model name of the ID in the state, compare as if the user had typed that ID.
         is_name_of_actual = is_id_field and isinstance(actual, str) and names.matches_id(literal.strip('"'), actual)
-        expected = actual if is_name_of_actual else value
+        expected = actual if is_name_of_actual else literal_value
         try:
             return bool(compare(actual, expected))
         except TypeError:
@@ -444,16 +444,16 @@ def _resolve_path(value: object, path: str) -> object:
             entries = cast("Mapping[str, object]", value)
             # Keys may contain dots, so take the longest one that the path starts with.
             leading_keys = [key for key in entries if path == key or path.startswith(f"{key}.")]
-            name = max(leading_keys, key=len, default=None)
-            if name is None:
+            longest_key = max(leading_keys, key=len, default=None)
+            if longest_key is None:
                 return len(entries) if path == "count" else None
-            value = entries[name]
-            path = path[len(name) + 1 :]
+            value = entries[longest_key]
+            path = path.removeprefix(longest_key).removeprefix(".")
         else:
-            name, _, path = path.partition(".")
-            if name.startswith("_"):
+            field_name, _, path = path.partition(".")
+            if field_name.startswith("_"):
                 return None
-            value = getattr(value, name, None)
-            if callable(value):
+            value = getattr(value, field_name, None)
+            if callable(value):  # A method is not a field.
                 return None
     return value

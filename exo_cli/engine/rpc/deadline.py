@@ -37,16 +37,20 @@ class WaitDeadline:
         if self.is_total:
             return
         for instance in instances:
-            model_id = instance.model_card.model_id
             for download in state.downloads_of(instance):
                 key = (download.node_id, download.model_id, download.kind)
                 self._advance(key, download.downloaded_bytes)
                 # Also lower the mark: the count restarts after hashing, and when a rescheduled rank needs other files.
                 self._high_water_marks[key] = download.downloaded_bytes
-            for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True):
-                if runner := state.runners.get(runner_id):
-                    layers = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
-                    self._advance((node_id, model_id, runner.status.type), layers)
+            self._observe_runners(state, instance)
+
+    def _observe_runners(self, state: State, instance: Instance) -> None:
+        """Count each status that a runner reaches for the first time as progress, and each further layer it loads."""
+        for node_id, runner_id in zip(instance.node_ids, instance.runner_ids, strict=True):
+            if runner := state.runners.get(runner_id):
+                key = (node_id, instance.model_card.model_id, runner.status.type)
+                layers_loaded = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
+                self._advance(key, layers_loaded)
 
     def observe_hashing(self, progress: str) -> None:
         """Restart an idle limit if the progress message of a model that is not placed yet is new."""

@@ -68,7 +68,7 @@ def run_self_test_llamacpp(folder: str, *devices: str) -> int:
 
     def print_trials() -> None:
         trials = list(run_trials(Path(folder), names))
-        sys.stdout.write(f"\n{json.dumps(trials)}\n")
+        sys.stdout.write(f"\n{json.dumps(trials)}\n")  # The node parses the last line, so start a fresh one.
 
     return _run_model_job(print_trials)
 
@@ -94,13 +94,14 @@ def run_check_model(model: str, n_layers: str, *flags: str) -> int:
     def check() -> None:
         from exo_cli.engine.inference.mlx.loading.model_check import check_split, check_weights
 
-        lazy_model = check_weights(Path(model), int(n_layers), headers_only=HEADERS_ONLY_FLAG in flags)
-        has_remote_tokenizer = "auto_map" in load_optional_model_json(Path(model), "tokenizer_config.json")
-        if not has_remote_tokenizer:
-            _check_tokenizer(Path(model), trusts_code=False)
+        folder = Path(model)
+        lazy_model = check_weights(folder, int(n_layers), headers_only=HEADERS_ONLY_FLAG in flags)
+        tokenizer_config = load_optional_model_json(folder, "tokenizer_config.json")
+        if "auto_map" not in tokenizer_config:  # With that key, the tokenizer is remote code.
+            _check_tokenizer(folder, trusts_code=False)
         if SPLIT_REPORT_FLAG in flags:
-            report = check_split(Path(model), lazy_model)
-            report_file = Path(flags[flags.index(SPLIT_REPORT_FLAG) + 1])
+            report = check_split(folder, lazy_model)
+            report_file = Path(flags[flags.index(SPLIT_REPORT_FLAG) + 1])  # The file follows the flag.
             report_file.write_text(report.model_dump_json(), "utf-8")
 
     return _run_check(check)
@@ -150,6 +151,7 @@ def run_quantize(source: str, target: str, bits: str = "") -> int:
     except EngineError as error:
         sys.stderr.write(f"{error}\n")
         return ExitCode.UNAVAILABLE
+    # `quantize` imports MLX, so it can be loaded only once a backend is known to work.
     from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 
     def report(done_bytes: int, total_bytes: int) -> None:

@@ -69,27 +69,28 @@ class Postmortem:
                 self._files |= await trio.to_thread.run_sync(identify_model_files, Path(path), abandon_on_cancel=True)
 
     async def explain(self, status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
-        """Add the exit status and the cause to a failure that the runner reported, or for which its node killed it.
-
-        The first cause that applies wins: the network, a kill from outside, what the error states, a faulty model
-        file, a failed health check, and the cause already in `status`.
-        """
+        """Add the exit status and the first cause that applies to a runner's failure."""
         message = status.error_message or ""
         # Use the exit code that the runner reported, not the process's: a library may exit with any code.
         is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
         status = _add_exit_status(status, exit_code)
+
+        def with_cause(cause: FailureCause) -> RunnerFailed:
+            return status.model_copy(update={"cause": cause, "is_permanent": is_permanent or None})  # None is omitted.
+
         if not is_permanent and _NETWORK_ERROR.search(message):
             return status.model_copy(update={"is_network_error": True, "cause": None})
-        if status.cause is None and (kill_status := self._explain_kill(status)):
+        is_killed_by_node = status.cause is not None  # The node sets a cause when it kills a runner.
+        if not is_killed_by_node and (kill_status := self._explain_kill(status)):
             return kill_status
-        cause = find_stated_cause(message)
-        if cause is None and (fault := await self._find_file_fault()):
+        if stated_cause := find_stated_cause(message):
+            return with_cause(stated_cause)
+        if fault := await self._find_file_fault():
             fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
             return status.model_copy(update=fields)
-        if cause is None and message.startswith(HEALTH_CHECK_FAILED):
-            cause = FailureCause.HEALTH_CHECK
-        cause = cause or status.cause or FailureCause.ENGINE_ERROR
-        return status.model_copy(update={"cause": cause, "is_permanent": is_permanent or None})
+        if message.startswith(HEALTH_CHECK_FAILED):
+            return with_cause(FailureCause.HEALTH_CHECK)
+        return with_cause(status.cause or FailureCause.ENGINE_ERROR)
 
     def _explain_kill(self, status: RunnerFailed) -> RunnerFailed | None:
         """Return `status` with the cause if the runner or its engine's server was killed from outside, or else None."""
@@ -108,4 +109,5 @@ class Postmortem:
             return None
         with trio.move_on_after(_DISK_SECONDS):
             return await trio.to_thread.run_sync(find_file_fault, self._files, abandon_on_cancel=True)
-        return FileFault(FailureCause.FILE_UNREADABLE, next(iter(self._files)), "is on a disk that does not respond")
+        first_file = next(iter(self._files))  # The check timed out, and it is unknown on which file.
+        return FileFault(FailureCause.FILE_UNREADABLE, first_file, "is on a disk that does not respond")

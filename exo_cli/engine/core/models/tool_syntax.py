@@ -81,7 +81,7 @@ def create_function_syntax(tag: str, padding: str = "", *, has_python_values: bo
     arguments = ArgumentSyntax(
         f"<parameter={KEY}>", "</parameter>\n", "</function>", padding=padding, has_python_values=has_python_values
     )
-    return ToolSyntax(f"<{tag}>", f"</{tag}>", "arguments", header=f"<function={NAME}>", arguments=arguments)
+    return ToolSyntax(f"<{tag}>", f"</{tag}>", parser="arguments", header=f"<function={NAME}>", arguments=arguments)
 
 
 def create_key_value_syntax(tag: str, section_header: str = "") -> ToolSyntax:
@@ -91,11 +91,17 @@ def create_key_value_syntax(tag: str, section_header: str = "") -> ToolSyntax:
     tag. Otherwise each `tool_call` element stands alone, and starts with the tool's name.
     """
     section_tag, call_tag, key_tag, value_tag = map(tag.format, ("tool_calls", "tool_call", "arg_key", "arg_value"))
-    closing = f"</{call_tag}>" if section_header else ""
-    arguments = ArgumentSyntax(f"<{key_tag}>{KEY}</{key_tag}>\n<{value_tag}>", f"</{value_tag}>", closing)
-    outer_tag = section_tag if section_header else call_tag
-    header = f"<{call_tag}>\n{section_header}" if section_header else NAME
-    return ToolSyntax(f"<{outer_tag}>", f"</{outer_tag}>", "arguments", header=header, arguments=arguments)
+    if section_header:
+        outer_tag = section_tag
+        header = f"<{call_tag}>\n{section_header}"
+        closing = f"</{call_tag}>"
+    else:
+        outer_tag = call_tag
+        header = NAME
+        closing = ""
+    argument = f"<{key_tag}>{KEY}</{key_tag}>\n<{value_tag}>"
+    arguments = ArgumentSyntax(argument, value_end=f"</{value_tag}>", closing=closing)
+    return ToolSyntax(f"<{outer_tag}>", f"</{outer_tag}>", parser="arguments", header=header, arguments=arguments)
 
 
 def create_invoke_syntax(tag: str, namespace: str = "", *, marks_strings: bool = False) -> ToolSyntax:
@@ -105,9 +111,9 @@ def create_invoke_syntax(tag: str, namespace: str = "", *, marks_strings: bool =
     """
     attribute = f'$( string="{TYPE}"$)' if marks_strings else ""
     arguments = ArgumentSyntax(
-        f'<{namespace}parameter name="{KEY}"{attribute}>',
-        f"</{namespace}parameter>\n",
-        f"</{namespace}invoke>",
+        argument=f'<{namespace}parameter name="{KEY}"{attribute}>',
+        value_end=f"</{namespace}parameter>\n",
+        closing=f"</{namespace}invoke>",
         type_labels=("true", "false") if marks_strings else (),
     )
     header = f'<{namespace}invoke name="{NAME}">'
@@ -123,12 +129,13 @@ def create_brace_syntax(start: str, end: str, quote: str) -> ToolSyntax:
 def create_section_syntax(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolSyntax:
     """Return a syntax of a section of delimited calls. The regex `name` captures the tool's name in each header."""
     start, call_start, separator, call_end, end = markers
-    header_pattern = rf"(?:\s*{re.escape(call_end)})?\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
+    previous_call_end = rf"(?:\s*{re.escape(call_end)})?"  # The first call has none.
+    header_pattern = rf"{previous_call_end}\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
     return ToolSyntax(
         start,
         end,
-        "header_json",
-        (header_pattern,),
+        parser="header_json",
+        parser_arguments=(header_pattern,),
         header=(call_id or NAME) + separator,
         call_start=call_start,
         call_end=call_end,

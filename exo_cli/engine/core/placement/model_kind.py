@@ -43,16 +43,19 @@ def check_capabilities(state: State, command: PlaceInstance, required: str | Non
         reason = f"the {command.engine} engine cannot run {card.model_id}, a model for {purpose}"
         hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine auto"
         raise InfeasibleError(reason, hint, code="unsupported_model")
-    for capability in CAPABILITY_LABELS:
-        if capability == required and capability not in served:
-            raise missing_capability_error(card, command.engine, served, capability)
+    capability = next((known for known in CAPABILITY_LABELS if known == required), None)  # An unknown one is ignored.
+    if capability is not None and capability not in served:
+        raise missing_capability_error(card, command.engine, served, capability)
+    _check_architecture(card, command.engine, served)
 
-    # These two engines support only some architectures.
-    if command.engine == "mlx-diffusion" and card.family not in FAMILY_BY_PIPELINE.values():
+
+def _check_architecture(card: ModelCard, engine: str, served: Sequence[Capability]) -> None:
+    """Raise InfeasibleError if the diffusion or embedding engine does not implement the model's architecture."""
+    if engine == "mlx-diffusion" and card.family not in FAMILY_BY_PIPELINE.values():
         reason = f"{card.model_id} has diffusion pipeline {card.family!a}; only FLUX.2 klein and Z-Image are supported"
         raise InfeasibleError(reason, f"exo place {EXAMPLE_MODELS['image']}", code="unsupported_model")
     embedding_families = ENCODER_MODULES if card.supports("rerank") else EMBEDDING_MODULES
-    if command.engine == "mlx-embedding" and card.family not in embedding_families:
+    if engine == "mlx-embedding" and card.family not in embedding_families:
         reason = (
             f"{card.model_id} has architecture {card.family!a}, which is not supported for "
             f"{format_capabilities(served)} (supported: {', '.join(sorted(embedding_families))})"
@@ -66,7 +69,7 @@ def missing_capability_error(
     """Build the error for a request that a model cannot serve on `engine`."""
     label = CAPABILITY_LABELS[required]
     if required == "vision" and card.source == "gguf" and engine in {"mlx", "llamacpp"}:
-        if card.projector_bytes:
+        if card.projector_bytes:  # The model has its vision projector (mmproj), which only llama.cpp can load.
             hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine llamacpp"
             return UsageError(f"{label} to a GGUF model requires the llamacpp engine", hint, code="missing_capability")
         reason = f"{card.model_id} does not support {label}: it has no matching mmproj file"
@@ -75,7 +78,7 @@ def missing_capability_error(
             f"exo place {EXAMPLE_MODELS[required]}",
         )
         return UsageError(reason, *hints, code="missing_capability")
-    if engine == "mlx" and card.supports(required):
+    if engine == "mlx" and card.supports(required):  # The model has the capability, so the node lacks the extra.
         reason = f"{label} requires the multimodal extra on the node that runs {card.model_id}"
         return UsageError(reason, install_hint("multimodal"), code="missing_extra")
     subject = f"the {engine} engine" if card.supports(required) else card.model_id

@@ -160,7 +160,8 @@ def _parse_record(body: bytes) -> Record:
     except ValidationError as error:
         first_error = error.errors()[0]
         has_bad_type_tag = first_error["type"] in {"union_tag_invalid", "union_tag_not_found"}
-        if has_bad_type_tag and first_error["loc"][:1] == ("event",):
+        is_in_event = first_error["loc"][:1] == ("event",)
+        if has_bad_type_tag and is_in_event:
             name = first_error.get("ctx", {}).get("tag", "without a type")
             raise UnknownEventError(f"unknown event type {name!a}") from None
         raise BadLineError(f"invalid record: {format_validation_error(error)}") from None
@@ -169,26 +170,27 @@ def _parse_record(body: bytes) -> Record:
 
 
 def _parse_header_or_footer(body: bytes) -> SegmentHeader | SegmentFooter:
-    """Validate the JSON of a segment's header or footer, told apart by `kind`. Raise `BadLineError` if invalid."""
+    """Parse the JSON of a segment's header or footer. Every failure is raised as a `BadLineError`."""
     try:
         document = json.loads(body)
         if _SURROGATE_ESCAPE.search(body):
             json.dumps(document, ensure_ascii=False).encode()  # raises on a lone surrogate, which breaks the state hash
-        if isinstance(document, dict):
-            fields = cast("dict[str, object]", document)
-            if fields.get("kind") == "exo-log":
-                version = fields.get("format")
-                if isinstance(version, int) and version > LOG_FORMAT_VERSION:
-                    raise NewerFormatError(
-                        f"unsupported log format {version} (this version reads up to {LOG_FORMAT_VERSION})"
-                    )
-                return SegmentHeader.model_validate(fields)
-            if fields.get("kind") == "closing":
-                return SegmentFooter.model_validate(fields)
+        return _validate_header_or_footer(document)
     except BadLineError:
         raise  # it is a ValueError, which would be wrapped below
     except ValidationError as error:
         raise BadLineError(f"invalid log line: {format_validation_error(error)}") from None
     except (ValueError, RecursionError) as error:
         raise BadLineError(f"invalid log line: {error}") from None
-    raise BadLineError("neither a header nor a record")
+
+
+def _validate_header_or_footer(document: object) -> SegmentHeader | SegmentFooter:
+    fields = cast("dict[str, object]", document) if isinstance(document, dict) else {}
+    if fields.get("kind") == "closing":
+        return SegmentFooter.model_validate(fields)
+    if fields.get("kind") != "exo-log":
+        raise BadLineError("neither a header nor a record")
+    version = fields.get("format")
+    if isinstance(version, int) and version > LOG_FORMAT_VERSION:
+        raise NewerFormatError(f"unsupported log format {version} (this version reads up to {LOG_FORMAT_VERSION})")
+    return SegmentHeader.model_validate(fields)

@@ -9,7 +9,7 @@ from exo_cli.engine.core.events import TaskStatusUpdated
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import GenerationTask
+from exo_cli.engine.core.tasks import GenerationTask, RequestTiming
 
 
 def find_model_and_nodes(state: State, instance_id: str) -> tuple[str | None, tuple[str, ...]]:
@@ -51,20 +51,21 @@ def finished_task_item(
         item["resumes"] = migration.task_id
         item["pause_seconds"] = migration.pause_seconds
     if timing is not None:
-        # Derive the total time, the decode rate and the cost of a cache miss from the phase timings.
-        phase_seconds = (timing.load_seconds, timing.queue_seconds, timing.prefill_seconds, timing.decode_seconds)
-        item["seconds"] = round(sum(phase_seconds) + item.get("pause_seconds", 0), 3)
-        decode_steps = count_decode_steps(task, end)
-        if timing.decode_seconds and decode_steps:
-            item["tokens_per_second"] = round(decode_steps / timing.decode_seconds, 1)
-        if (miss := timing.cache_miss) is not None:
-            prefilled_tokens = max(1, timing.prompt_tokens - timing.cached_tokens)
-            lost_share = miss.lost_tokens / prefilled_tokens
-            item["cache_miss"] = {
-                **cache_miss_item(miss),
-                "lost_seconds": round(timing.prefill_seconds * lost_share, 3),
-            }
+        _add_derived_timings(item, timing, decode_steps=count_decode_steps(task, end))
     return item
+
+
+def _add_derived_timings(item: rpc.FinishedTask, timing: RequestTiming, decode_steps: int) -> None:
+    """Set the total time, the decode rate and the cost of a cache miss from the phase timings."""
+    phase_seconds = (timing.load_seconds, timing.queue_seconds, timing.prefill_seconds, timing.decode_seconds)
+    item["seconds"] = round(sum(phase_seconds) + item.get("pause_seconds", 0), 3)
+    if timing.decode_seconds and decode_steps:
+        item["tokens_per_second"] = round(decode_steps / timing.decode_seconds, 1)
+    if (miss := timing.cache_miss) is not None:
+        # The miss cost the share of the prefill that went into computing the lost tokens again.
+        prefilled_tokens = max(1, timing.prompt_tokens - timing.cached_tokens)
+        lost_share = miss.lost_tokens / prefilled_tokens
+        item["cache_miss"] = {**cache_miss_item(miss), "lost_seconds": round(timing.prefill_seconds * lost_share, 3)}
 
 
 def cache_miss_item(miss: CacheMiss) -> rpc.CacheMiss:

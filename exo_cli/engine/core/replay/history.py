@@ -316,15 +316,15 @@ def _describe_runner_update(state: State, event: RunnerStatusUpdated, is_revived
     runner = state.runners.get(event.runner_id)
     if runner is not None:
         old_status: str = runner.status.type
+    elif is_revived:
+        old_status = "RunnerShutdown"  # That status removed the runner from the state.
     else:
-        old_status = "RunnerShutdown" if is_revived else "none"
+        old_status = "none"
     attempt = f" (attempt {event.attempt})" if event.attempt is not None else ""
     revived_note = "; revived after shutdown" if is_revived else ""
     orphan_note = "" if state.instance_of_runner(event.runner_id) is not None else "; its instance does not exist"
-    return (
-        f"{event.runner_id}: {old_status} -> "
-        f"{_format_runner_status(event.runner_status)}{attempt}{revived_note}{orphan_note}"
-    )
+    new_status = _format_runner_status(event.runner_status)
+    return f"{event.runner_id}: {old_status} -> {new_status}{attempt}{revived_note}{orphan_note}"
 
 
 def _format_runner_status(status: RunnerStatus) -> str:
@@ -371,7 +371,6 @@ class EntityHistory:
             self.add_row(matches, build_event_row(state, entry))
 
     def add_row(self, entities: Sequence[EntityKey], event_row: EventRow) -> None:
-        """Append an event row with the matching entities it relates to."""
         self.entities.update(dict.fromkeys(entities))
         self._rows.append((frozenset(entity_id for _, entity_id in entities), event_row))
         if len(self._rows) > MAX_HISTORY_ROWS:
@@ -396,7 +395,6 @@ class EntityHistory:
         return [entity for entity in self.entities if entity[1] == self.id_prefix] or list(self.entities)
 
     def get_rows(self, entity_id: str) -> list[EventRow]:
-        """Return the event rows for one entity ID."""
         return [event_row for entity_ids, event_row in self._rows if entity_id in entity_ids]
 
 
@@ -420,7 +418,7 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
     entity_type, entity_id = entity
     match entity_type:
         case "runner":
-            return _describe_final_runner_state(state, entity_id, "followed" if had_shutdown else "was logged")
+            return _describe_final_runner_state(state, entity_id, had_shutdown=had_shutdown)
         case "instance" if entity_id in state.instances:
             return "it is placed"
         case "task" if entity_id in state.tasks:
@@ -440,16 +438,17 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
             return "it is not in the state"
 
 
-def _describe_final_runner_state(state: State, runner_id: str, shutdown_suffix: str) -> str:
-    """Describe a runner's final status, noting if it outlived its instance or node. `shutdown_suffix` ends the note."""
+def _describe_final_runner_state(state: State, runner_id: str, *, had_shutdown: bool) -> str:
+    """Describe a runner's final status, noting if it outlived its instance or node."""
     runner = state.runners.get(runner_id)
     instance = state.instance_of_runner(runner_id)
     if runner is None:
         return "it is not in the state" + (", but its instance is" if instance is not None else "")
     status = f"it has been {runner.status.type} since record {runner.since_index}"
+    shutdown_note = "no RunnerShutdown followed" if had_shutdown else "no RunnerShutdown was logged"
     if instance is None:
-        return f"{status}, its instance is gone, and no RunnerShutdown {shutdown_suffix}"
+        return f"{status}, its instance is gone, and {shutdown_note}"
     shard = instance.shard_for_runner(runner_id)
     if shard is not None and shard.node_id not in state.nodes:
-        return f"{status}, its node {shard.node_id} is gone, and no RunnerShutdown {shutdown_suffix}"
+        return f"{status}, its node {shard.node_id} is gone, and {shutdown_note}"
     return status

@@ -49,6 +49,6 @@ def explain_miss(miss: CacheMiss, *, saves_prefixes: bool) -> MissReport:
     what = template.format(previous=miss.previous_task_id, message=miss.message)
     if miss.changed_at_token:
         what += f", from about token {miss.changed_at_token}"
-    if saves_prefixes and remedy.startswith(_SAVE_PREFIXES):
+    if saves_prefixes and remedy.startswith(_SAVE_PREFIXES):  # Do not suggest a flag that is already in use.
         remedy = _LARGER_DISK_CACHE
     return {"what": what, "remedy": str(remedy)}

@@ -28,7 +28,8 @@ def parse_element_calls(marker: str, text: str, schemas: Mapping[str, Any]) -> l
         if match is None or invoke.text.strip():
             raise ValueError(f"not a call: {invoke.name}")
         schema = schemas.get(match["name"], {})
-        calls.append({"name": match["name"], "arguments": _decode_object(invoke, schema, schema)})
+        arguments = _decode_object(invoke, schema, root_schema=schema)
+        calls.append({"name": match["name"], "arguments": arguments})
     return calls
 
 
@@ -45,9 +46,11 @@ def _parse_elements(marker: str, text: str) -> list[_Element]:
             element = _Element(tag, text_after_tag)
             open_elements[-1].children.append(element)
             open_elements.append(element)
-        elif text_after_tag.strip() or len(open_elements) == 1:
+            continue
+        is_nothing_open = len(open_elements) == 1  # Only the root is left.
+        if is_nothing_open or text_after_tag.strip():  # Text may follow only an opening tag.
             raise ValueError(f"unexpected text at <{tag}>")
-        elif tag.removeprefix("/") == open_elements[-1].name:
+        if tag == f"/{open_elements[-1].name}":
             open_elements.pop()
         elif tag == "/invoke":  # The end of a call also closes the elements that are still open within it.
             open_elements = [root]
@@ -65,8 +68,9 @@ def _decode(element: _Element, schema: Any, root_schema: Any) -> Any:
         return _decode_leaf(element.text, set(schema_by_type))
     if element.text.strip():
         raise ValueError(f"<{element.name}> has both text and elements")
-    may_be_array = "array" in schema_by_type or "object" not in schema_by_type
-    if may_be_array and all(child.name == "item" for child in element.children):
+    has_only_items = all(child.name == "item" for child in element.children)
+    expects_object = "object" in schema_by_type and "array" not in schema_by_type  # Then `item` is an ordinary key.
+    if has_only_items and not expects_object:
         item_schema = schema_by_type.get("array", {}).get("items")
         return [_decode(child, item_schema, root_schema) for child in element.children]
     return _decode_object(element, schema_by_type.get("object", {}), root_schema)

@@ -74,7 +74,6 @@ class ToolCallFormat(ToolSyntax):
         return self.header.startswith("{") or self.arguments.opening == "("
 
     def format_header(self, name: str, index: int = 0) -> str:
-        """Return the header of a call to the tool `name`."""
         header = self.call_start + self.header.replace(INDEX, str(index))
         return header.replace(NAME, json.dumps(name, ensure_ascii=False)[1:-1])
 
@@ -95,15 +94,27 @@ def parse_json_calls(text: str, _schemas: Schemas) -> list[dict[str, Any]]:
     """Parse a sequence of JSON calls, which may be in lists. Raises ValueError or LookupError for anything else."""
     calls = []
     for value in decode_json_objects(text):
-        # Flatten a call such as {"function": {"name": ...}}.
-        nested: dict[str, Any] = next((value[key] for key in _NAME_KEYS if isinstance(value.get(key), dict)), {})
-        call = {key: item for key, item in value.items() if item is not nested} | nested
+        call = _flatten_call(value)
         [name] = {call[key] for key in _NAME_KEYS if key in call}  # Raises unless there is exactly one name.
-        arguments = [call[key] for key in _ARGUMENT_KEYS if key in call]
-        if len(arguments) > 1 or not call.keys() <= _CALL_KEYS:
+        argument_candidates = [call[key] for key in _ARGUMENT_KEYS if key in call]
+        has_unknown_keys = bool(call.keys() - _CALL_KEYS)  # These could be arguments too.
+        if len(argument_candidates) > 1 or has_unknown_keys:
             raise ValueError("the arguments are ambiguous")
-        calls.append({"id": call.get("id"), "name": name, "arguments": arguments[0] if arguments else None})
+        arguments = argument_candidates[0] if argument_candidates else None
+        calls.append({"id": call.get("id"), "name": name, "arguments": arguments})
     return calls
+
+
+def _flatten_call(call: dict[str, Any]) -> dict[str, Any]:
+    """Move the fields of a nested call, such as {"id": ..., "function": {"name": ...}}, to the top level."""
+    nested: dict[str, Any] = next((call[key] for key in _NAME_KEYS if isinstance(call.get(key), dict)), {})
+    outer_fields = {key: value for key, value in call.items() if value is not nested}
+    return outer_fields | nested
+
+
+def _starts_with_json_object(text: str) -> bool:
+    """Whether `text` starts with an object, possibly inside a list."""
+    return text.lstrip("[ \n").startswith("{")
 
 
 def decode_json_objects(text: str) -> Iterator[dict[str, Any]]:
@@ -143,9 +154,10 @@ class ToolCallParser:
         self.call_prefix = self.start or ("" if is_constrained else "{")  # What a prompt ends with to force a call.
         self.tools = {tool.name: tool for tool in tools}
         self.schemas: Schemas = {tool.name: tool.parameters for tool in tools}
-        # Some formats may address a call to its tool before the start marker.
-        recipients = {"", *(tool_format.recipient.replace(NAME, name) for name in self.tools)}
-        self.start_markers = tuple(sorted(recipient + (self.start or PYTHON_TAG) for recipient in recipients))
+        # A call starts with the marker alone, or in some formats with a recipient that names its tool before that.
+        marker = self.start or PYTHON_TAG
+        addressed_markers = {tool_format.recipient.replace(NAME, name) + marker for name in self.tools}
+        self.start_markers = tuple(sorted({marker, *addressed_markers}))
         self.task_id = task_id
         self.issues = Counter[CallIssue]()
         self.n_calls = 0
@@ -162,17 +174,18 @@ class ToolCallParser:
     @cached_property
     def _header_templates(self) -> list[str]:
         """The templates that recognize the start of a call, each long enough that prose does not match by chance."""
-        header = self.format.header_template
         syntax = self.format.arguments
-        leading_space = "\n$([\n$)" if self.format.allows_list else "\n"  # Whitespace, and an optional bracket.
-        header = leading_space + header
+        # In a template, a line break is optional whitespace, and `$(` and `$)` enclose optional text.
+        leading_space = "\n$([\n$)" if self.format.allows_list else "\n"
+        header = leading_space + self.format.header_template
         if not strip_optional(header).endswith(NAME):
             return [header]
         # The header ends with the tool's name, which any word would match, so add what must follow it.
         if syntax.opening:
             return [header + syntax.opening]
-        next_texts = (syntax.argument.partition(KEY)[0], syntax.closing or self.end, "{")
-        return [f"{header}\n{text}" for text in next_texts]
+        argument_start = syntax.argument.partition(KEY)[0]
+        call_end = syntax.closing or self.end
+        return [f"{header}\n{text}" for text in (argument_start, call_end, "{")]  # The last starts JSON.
 
     @cached_property
     def _header(self) -> PrefixMatcher:
@@ -184,12 +197,13 @@ class ToolCallParser:
     def opener(self) -> PrefixMatcher:
         """Matches the text after a start marker if that text begins a call. It stops before the name if it can."""
         before_name = self.format.header_template.partition(NAME)[0]
-        if before_name.startswith("{"):
+        if before_name.startswith("{"):  # The call is a JSON object.
             return PrefixMatcher([_JSON_OPENER])
-        # One character is too little to recognize a call by, so then match the whole header.
-        templates = [f"\n{before_name}"] if len(before_name) > 1 else self._header_templates
+        is_distinctive = len(before_name) > 1  # One character is too little to recognize a call by.
+        templates = [f"\n{before_name}"] if is_distinctive else self._header_templates
         if INDEX in before_name:  # Also match before the call's index, so that the grammar supplies it.
-            templates = [*templates, "\n" + before_name.partition(INDEX)[0].replace("$(", "")]
+            before_index = before_name.partition(INDEX)[0].replace("$(", "")  # Drop a `$(` that the cut left open.
+            templates = [*templates, f"\n{before_index}"]
         # Whatever the format, a model may write plain JSON, and Mistral's may put an ID after the name.
         return PrefixMatcher([*templates, *_BARE_JSON_OPENERS, f"\n{NAME}[CALL_ID]"])
 
@@ -206,9 +220,10 @@ class ToolCallParser:
     def ends_in_value(self, text: str) -> bool:
         """Whether `text`, a call from its start marker on, ends inside an argument's value."""
         body = self.strip_start(text)
-        if body.lstrip("[{ \n").startswith("'"):  # a Python dict
+        is_python_dict = body.lstrip("[{ \n").startswith("'")  # Its first key is in single quotes.
+        if is_python_dict:
             return ends_in_string(body, PYTHON_QUOTES)
-        if body.lstrip("[ \n").startswith("{"):  # a JSON object
+        if _starts_with_json_object(body):
             return ends_in_string(body)
         has_reached_arguments = bool(self.reader.header.search(body) or "{" in body)
         return has_reached_arguments and self.reader.ends_in_value(body)
@@ -220,28 +235,31 @@ class ToolCallParser:
         may still become the start of a call.
         """
         sections = list[str]()
-        filler = re.compile("|".join([r"[\s,;]", *(re.escape(each) for each in (self.end, *fillers) if each)]))
+        filler_patterns = [re.escape(each) for each in (self.end, *fillers) if each]
+        separator = re.compile("|".join([r"[\s,;]", *filler_patterns]))
         while text:
             has_marker = text.startswith(self.start_markers)
-            filler_match = filler.match(text) if sections and not has_marker else None
-            if filler_match:
-                text = text[filler_match.end() :]
+            is_between_calls = bool(sections) and not has_marker
+            if is_between_calls and (skipped := separator.match(text)):
+                text = text[skipped.end() :]
             elif has_marker or isinstance(self.bare_opener.match(text), re.Match):
                 length = self._measure_section(text)
                 sections.append(text[:length])
                 text = text[length:]
             else:
-                return None if is_complete or len(text) > _MAX_OPENER_CHARACTERS else sections
+                may_become_call = not is_complete and len(text) <= _MAX_OPENER_CHARACTERS
+                return sections if may_become_call else None
         return sections
 
     def _measure_section(self, text: str) -> int:
         """Return the length of the first section: a bare JSON value, or up to the first end marker outside a value."""
-        if not text.startswith(self.start_markers) and text.lstrip("[ \n").startswith("{"):
-            return find_literal_end(text) or len(text)
+        is_bare_json = not text.startswith(self.start_markers) and _starts_with_json_object(text)
+        if is_bare_json:
+            return find_literal_end(text) or len(text)  # An unfinished value takes the whole text.
         if self.end:
-            for end in re.finditer(re.escape(self.end), text):
-                if not self.ends_in_value(text[: end.start()]):
-                    return end.end()
+            for end_marker in re.finditer(re.escape(self.end), text):
+                if not self.ends_in_value(text[: end_marker.start()]):
+                    return end_marker.end()
         return len(text)
 
     def parse(self, text: str) -> list[ToolCall]:
@@ -252,24 +270,23 @@ class ToolCallParser:
     def parse_guided(self, body: str) -> list[ToolCall]:
         """Parse a call that was generated under its grammar. Return [] if it is invalid."""
         calls, _ = self._read(body)
-        is_json = self.format.arguments == JSON_ARGUMENTS  # Only then does the grammar guarantee the schema.
-        with suppress(ValueError, RecursionError):
-            return [self.create_call(*call) for call in calls if is_json or self._is_allowed(call)]
+        grammar_enforces_schema = self.format.arguments == JSON_ARGUMENTS
+        with suppress(ValueError, RecursionError):  # The arguments are not a valid JSON object.
+            return [self.create_call(*call) for call in calls if grammar_enforces_schema or self._is_allowed(call)]
         return []
 
     def parse_misplaced(self, sections: Sequence[str]) -> list[ToolCall]:
-        """Parse calls that lack their markers, or were found in reasoning or a quotation.
-
-        Return [] unless every section holds calls, and they name offered tools or are in the model's own markerless
-        format.
-        """
+        """Parse calls that lack their markers, or were found in reasoning or a quotation. Return [] if in doubt."""
         calls_by_section = [self._read(section, needs_arguments=True)[0] for section in sections]
-        calls = [call for group in calls_by_section for call in group]
-        are_offered = all(call.name in self.tools for call in calls)
-        is_own_format = not self.start and all(isinstance(self._header.match(text), re.Match) for text in sections)
-        if not all(calls_by_section) or not (are_offered or is_own_format):
+        if not all(calls_by_section):  # Every section must hold a call.
             return []
-        return self._accept(calls, is_repaired=not is_own_format)
+        calls = [call for section_calls in calls_by_section for call in section_calls]
+        # In a format without a start marker, a call that starts with its header is written as it should be.
+        is_own_format = not self.start and all(isinstance(self._header.match(text), re.Match) for text in sections)
+        if is_own_format:
+            return self._accept(calls, is_repaired=False)
+        are_offered = all(call.name in self.tools for call in calls)  # Other text counts only if it names known tools.
+        return self._accept(calls, is_repaired=True) if are_offered else []
 
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
@@ -310,15 +327,16 @@ class ToolCallParser:
         """Return the calls from the first way of parsing `text` that works, or [], and whether they needed a repair."""
         body = self.strip_start(text).removesuffix(self.end)
         is_terminated = bool(self.end) and text.endswith(self.end)
-        for attempt, (parse, candidate) in enumerate(self._list_parse_attempts(body, is_terminated=is_terminated)):
-            with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
-                calls = parse(candidate, self.schemas)
-                if needs_arguments and any(call["arguments"] is None for call in calls):
+        attempts = self._list_parse_attempts(body, is_terminated=is_terminated)
+        for attempt, (parse, candidate) in enumerate(attempts):
+            with suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):  # Try the next way.
+                raw_calls = parse(candidate, self.schemas)
+                if needs_arguments and any(call["arguments"] is None for call in raw_calls):
                     continue
-                parsed = list(map(self._to_parsed_call, calls))
-                coerced = list(map(self._coerce_arguments, parsed))
-                is_repaired = attempt > 0 or coerced != parsed  # Attempt 0 parses the text as it is.
-                return coerced, is_repaired
+                calls = list(map(self._to_parsed_call, raw_calls))
+                coerced_calls = list(map(self._coerce_arguments, calls))
+                is_repaired = attempt > 0 or coerced_calls != calls  # Attempt 0 parses the text as it is.
+                return coerced_calls, is_repaired
         return [], False
 
     def _list_parse_attempts(
@@ -326,20 +344,27 @@ class ToolCallParser:
     ) -> Iterator[tuple[Callable[[str, Schemas], list[dict[str, Any]]], str]]:
         """Yield (parser, text) pairs to try: the call as written, then each repair that has only one meaning."""
         parse = self.format.parse or self.reader.parse
-        syntax = self.format.arguments
         yield parse, body
-        if syntax == JSON_ARGUMENTS or body.lstrip("[ \n").startswith("{"):
+        if self.format.arguments == JSON_ARGUMENTS or _starts_with_json_object(body):
             for repaired in list_json_repairs(body, is_terminated=is_terminated):
-                yield from ((parse, repaired), (parse_json_calls, repaired))
-        elif name_then_json := re.fullmatch(rf"\s*({NAME_PATTERN})\s*(\{{.*)", body, re.DOTALL):
+                yield parse, repaired
+                yield parse_json_calls, repaired  # The model may have written plain JSON instead of its format.
+        elif name_then_json := re.fullmatch(rf"\s*({NAME_PATTERN})\s*(\{{.*)", body, re.DOTALL):  # NAME {...}
             name, arguments = name_then_json.groups()
             yield parse_json_calls, f'{{"name": "{name}", "arguments": {arguments}}}'
-        elif is_terminated and syntax.value_end and syntax.closing and KEY not in syntax.value_end:
-            # The model may have omitted the closing tag of the call, or of its last value.
-            unclosed, is_closed, rest = body.rpartition(syntax.closing)
-            yield parse, body + syntax.closing
-            if is_closed and not rest.strip():
-                yield parse, unclosed + syntax.value_end + syntax.closing
+        elif is_terminated:  # The call was not cut off, so the model may have just omitted a closing tag.
+            for repaired in self._list_tag_repairs(body):
+                yield parse, repaired
+
+    def _list_tag_repairs(self, body: str) -> Iterator[str]:
+        """Yield `body` with the call's closing tag added, and then with that of its last value."""
+        value_end, call_end = self.format.arguments.value_end, self.format.arguments.closing
+        if not value_end or not call_end or KEY in value_end:  # Both tags must exist, and be fixed text.
+            return
+        yield body + call_end
+        before_end, has_call_end, after_end = body.rpartition(call_end)
+        if has_call_end and not after_end.strip():
+            yield before_end + value_end + call_end
 
     def _to_parsed_call(self, parsed: dict[str, Any]) -> ParsedCall:
         """Validate a call's name, decode arguments that are JSON text, and drop an unusable ID. Raises ValueError."""

@@ -86,22 +86,19 @@ def _is_instance_running(item: rpc.Instance, state: State) -> bool:
 
 
 def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -> ExoError | None:
-    """Return the error that ends a wait for an instance: it was deleted, failed, or is blocked by a firewall.
-
-    Return None if it is ready or may still become so, which includes waiting to be rescheduled.
-    """
-    instance = state.instances.get(instance_id)
-    if item is not None and item.get("pending_reason"):
+    """Return the error that ends a wait for an instance, or None if it is ready or may still become so."""
+    if item is not None and item.get("pending_reason"):  # It is waiting to be rescheduled.
         return None
+    instance = state.instances.get(instance_id)
     if instance is None:
         return instance_deleted_error(instance_id)
-    item = instance_item(state, instance)
-    if item["status"] == "ready":
+    summary = instance_item(state, instance)  # A wait for one of its runners passes no `item`.
+    if summary["status"] == "ready":
         return None
-    if item["status"] != "failed":
+    if summary["status"] != "failed":  # It can still become ready, unless a firewall is in the way.
         return _blocked_ring_error(state, instance)
     return BadStateError(
-        f"instance {instance_id} failed: {item['error']}",
+        f"instance {instance_id} failed: {summary['error']}",
         list_failure_hints(state, instance)[0],
         f"exo delete {instance_id}",
         code="instance_failed",
@@ -111,9 +108,12 @@ def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -
 
 def _blocked_ring_error(state: State, instance: Instance) -> ExoError | None:
     """Return an error if a firewall blocks a link between the ranks, and the scheduler cannot move the instance."""
-    move = ReconcilePlacement(placement_id=instance.placement_id, allow_download=True)
+    reconcile = ReconcilePlacement(placement_id=instance.placement_id, allow_download=True)
     edge = find_blocked_hop(state, instance)
-    if edge is None or decide_reconcile(state, move, "dry-run"):
+    if edge is None:
+        return None
+    planned_events = decide_reconcile(state, reconcile, command_id="dry-run")
+    if planned_events:  # The scheduler will act, so the wait goes on.
         return None
     return BadStateError(
         f"instance {instance.instance_id} cannot start: {describe_blocked_port(state, edge)}",
@@ -224,7 +224,7 @@ class StateCursor:
             except (NotFoundError, BadDataError):  # the log no longer retains these records, or cannot be read
                 self._skip_to_latest()
                 return True
-        if self._node.state is not self._live_state:  # The node has installed a snapshot.
+        if self._node.state is not self._live_state:  # The node has installed a snapshot, possibly during the read.
             self._skip_to_latest()
             return True
         if not self._pending_records:
@@ -236,11 +236,12 @@ class StateCursor:
         """Move to the state after record (`index`, `term`), or to the latest with a gap if it cannot be rebuilt."""
         live_state = self._node.state
         header = self._node.event_log.header
-        if header.base_index <= index <= live_state.index:
-            self._reset(live_state, load(header.state))
+        is_in_log = header.base_index <= index <= live_state.index
+        if is_in_log:  # Replay from the snapshot at the start of the log.
+            self._reset(live_state=live_state, state=load(header.state))
             while self.state.index < index and not self.has_gap:
                 await self.advance()
-        if (self.state.index, self.state.term) != (index, term):
+        if (self.state.index, self.state.term) != (index, term):  # The log does not have that record.
             self._skip_to_latest()
 
 
@@ -253,6 +254,19 @@ def _is_model_reference(kind: str, target: str) -> bool:
         return True
     name_error = validate_model_name(target)
     return not name_error and not get_close_matches(kind, (*RESOURCE_KINDS, "model"))
+
+
+def _parse_target(target: str) -> tuple[tuple[str, ...], str]:
+    """Return the kinds of resource that `target` may be, and its name. Raises UsageError."""
+    kind, slash, name = target.partition("/")
+    if target and not slash:  # A bare name may be of any kind.
+        return tuple(RESOURCE_KINDS), target
+    if kind in RESOURCE_KINDS and name:
+        return (kind,), name
+    if slash and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
+        return ("instance",), target
+    valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
+    raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
 
 
 class WaitTarget:
@@ -272,15 +286,7 @@ class WaitTarget:
         Raises:
             UsageError: the target or condition is malformed.
         """
-        has_kind = "/" in target
-        kind, name = target.split("/", 1) if has_kind else ("", target)
-        if has_kind and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
-            kind = "instance"
-            name = target
-        if (has_kind and kind not in RESOURCE_KINDS) or not name:
-            valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
-            raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
-
+        candidate_kinds, name = _parse_target(target)
         path, equals, expected_value = condition.partition("=")
         is_comparison = equals and path.strip(".")
         if condition not in WAIT_CONDITIONS and not is_comparison:
@@ -296,7 +302,7 @@ class WaitTarget:
         self._node = node
         self._target = target
         self._name = name
-        self._candidate_kinds = (kind,) if has_kind else tuple(RESOURCE_KINDS)
+        self._candidate_kinds = candidate_kinds
         self._id = name if existed else None
 
     def evaluate(self, state: State, *, must_exist: bool) -> None:
@@ -308,19 +314,21 @@ class WaitTarget:
         """
         if self.is_done or self.error is not None:
             return
-        item = self._find_item(state)
-        if item is not None:
-            self.item = item
-        elif self._id is not None:  # It existed earlier.
+        live_item = self._find_item(state)
+        if live_item is not None:
+            self.item = live_item
+        elif self._id is not None:  # It existed earlier, so keep its last fields and report the deletion.
             id_key = self._kind.keys[0]
             status = "deleting" if self._node.has_runner_process(self._id) else "deleted"
             self.item = {id_key: self._id, **self.item, "status": status, "progress": None}
         elif must_exist:
             raise NotFoundError(f"{self._target!a} not found", self._kind.hint)
-        self.is_done = self._is_satisfied(item, state)
-        can_fail = self.condition not in {"created", "deleted"}
-        if can_fail and not self.is_done and self._id is not None:
-            self.error = self._kind.terminal_error(self._id, item, state)
+
+        self.is_done = self._is_satisfied(live_item, state)
+        if self.is_done or self.condition in {"created", "deleted"}:  # A failed resource can still meet these.
+            return
+        if self._id is not None:
+            self.error = self._kind.terminal_error(self._id, live_item, state)
 
     @property
     def _kind(self) -> ResourceKind[Any]:
@@ -332,28 +340,32 @@ class WaitTarget:
         self._id = resource_id
 
     def _follow_placement(self, state: State) -> None:
-        """Retarget the wait to the instance that has replaced the target, e.g. after a node was lost.
-
-        A wait for `deleted` stays with an instance that was moved to other nodes, as by a drain.
-        """
-        reference = self._id or self._name
-        latest = placement_status(state, reference).latest_instance
+        """Retarget the wait to the instance that has replaced the target, e.g. after a node was lost."""
+        current_id = self._id or self._name
+        latest = placement_status(state, current_id).latest_instance
         if latest is None:
             return
-        is_replaced = latest.instance_id != reference
-        keeps_old_instance = is_replaced and self.condition == "deleted" and self._was_moved(state)
-        self._bind("instance", reference if keeps_old_instance else latest.instance_id)
+        if self.condition == "deleted" and self._was_moved(state):
+            self._bind("instance", current_id)  # A move, as by a drain, counts as a deletion, so do not follow it.
+        else:
+            self._bind("instance", latest.instance_id)
 
     def _find_item(self, state: State) -> JsonObject | None:
         """Return the target's item, or None if it is absent. The first match fixes the target's kind and ID."""
         if "instance" in self._candidate_kinds:
             self._follow_placement(state)
+        if self._id is None:
+            return self._bind_by_name(state)
+        id_key = self._kind.keys[0]
+        items = self._kind.items(self._node, state)
+        return next((item for item in items if item[id_key] == self._id), None)
+
+    def _bind_by_name(self, state: State) -> JsonObject | None:
+        """Bind the target to the first resource that its name selects, and return that one's item, if it has any."""
         for kind_name in self._candidate_kinds:
             kind = RESOURCE_KINDS[kind_name]
             id_key = kind.keys[0]
             items = kind.items(self._node, state)
-            if self._id is not None:
-                return next((item for item in items if item[id_key] == self._id), None)
             item: Any
             try:
                 if kind_name == "instance":
@@ -412,7 +424,6 @@ class WaitTarget:
 
     @property
     def status_line(self) -> str:
-        """A one-line summary of the target's status."""
         item = self.progress_item
         if self._id is None:
             return f"{item['target']} does not exist"
@@ -445,7 +456,7 @@ class WatchHandlers:
         }
         resource = str(params.get("what"))
         if resource == "tasks":
-            await self._watch_tasks(emit)
+            await self._watch_tasks(emit)  # Never returns.
         if resource not in sources:
             raise UsageError(f"cannot watch {resource!a}", "exo runners --watch")
         cursor = await self._open_cursor(params)
@@ -487,12 +498,12 @@ class WatchHandlers:
         targets = await self._parse_targets(params)
         cursor = await self._open_cursor(params)
         await emit({"type": "begun", "after": cursor.state.index, "term": cursor.state.term})
+        notifier = WaitNotifier(emit, build_notice=partial(self._build_notice, targets))
 
         async def emit_progress(event: rpc.ProgressEvent) -> None:
-            notifier.reset()
+            notifier.reset()  # Progress postpones the next `waiting` event.
             await emit(event)
 
-        notifier = WaitNotifier(emit, partial(self._build_notice, targets))
         return await notifier.run(partial(self._await_targets, params, targets, cursor, deadline, emit_progress))
 
     def _build_notice(self, targets: list[WaitTarget], seconds: float) -> rpc.ProgressEvent:
@@ -519,6 +530,7 @@ class WatchHandlers:
             if satisfied := _satisfied_targets(targets, is_any=bool(params.get("any"))):
                 items = [cast("rpc.WaitTarget", target.progress_item) for target in satisfied]
                 return {"revision": cursor.state.index, "item": cast("rpc.Instance", satisfied[0].item), "items": items}
+
             for position, target in enumerate(targets):
                 event: rpc.ProgressEvent = {"type": "progress", "item": cast("rpc.ProgressItem", target.progress_item)}
                 if params.get("per_node"):
@@ -526,16 +538,21 @@ class WatchHandlers:
                 if event != last_events[position]:
                     last_events[position] = event
                     await emit(event)
-            if await cursor.advance():
-                continue
-            # The cursor has caught up, so check the deadline and wait for the next record.
-            awaited = (target.awaited_instance(cursor.state) for target in targets)
-            deadline.observe(cursor.state, filter(None, awaited))
-            remaining_seconds = deadline.expires_at - trio.current_time()
-            if remaining_seconds <= 0:
-                seconds = params.get("of_seconds", deadline.seconds)
-                raise _timeout_error(targets, seconds, is_total=deadline.is_total)
-            await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
+
+            if not await cursor.advance():  # The cursor has caught up.
+                await self._wait_for_change(params, targets, cursor.state, deadline)
+
+    async def _wait_for_change(
+        self, params: rpc.WaitParams, targets: list[WaitTarget], state: State, deadline: WaitDeadline
+    ) -> None:
+        """Sleep until the state changes or the next poll is due. Raise the timeout error if the deadline has passed."""
+        awaited_instances = (target.awaited_instance(state) for target in targets)
+        deadline.observe(state, filter(None, awaited_instances))  # Their progress may extend the deadline.
+        remaining_seconds = deadline.expires_at - trio.current_time()
+        if remaining_seconds <= 0:
+            timeout_seconds = params.get("of_seconds", deadline.seconds)  # A resumed wait quotes its original timeout.
+            raise _timeout_error(targets, timeout_seconds, is_total=deadline.is_total)
+        await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
 
     async def _parse_targets(self, params: rpc.WaitParams) -> list[WaitTarget]:
         condition = params.get("for") or "ready"
@@ -548,6 +565,7 @@ class WatchHandlers:
 
     def _expand_replicas(self, target: str) -> list[str]:
         """Expand a model with several instances into one target per current instance."""
+        # `serves_model` also accepts a placement ID, which names one instance and so is not expanded.
         replicas = [
             f"instance/{instance.instance_id}"
             for instance in desired_instances(self._node.state)
@@ -567,15 +585,15 @@ def _satisfied_targets(targets: list[WaitTarget], *, is_any: bool) -> list[WaitT
     """
     satisfied = [target for target in targets if target.is_done]
     errors = [target.error for target in targets if target.error is not None]
-    can_tolerate_errors = is_any and len(errors) < len(targets)
-    if errors and not can_tolerate_errors:
+    needs_all = not is_any
+    have_all_failed = len(errors) == len(targets)
+    if errors and (needs_all or have_all_failed):
         raise errors[0]
     is_complete = is_any or len(satisfied) == len(targets)
     return satisfied if is_complete else []
 
 
 def _timeout_error(targets: list[WaitTarget], timeout_seconds: float, *, is_total: bool) -> ExoError:
-    """Build the timeout error, listing the status of each unsatisfied target."""
     unsatisfied = [target for target in targets if not target.is_done]
     lines = "".join(f"\n  {target.status_line}" for target in unsatisfied)
     hints = dict.fromkeys(target.hint for target in unsatisfied)

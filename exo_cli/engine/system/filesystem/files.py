@@ -77,7 +77,7 @@ def create_once(target: Path, create: Callable[[Path], None]) -> Path:
         return target
     target.parent.mkdir(parents=True, exist_ok=True)
     with lock_target(target, "w", fcntl.LOCK_EX):
-        if target.exists():
+        if target.exists():  # Another process built it while this one waited for the lock.
             return target
         _remove_staging_dirs(target)
         staging_dir = Path(tempfile.mkdtemp(prefix=f".{target.name}.draft-", dir=target.parent))
@@ -197,6 +197,7 @@ def open_atomic(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
         with atomic_path(path, temporary):
             with _create_exclusive(temporary, 0o600) as file:
                 yield file
+            # Check `path` last, just before `atomic_path` renames the file over it.
             if not replace:
                 check_new_file(path, f"ls -l {quote_path(path)}")
             elif path.exists() and not path.is_file():

@@ -29,15 +29,15 @@ def memory_bytes(root: Path = ROOT) -> tuple[int, int]:
 def memory_cgroup_id(root: Path = ROOT) -> int | None:
     """Return the inode of the cgroup with the tightest memory limit, or None if none is below the host's RAM.
 
-    Unlike its path, the inode is the same inside and outside a container. Of equal limits, the outermost counts.
+    Unlike its path, the inode is the same inside and outside a container.
     """
     host_bytes, _ = host_memory_bytes(root)
-    tightest_limit = host_bytes - 1  # Only a limit below the host's RAM counts.
+    tightest_limit = host_bytes - 1  # The largest limit that counts, since it must be below the host's RAM.
     inode = None
     for directory in cgroup_dirs(root, "memory"):  # From the innermost outward.
         for limit_name, _, _ in _CGROUP_MEMORY_FILES:
             limit = read_int(directory / limit_name)
-            if limit is not None and limit <= tightest_limit:
+            if limit is not None and limit <= tightest_limit:  # On a tie, the outer cgroup wins.
                 tightest_limit = limit
                 inode = directory.stat().st_ino
     return inode
@@ -102,10 +102,11 @@ def _cgroup_cpu_quotas(root: Path) -> Iterator[float]:
 
 def read_cpu_quota(directory: Path) -> float | None:
     """Return the number of CPUs that a cgroup may use, or None if it has no quota."""
-    with suppress(OSError, ValueError, ZeroDivisionError):  # cgroup v2, where "max" (no quota) raises ValueError
+    # Try cgroup v2, and fall back to v1. Without a quota, v2 has "max" (a ValueError) and v1 has -1 (read as None).
+    with suppress(OSError, ValueError, ZeroDivisionError):
         quota, period = (directory / "cpu.max").read_text().split()
         return int(quota) / int(period)
-    quota_us = read_int(directory / "cpu.cfs_quota_us")  # cgroup v1
+    quota_us = read_int(directory / "cpu.cfs_quota_us")
     if not quota_us:
         return None
     period_us = read_int(directory / "cpu.cfs_period_us")
@@ -137,11 +138,13 @@ def cgroup_dirs(root: Path, controller: str, pid: int | None = None) -> Iterator
         return
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if controllers and controller not in controllers.split(","):
+        is_v2 = controllers == ""
+        if not (is_v2 or controller in controllers.split(",")):
             continue
-        mount = root / "sys/fs/cgroup" / controllers if controllers else root / "sys/fs/cgroup"
-        # A container often sees the host's path, although only the root directory exists in its mount.
-        directory = mount if ".." in path else mount / path.lstrip("/")
+        mount = root / "sys/fs/cgroup" / controllers  # For v2, this is /sys/fs/cgroup itself.
+        is_outside_mount = ".." in path  # The cgroup is outside the reader's cgroup namespace.
+        directory = mount if is_outside_mount else mount / path.lstrip("/")
+        # Not all of these need exist: a container often sees the host's path, but has only the mount's root.
         while directory != mount:
             yield directory
             directory = directory.parent

@@ -27,6 +27,7 @@ READ_BYTES = 256 << 10
 LOSS_GRACE_SECONDS = 20.0
 """How long a rank outlives its tunnel. The rank at fault reports first, or its node is found to be lost."""
 _HEADER, _NONCE, _TAG_BYTES = struct.Struct("<BI"), struct.Struct("<IQ"), 16
+_NOT_AUTHENTIC = "a message was altered, repeated or out of order"
 
 
 class Frame(IntEnum):
@@ -72,12 +73,14 @@ class Tunnel:
         """Read and decrypt the next frame. Raises ConnectionError if it is oversized or not authentic."""
         header = self._read(_HEADER.size)
         kind, size = _HEADER.unpack(header)
-        if size <= MAX_PAYLOAD_BYTES:
-            nonce = _NONCE.pack(not self._is_rank0, next(self._n_received))  # The sender's direction and counter.
-            with suppress(InvalidTag):
-                payload = self._aead.decrypt(nonce, self._read(size + _TAG_BYTES), header)
-                return Frame(kind), payload
-        raise ConnectionError("a message was altered, repeated or out of order")
+        if size > MAX_PAYLOAD_BYTES:
+            raise ConnectionError(_NOT_AUTHENTIC)
+        nonce = _NONCE.pack(not self._is_rank0, next(self._n_received))  # The sender's direction and counter.
+        ciphertext = self._read(size + _TAG_BYTES)
+        with suppress(InvalidTag):
+            payload = self._aead.decrypt(nonce, ciphertext, header)
+            return Frame(kind), payload
+        raise ConnectionError(_NOT_AUTHENTIC)
 
     def _read(self, size: int) -> bytes:
         with suppress(ValueError):  # Another thread has closed the file.
@@ -120,16 +123,18 @@ def close_socket(connection: socket.socket) -> None:
 
 
 def open_tunnel(ring: Sequence[str], own_rank: int, rank: int, key: Secret | None, cancelled: Cancelled) -> Tunnel:
-    """Return this end of the tunnel on which rank 0 dials `rank`. `ring` has each `host:port`. Raises EngineError."""
+    """Open `own_rank`'s end of the tunnel from rank 0, which dials, to `rank`, which listens. Raises EngineError."""
     if key is None:
         raise EngineError("llama.cpp splits a model only in a cluster with a secret: run exo cluster init", "no_ring")
-    ports = [int(address.rpartition(":")[2]) for address in ring]
-    address = (address_host(ring[rank]), ports[rank])
-    hop_key = key.derive_hop_key(ports, rank)
+    ports = [int(address.rpartition(":")[2]) for address in ring]  # `ring` has each rank's `host:port`.
+    listen_address = (address_host(ring[rank]), ports[rank])
+    hop_key = key.derive_hop_key(ports, receiver=rank)
     try:
         if own_rank == 0:
-            return Tunnel(ring_sockets.dial_peer(address, f"rank {rank}", hop_key, cancelled), is_rank0=True)
-        with ring_sockets.listen(address) as listener:
-            return Tunnel(ring_sockets.accept_peer(listener, "rank 0", hop_key, cancelled), is_rank0=False)
+            connection = ring_sockets.dial_peer(listen_address, f"rank {rank}", hop_key, cancelled)
+            return Tunnel(connection, is_rank0=True)
+        with ring_sockets.listen(listen_address) as listener:
+            connection = ring_sockets.accept_peer(listener, "rank 0", hop_key, cancelled)
+            return Tunnel(connection, is_rank0=False)
     except OSError as error:
         raise EngineError(f"rank {own_rank} cannot join the ring {', '.join(ring)}: {error}", "no_ring") from error

@@ -55,13 +55,20 @@ def quantized_attention(
     if queries.shape[2] <= _MAX_UNFUSED_POSITIONS:
         out = _attend_packed(rotate(queries) * scale, keys, values, mask, sinks)
     else:
-        dtype = mx.float32 if queries.dtype == mx.float32 else mx.float16  # bfloat16 is no finer than 8-bit levels.
-        if isinstance(mask, mx.array) and mask.dtype != mx.bool_:
-            mask = mask.astype(dtype)
-        arrays = rotate(queries).astype(dtype), keys.dequantize(dtype), values.dequantize(dtype)
-        sinks = None if sinks is None else sinks.astype(dtype)
-        out = mx.fast.scaled_dot_product_attention(*arrays, scale=scale, mask=mask, sinks=sinks)
+        out = _attend_dequantized(queries, keys, values, scale, mask, sinks)
     return rotate(out).astype(queries.dtype)
+
+
+def _attend_dequantized(
+    queries: mx.array, keys: QuantizedArray, values: QuantizedArray, scale: float, mask: Any, sinks: mx.array | None
+) -> mx.array:
+    """Rotate the queries and run MLX's fused attention on the dequantized cache, with all inputs in one dtype."""
+    dtype = mx.float32 if queries.dtype == mx.float32 else mx.float16  # Not bfloat16: it is no finer than 8-bit levels.
+    if isinstance(mask, mx.array) and mask.dtype != mx.bool_:  # An additive mask.
+        mask = mask.astype(dtype)
+    qkv = rotate(queries).astype(dtype), keys.dequantize(dtype), values.dequantize(dtype)
+    sinks = None if sinks is None else sinks.astype(dtype)
+    return mx.fast.scaled_dot_product_attention(*qkv, scale=scale, mask=mask, sinks=sinks)
 
 
 def _attend_packed(
@@ -70,20 +77,23 @@ def _attend_packed(
     """Attend from scaled float32 queries, with one matmul for all heads that share a KV head."""
 
     def multiply(x: mx.array, matrix: QuantizedArray, *, transpose: bool) -> mx.array:
-        rows = x.reshape(*matrix.shape[:2], -1, x.shape[-1])
+        batch, n_kv_heads = matrix.shape[:2]
+        rows = x.reshape(batch, n_kv_heads, -1, x.shape[-1])  # The heads of each group become rows of one matrix.
         affine = matrix.to_affine(mx.float32)
         product = mx.quantized_matmul(rows, *affine, transpose=transpose, group_size=KV_GROUP_SIZE, bits=matrix.bits)
         return product.reshape(*x.shape[:-1], -1)
 
-    scores = multiply(queries, keys, transpose=True)
-    length, kv_len = scores.shape[2:]
-    if isinstance(mask, str):  # "causal"
-        mask = mx.arange(kv_len - length, kv_len)[:, None] >= mx.arange(kv_len)
+    scores = multiply(queries, keys, transpose=True)  # [B, H, q_len, kv_len]
+    q_len, kv_len = scores.shape[2:]
+    if isinstance(mask, str):  # "causal", where the queries are the last positions.
+        mask = mx.arange(kv_len - q_len, kv_len)[:, None] >= mx.arange(kv_len)
     if mask is not None and mask.dtype == mx.bool_:
         scores = mx.where(mask, scores, mx.finfo(mx.float32).min)
     elif mask is not None:
         scores = scores + mask
     if sinks is not None:
         # A sink takes part in the softmax as one more key, but has no value.
-        scores = mx.concatenate([scores, mx.broadcast_to(sinks[:, None, None], (*scores.shape[:-1], 1))], axis=-1)
-    return multiply(mx.softmax(scores, axis=-1)[..., :kv_len], values, transpose=False)
+        sink_column = mx.broadcast_to(sinks[:, None, None], (*scores.shape[:-1], 1))
+        scores = mx.concatenate([scores, sink_column], axis=-1)
+    probs = mx.softmax(scores, axis=-1)[..., :kv_len]  # Drop any sink column.
+    return multiply(probs, values, transpose=False)

@@ -127,22 +127,26 @@ class DiffusionEngine:
                 raise OperationCancelledError("generation")
             self._outputs.put((task_id, output))
 
-        def report_step(number: int, step: int, steps: int) -> None:
+        def report_step(image_number: int, step: int, steps: int) -> None:
             if params.report_progress:
-                emit(ImageProgress(number=number, step=step, steps=steps))
+                emit(ImageProgress(number=image_number, step=step, steps=steps))
+
+        def reset_watchdog() -> None:
+            emit(TextDelta("", 0))  # An empty delta shows the node that the runner is making progress.
 
         started_at = time.monotonic()
         prompt_tokens = 0
         source = decode_image(params.image) if params.image else None
         context_tokens = self._config.instance.context_tokens
         size = resolve_size(params.size, source.size if source else None, context_tokens, pipeline.min_side)
-        seed = random_seed() if params.seed is None else params.seed
-        for number in range(params.n):
-            report_step(number, step=0, steps=0)  # The number of steps is not known yet.
+        first_seed = random_seed() if params.seed is None else params.seed
+        for image_number in range(params.n):
+            report_step(image_number, step=0, steps=0)  # The number of steps is not known yet.
             source_file = as_file(source) if source else nullcontext()
-            reset_watchdog = partial(emit, TextDelta("", 0))  # An empty delta resets the node's watchdog.
-            image_seed = (seed + number) % 2**32
-            with source_file as path, pipeline.observe(reset_watchdog, partial(report_step, number)):
-                png, prompt_tokens = pipeline.render(params, image_seed, size, path)
-            emit(Image(number=number, data=base64.b64encode(png).decode()))
-        return GenerationResult("stop", Usage(prompt_tokens=prompt_tokens, seconds=time.monotonic() - started_at), seed)
+            seed = (first_seed + image_number) % 2**32
+            on_step = partial(report_step, image_number)
+            with source_file as source_path, pipeline.observe(on_block=reset_watchdog, on_step=on_step):
+                png, prompt_tokens = pipeline.render(params, seed, size, source_path)
+            emit(Image(number=image_number, data=base64.b64encode(png).decode()))
+        usage = Usage(prompt_tokens=prompt_tokens, seconds=time.monotonic() - started_at)
+        return GenerationResult("stop", usage, first_seed)

@@ -34,14 +34,17 @@ class Vocabulary:
     def _get(self, name: str, default: Any = None) -> Any:
         return self._metadata.get(f"tokenizer.ggml.{name}", default)
 
+    def _list_stop_ids(self) -> list[int]:
+        """Return the IDs of the declared stop tokens, then of those known by their text, without duplicates."""
+        declared_ids = [self._get(f"{name}_token_id") for name in ("eos", "eot", "eom")]
+        is_harmony = "<|return|>" in self._tokens  # In that format, <|end|> only ends one message of a response.
+        stop_tokens = _STOP_TOKENS - {"<|end|>"} if is_harmony else _STOP_TOKENS
+        known_ids = [token_id for token_id, token in enumerate(self._tokens) if token in stop_tokens]
+        return [token_id for token_id in dict.fromkeys((*declared_ids, *known_ids)) if token_id is not None]
+
     def build_model_config(self) -> dict[str, Any]:
-        """Return config.json's stop, BOS and suppressed token IDs. Stop tokens are declared, or known by their text."""
-        declared = (self._get(f"{name}_token_id") for name in ("eos", "eot", "eom"))
-        # In the Harmony format, <|end|> only ends one message of a response.
-        stop_tokens = _STOP_TOKENS - {"<|end|>"} if "<|return|>" in self._tokens else _STOP_TOKENS
-        by_text = (index for index, token in enumerate(self._tokens) if token in stop_tokens)
-        stop_ids = [token_id for token_id in dict.fromkeys((*declared, *by_text)) if token_id is not None]
-        config = {"eos_token_id": stop_ids, "bos_token_id": self._get("bos_token_id")}
+        """Return config.json's stop, BOS and suppressed token IDs."""
+        config = {"eos_token_id": self._list_stop_ids(), "bos_token_id": self._get("bos_token_id")}
         suppressed = self._get("suppress_tokens")
         if isinstance(suppressed, list):
             config["suppress_tokens"] = [
@@ -52,9 +55,10 @@ class Vocabulary:
     def build_tokenizer_config(self) -> dict[str, Any]:
         """Return the contents of tokenizer_config.json."""
         config: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", "clean_up_tokenization_spaces": False}
-        for key, name in (("bos", "bos"), ("eos", "eos"), ("pad", "eos"), ("unk", "unknown")):
-            if (token_id := self._get(f"{name}_token_id")) is not None:
-                config[f"{key}_token"] = self._tokens[token_id]
+        gguf_names = {"bos_token": "bos", "eos_token": "eos", "pad_token": "eos", "unk_token": "unknown"}
+        for config_key, gguf_name in gguf_names.items():
+            if (token_id := self._get(f"{gguf_name}_token_id")) is not None:
+                config[config_key] = self._tokens[token_id]
         default = self._metadata.get("tokenizer.chat_template")
         tool_use = self._metadata.get("tokenizer.chat_template.tool_use")
         if tool_use:
@@ -71,11 +75,13 @@ class Vocabulary:
         model = self._get("model")
         tokenizer = self._build_byte_level() if model == BYTE_LEVEL else self._build_sentencepiece()
         tokenizer.add_tokens(self._list_added_tokens())
-        adds_bos = self._get("add_bos_token", model != BYTE_LEVEL or get_pre_tokenizer(self._metadata).adds_bos)
-        bos = self._get("bos_token_id")
-        # Character-level models always get a BOS token, as in llama.cpp, because early files wrongly disabled it.
-        if (adds_bos or model == CHARACTER_LEVEL) and bos is not None:
-            special_tokens = [{"id": "bos", "ids": [bos], "tokens": [self._tokens[bos]]}]
+        adds_bos_by_default = get_pre_tokenizer(self._metadata).adds_bos if model == BYTE_LEVEL else True
+        adds_bos = self._get("add_bos_token", adds_bos_by_default)
+        if model == CHARACTER_LEVEL:
+            adds_bos = True  # As in llama.cpp, because early files wrongly disabled it.
+        bos_id = self._get("bos_token_id")
+        if adds_bos and bos_id is not None:  # Put the BOS token before the text, which the template calls $A.
+            special_tokens = [{"id": "bos", "ids": [bos_id], "tokens": [self._tokens[bos_id]]}]
             tokenizer.post_processor = processors.TemplateProcessing("bos $A", special_tokens=special_tokens)
         return tokenizer
 
@@ -113,9 +119,11 @@ class Vocabulary:
         scores = self._get("scores")
         token_types = dict(enumerate(self._get("token_type", ())))
         pieces = (token for token, token_id in ids.items() if token_types.get(token_id, NORMAL) == NORMAL)
+        best_first = sorted(pieces, key=lambda piece: -scores[ids[piece]])
         merges = []
-        for piece in sorted(pieces, key=lambda piece: -scores[ids[piece]]):
-            for cut in range(len(piece) - 1, 0, -1):
+        for piece in best_first:
+            # Each way to cut the piece into two tokens is a merge. The longest left part comes first.
+            for cut in reversed(range(1, len(piece))):
                 left, right = piece[:cut], piece[cut:]
                 if left in ids and right in ids:
                     merges.append((left, right))
@@ -125,14 +133,14 @@ class Vocabulary:
         """Return a BPE tokenizer with byte fallback that marks spaces as SentencePiece does."""
         from tokenizers import Tokenizer, decoders, models, normalizers
 
-        has_scores = self._get("model") == SENTENCEPIECE
-        merges = self._rank_merges() if has_scores else self._read_merges()
+        is_sentencepiece = self._get("model") == SENTENCEPIECE  # It stores scores instead of merges.
+        merges = self._rank_merges() if is_sentencepiece else self._read_merges()
         tokenizer = Tokenizer(models.BPE(self._index_tokens(), merges, byte_fallback=True))
         normalizer_steps: list[Any] = [normalizers.Replace(" ", _SPACE)]
         decoder_steps = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
-        if has_scores and self._get("add_space_prefix", True):
+        if is_sentencepiece and self._get("add_space_prefix", True):
             normalizer_steps.insert(0, normalizers.Prepend(_SPACE))
-            decoder_steps.append(decoders.Strip(" ", 1, 0))
+            decoder_steps.append(decoders.Strip(" ", 1, 0))  # Remove that one space on the left, and none on the right.
         tokenizer.normalizer = normalizers.Sequence(normalizer_steps)
         tokenizer.decoder = decoders.Sequence(decoder_steps)
         return tokenizer

@@ -47,10 +47,14 @@ class GgmlMatrix(WeightMatrix):
         self._block_format = block_format
         self._isa = isa
         self._pack = compile_pack(block_format)
-        self.row_bytes = self.columns // block_format.type.block_size * block_format.type.block_bytes
-        padded_rows = self.experts * self.rows + -self.rows % PANEL_ROWS
-        self._arrays = [allocate(padded_rows * self.row_bytes // 4).view(np.uint8).reshape(padded_rows, -1)]
-        self.bases = np.array([self._arrays[0].ctypes.data, 0, 0])  # The blocks contain their scales and biases.
+        blocks_per_row = self.columns // block_format.type.block_size
+        self.row_bytes = blocks_per_row * block_format.type.block_bytes
+        n_filler_rows = -self.rows % PANEL_ROWS  # These complete the last panel.
+        padded_rows = self.experts * self.rows + n_filler_rows
+        panels = allocate(padded_rows * self.row_bytes // 4).view(np.uint8).reshape(padded_rows, -1)  # 4 bytes a float
+        self._arrays = [panels]
+        # These describe (weights, scales, biases). The last two are absent, because the blocks contain them.
+        self.bases = np.array([panels.ctypes.data, 0, 0])
         self.strides = np.array([self.row_bytes, 0, 0])
 
     def store_rows(self, first_row: int, rows: Array) -> None:
@@ -81,6 +85,7 @@ class GgmlMatrix(WeightMatrix):
         if not 0 <= indices.min() <= indices.max() < self.experts * self.rows:
             raise IndexError(f"a row index is outside a matrix with {self.rows} rows")
         out = np.empty((len(indices), self.columns), np.float32)
-        addresses = (array.ctypes.data for array in (self._arrays[0], indices, out))
-        compile_dequantize(self._block_format, self._isa)(*addresses, *out.shape)
+        panels = self._arrays[0]
+        dequantize = compile_dequantize(self._block_format, self._isa)
+        dequantize(panels.ctypes.data, indices.ctypes.data, out.ctypes.data, len(indices), self.columns)
         return out

@@ -206,8 +206,10 @@ class ThreadPool:
 
     def __init__(self) -> None:
         """Create a pool with no workers, so that tasks run on the calling thread."""
+        # The keywords give the number of arguments of each IR function.
         self._run_rounds, self._run_tasks = compile_functions(_SCHEDULER_IR, run_rounds=5, run_tasks=4)
-        self._control = aligned_zeros(2 * _LINE_WORDS * (_FIRST_RANGE_LINE + _MAX_THREADS))
+        control_words = _LINE_WORDS * (_FIRST_RANGE_LINE + _MAX_THREADS)  # The header lines, and a range per thread.
+        self._control = aligned_zeros(2 * control_words)  # It allocates float32, two per word.
         # Start with a thread count of 1, because a new worker may steal before the first round has set it.
         self._control.view(np.int64)[_THREADS_LINE * _LINE_WORDS] = 1
         self._scratch = aligned_zeros(SCRATCH_FLOATS)
@@ -228,11 +230,12 @@ class ThreadPool:
     def run_program(self, program: Program) -> None:
         """Run each round's tasks in any order, on any thread, and wait for them before starting the next round."""
         n_threads = min(self.thread_count, thread_limit.count or _MAX_THREADS)  # The limit may be unset.
-        if program.is_parallel:  # Start any missing workers, and wake those that this program uses.
-            self._n_threads_in_use = n_threads
-            for thread in range(len(self._workers) + 1, n_threads):  # Thread 0 is the caller.
+        if program.is_parallel:
+            self._n_threads_in_use = n_threads  # These workers stay awake until the program ends.
+            # Start any missing workers. Thread 0 is the caller, so workers count from 1.
+            for thread in range(len(self._workers) + 1, n_threads):
                 work = partial(self._work_until_idle, thread)
-                self._workers.append(_Worker(work, partial(self._is_needed, thread)))
+                self._workers.append(_Worker(work, is_needed=partial(self._is_needed, thread)))
             for worker in self._workers[: n_threads - 1]:
                 worker.wake()
         self._run_rounds(*self._addresses, program.address, len(program.rounds), n_threads)
