@@ -59,14 +59,15 @@ def _render_commands(man_pages: Mapping[str, str]) -> dict[str, str]:
     for path, roff in man_pages.items():
         if match := re.fullmatch(r"man/man1/exo-(.+)\.1", path):
             command, *subcommands = match[1].split("-")
-            if subcommands:
+            if subcommands:  # A command's own page comes before those of its subcommands, and has started the list.
                 sections[command].append(f"## exo {command} {' '.join(subcommands)}")
-            text = roff_to_markdown(roff, heading="###" if subcommands else "##")
-            sections.setdefault(command, []).append(text)
+                sections[command].append(roff_to_markdown(roff, heading="###"))
+            else:
+                sections.setdefault(command, []).append(roff_to_markdown(roff, heading="##"))
     pages = {f"commands/{name}": _render_page(f"exo {name}", "the help", *blocks) for name, blocks in sections.items()}
     index = roff_to_markdown(man_pages["man/man1/exo.1"])
-    index = re.sub(r"^- `exo (\w+)`:", r"- [`exo \1`](\1.md):", index, flags=re.MULTILINE)
-    return pages | {"commands/README": _render_page("Commands", "the help", index)}
+    linked_index = re.sub(r"^- `exo (\w+)`:", r"- [`exo \1`](\1.md):", index, flags=re.MULTILINE)
+    return pages | {"commands/README": _render_page("Commands", "the help", linked_index)}
 
 
 def _render_setting_keys(keys: Iterable[str]) -> str:

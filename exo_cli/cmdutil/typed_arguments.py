@@ -6,7 +6,7 @@ A hint is a suggested command with an optional explanation. Below, `typed` is th
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -40,21 +40,25 @@ class CommandLine:
         line = cls()
         words = iter(argv)
         for word in words:
-            if word == "--":
+            if word == "--":  # All that follows is positional.
                 line.arguments += [word, *words]
             elif re.match("--?[a-zA-Z]", word):
-                name = word.partition("=")[0] if word.startswith("--") else word[:2]  # --name=value or -nVALUE
-                _, value_kind = line.command["options"].get(name, ("", None))  # None: it takes no value
-                has_separate_value = value_kind is not None and word == name
-                value = next(words, None) if has_separate_value else None
-                option_words = [word] if value is None else [word, value]
-                line.options.append((name, option_words))
+                line.options.append(line._read_option(word, words))
             elif not line.arguments and word in line.command["commands"]:
                 line.path.append(word)
                 line.command = line.command["commands"][word]
             else:
                 line.arguments.append(word)
         return line
+
+    def _read_option(self, word: str, next_words: Iterator[str]) -> tuple[str, list[str]]:
+        """Return the name and words of the option that starts with `word`, consuming its value if that is separate."""
+        name = word.partition("=")[0] if word.startswith("--") else word[:2]  # --name=value or -nVALUE
+        _, value_kind = self.command["options"].get(name, ("", None))
+        takes_value = value_kind is not None
+        if takes_value and word == name and (value := next(next_words, None)) is not None:
+            return name, [word, value]
+        return name, [word]
 
     @property
     def option_words(self) -> list[str]:
@@ -94,9 +98,10 @@ def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
     else:
         completed_words = [*suggested.path, *arguments, *suggested.option_words, *inherited_words]
 
-    is_unchanged = not inherited_words and arguments == suggested.arguments
-    if is_unchanged or not all(word.isprintable() for word in completed_words):
-        return hint
+    if not inherited_words and arguments == suggested.arguments:
+        return hint  # There is nothing to add.
+    if not all(word.isprintable() for word in completed_words):
+        return hint  # A word has a character that cannot be shown.
     if sorted(completed_words) == sorted(typed.words):
         return hint  # Completing it would only repeat the command that just failed.
     return Hint(" ".join(map(quote, ["exo", *completed_words])), explanation)
@@ -122,7 +127,7 @@ def _merge_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
     if not are_options_known:
         return suggested.arguments  # The value of an unknown option looks like an argument.
     if not suggested.options:
-        return suggested.arguments
+        return suggested.arguments  # The hint changes no option, so its arguments are what it suggests.
     has_one_placeholder = len(suggested.arguments) == 1 and _PLACEHOLDER.fullmatch(suggested.arguments[0])
     if has_one_placeholder and len(typed.arguments) == 1:
         return typed.arguments
@@ -134,17 +139,15 @@ def _merge_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
 def _list_inherited_options(
     suggested: CommandLine, typed: CommandLine, error: ExoError, explanation: str
 ) -> list[tuple[str, list[str]]]:
-    """Return the typed options that may be copied to a hint, each as its name and words.
-
-    `--endpoint` is copied to any command, unless the connection failed or the hint is to be run on another machine.
-    Other options are copied only to the same command, and to a self-contained one only if just its model changes.
-    """
+    """Return the typed options that may be copied to a hint, each as its name and words."""
     options = []
+    # Most options are copied only to the same command, and to a self-contained one only if just its model changes.
     if suggested.path == typed.path:
         changes_only_model = suggested.arguments == ["MODEL"] or _is_misspelled_model(suggested, error)
         if changes_only_model or " ".join(suggested.path) not in _SELF_CONTAINED_COMMANDS:
             options = [(name, words) for name, words in typed.options if name != "--endpoint"]
-    is_for_another_machine = explanation.startswith("on ")
+    # `--endpoint` is copied to any command, unless it may be the cause of the error or does not apply there.
+    is_for_another_machine = explanation.startswith("on ")  # As in "on HOST".
     is_connection_error = isinstance(error, UnavailableError | AuthError)
     if not is_connection_error and not is_for_another_machine:
         options += [(name, words) for name, words in typed.options if name == "--endpoint"]
@@ -173,10 +176,11 @@ def _blames_other_value(name: str, option_words: list[str], typed: CommandLine, 
     `option_words` is the occurrence in question. It is worth keeping, although the error is about that option.
     """
     message_words = re.split(r"[\s:,']+", error.message)
-    quoted_in_error = []
-    for other_name, words in typed.options:
-        has_value = words[-1] != name
-        value = words[-1].removeprefix(f"{name}=")
-        if other_name == name and has_value and value in message_words:
-            quoted_in_error.append(words)
-    return bool(quoted_in_error) and option_words not in quoted_in_error
+    occurrences = [words for typed_name, words in typed.options if typed_name == name]
+    blamed_occurrences = []
+    for words in occurrences:
+        last_word = words[-1]  # "--name", "--name=value" or "value"
+        has_value = last_word != name
+        if has_value and last_word.removeprefix(f"{name}=") in message_words:
+            blamed_occurrences.append(words)
+    return bool(blamed_occurrences) and option_words not in blamed_occurrences

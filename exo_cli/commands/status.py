@@ -93,15 +93,13 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     yield "downloads", str(len(downloads))
     for download in downloads:
         progress = f"{format_bytes(download.get('downloaded_bytes'))} of {format_bytes(download.get('total_bytes'))}"
-        yield (
-            "download",
-            f"{views.format_cell(download.get('model'))} on {views.format_cell(download.get('node_id'))}: {progress}",
-        )
+        model, node = views.format_cell(download.get("model")), views.format_cell(download.get("node_id"))
+        yield "download", f"{model} on {node}: {progress}"
     if dropped := item.get("dropped"):
         yield "dropped", ", ".join(f"{count} {views.format_cell(reason)}" for reason, count in dropped.items())
-    for problem, line in zip(item.get("faults") or (), _format_problems(item), strict=True):
-        label = "starting" if problem.get("starting") else "fault"
-        yield label, line
+    for fault in item.get("faults") or ():
+        label = "starting" if fault.get("starting") else "fault"
+        yield label, views.format_fault(fault)
     for link in item.get("broken_links") or ():
         if link.get("fallback"):  # A broken link without a fallback address is among the faults above.
             yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"
@@ -112,15 +110,11 @@ def _format_state_counts(total: int, states: dict[str, int] | None) -> str:
     return ", ".join(parts) or views.format_cell(total)
 
 
-def _format_problems(item: rpc.Status) -> list[str]:
-    return [views.format_fault(problem) for problem in item.get("faults") or ()]
-
-
 def _raise_unhealthy(item: rpc.Status) -> None:
     """Raise an error that lists the cluster's problems, with the exit code of the most severe."""
     faults = item.get("faults") or ()
     advice = dict.fromkeys(f"to fix: {views.format_cell(fault['advice'])}" for fault in faults if "advice" in fault)
-    message = "\n  ".join(["cluster is not healthy:", *_format_problems(item), *advice])
+    message = "\n  ".join(["cluster is not healthy:", *map(views.format_fault, faults), *advice])
     hints = dict.fromkeys(fault["remedy"] for fault in faults if "remedy" in fault) or ["exo runners why"]
     if item.get("health") == "failed":
         raise BadStateError(message, *hints)

@@ -38,43 +38,50 @@ class MarkdownPainter:
         console = self._console
         self._source += text
         blocks = parse_blocks(self._source)
-        lines, n_complete_lines = self._render_blocks(blocks)
+        lines, n_complete_lines = self._render_and_consume(blocks)
 
-        # Skip the lines that are already committed. If they were reflowed, as after a resize, print them again.
-        commit_start = 0
+        # Commit the complete blocks, and all but the last few lines, unless a growing table may still reflow them.
+        commit_start = self._count_printed_lines(lines)
+        commit_end = len(lines) if is_final else max(commit_start, n_complete_lines)
+        max_height = max(1, console.height - 2)
+        may_reflow = any(block.has_table for block in blocks[-2:])
+        if not may_reflow:
+            max_live_lines = min(_LIVE_LINES, max_height)
+            commit_end = max(commit_end, len(lines) - max_live_lines)
+        self._committed = [line.plain for line in lines[n_complete_lines:commit_end]]  # Complete blocks left `_source`.
+
+        live_rows = [row for line in lines[commit_end:] for row in line.wrap(console, console.width)]
+        self._redraw(lines[commit_start:commit_end], live_rows[-max_height:])
+
+    def _count_printed_lines(self, lines: list[Text]) -> int:
+        """Count the leading lines that are already committed. One that has reflowed, as after a resize, is not."""
+        count = 0
         for line, committed_text in zip(lines, self._committed, strict=False):
             if line.plain != committed_text:
                 break
-            commit_start += 1
+            count += 1
+        return count
 
-        # Commit the complete blocks, and all but the last few lines, unless a growing table may still reflow them.
-        max_height = max(1, console.height - 2)
-        commit_end = len(lines) if is_final else max(commit_start, n_complete_lines)
-        may_reflow = any(block.has_table for block in blocks[-2:])
-        if not may_reflow:
-            commit_end = max(commit_end, len(lines) - min(_LIVE_LINES, max_height))
-        live_rows = [row for line in lines[commit_end:] for row in line.wrap(console, console.width)]
-        live_rows = live_rows[-max_height:]
-
+    def _redraw(self, newly_committed: list[Text], live_rows: list[Text]) -> None:
+        """Erase the previous live rows, and print these lines in their place."""
         erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._live_height
-        self._committed = [line.plain for line in lines[n_complete_lines:commit_end]]
         self._live_height = len(live_rows)
-        output = "".join(f"{console.to_ansi(line)}\n" for line in (*lines[commit_start:commit_end], *live_rows))
-        console.file.write(erase + output)
-        console.file.flush()
+        output = "".join(f"{self._console.to_ansi(line)}\n" for line in (*newly_committed, *live_rows))
+        self._console.file.write(erase + output)
+        self._console.file.flush()
 
-    def _render_blocks(self, blocks: list[Block]) -> tuple[list[Text], int]:
+    def _render_and_consume(self, blocks: list[Block]) -> tuple[list[Text], int]:
         """Render the blocks, and return their lines and the number of leading lines that belong to complete blocks.
 
         Complete blocks are removed from `_source`, so that they are not parsed again.
         """
         source_lines = self._source.split("\n")
+        n_terminated_lines = len(source_lines) - 1  # The last line has no newline yet.
         lines: list[Text] = []
         n_complete = 0
         for block in blocks:
             # The earlier blocks are complete once this block's first line is: until then, "#" may yet become "#1".
-            has_whole_first_line = block.start < len(source_lines) - 1
-            if has_whole_first_line:
+            if block.start < n_terminated_lines:
                 n_complete = len(lines)
                 self._source = "\n".join(source_lines[block.start :])
             rendered = render_block(self._console, block)

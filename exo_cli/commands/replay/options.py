@@ -185,15 +185,17 @@ class ReplayArgs(ReplayOptions):
     @cached_property
     def first_index(self) -> int | None:
         """The --from value as an index, or None if unset. A time after the log's end gives the next unwritten index."""
-        if not isinstance(self._range_start, datetime):
-            return self._range_start
+        start = self._range_start
+        if not isinstance(start, datetime):
+            return start
         from exo_cli.engine.replay.time_range import find_first_index, find_last_index
 
-        if (index := find_first_index(self.path, self._range_start)) is not None:
+        if (index := find_first_index(self.path, start)) is not None:
             return index
-        if not self.follow:
-            self.host.console.info(f"the log has no record since {self._range_start.isoformat(timespec='seconds')}")
-        return find_last_index(self.path, self._range_start) + 1
+        if not self.follow:  # With --follow, such records may still come.
+            self.host.console.info(f"the log has no record since {start.isoformat(timespec='seconds')}")
+        end_of_log = find_last_index(self.path, start)
+        return end_of_log + 1
 
     @cached_property
     def last_index(self) -> int | None:
@@ -295,7 +297,7 @@ def _unsupported_option_error(mode: ReplayMode, option: str, active_options: lis
         return UsageError(
             "only --check and --explain are supported with multiple logs", "exo replay LOG LOG --explain ID"
         )
-    if mode is REPORT_MODE:
+    if mode is REPORT_MODE:  # This is the default, so the flag that selects the option's own mode is missing.
         accepting_mode = next(candidate for candidate in MODES if option in candidate.accepts)
         required_flag = _format_flag(accepting_mode.selected_by[0])
         return UsageError(f"{_format_flag(option)} requires {required_flag}", "exo replay --help")

@@ -152,19 +152,19 @@ class RequestManager:
     ) -> bool:
         """Admit a task on all other ranks, and return whether that succeeded.
 
-        The first failure aborts the task. Even so, the ranks stay in step only if all of them receive the task. An
-        unreachable node is therefore retried while `should_retry()`, for as long as an instance waits for a lost node.
+        An unreachable node is retried while `should_retry()`, for as long as an instance waits for a lost node.
         """
         message = AdmitTask(task_id=task.task_id, instance_id=task.instance_id, kind=task.type)
         deadline = trio.current_time() + _ADMIT_TIMEOUT_SECONDS
         for shard in instance.shards[1:]:
             while failure := await self._send_admit(shard.node_id, message):
                 error, is_permanent = failure
+                # The first failure aborts the task. Even so, the ranks stay in step only if all of them receive it.
                 await self.abort(EndTask(task.task_id, "node_lost", f"node {shard.node_id} {error}"))
                 if is_permanent or not should_retry() or trio.current_time() > deadline:
                     return False
                 await trio.sleep(_ADMIT_RETRY_SECONDS)
-                if not should_retry():
+                if not should_retry():  # The runner may have stopped during the sleep.
                     return False
         return True
 
@@ -234,14 +234,15 @@ class RequestManager:
             self._abandoned.remove(done.task_id)
             done = done.model_copy(update={"reason": "error"})
             logged_error = _READER_LOST
-        usage = done.usage
+        # Timing uses the stream as it was admitted, since the registry drops a stream once its client has left.
         admitted_stream = self._admitted_streams.pop(done.task_id, None)
         timing = measure_request(admitted_stream, done, trio.current_time()) if admitted_stream else None
-        if (stream := self.streams.find(done.task_id)) is not None:
-            _finish_stream(stream, done, timing.cache_miss if timing else None)
-        if task is None:
+        if (client_stream := self.streams.find(done.task_id)) is not None:
+            _finish_stream(client_stream, done, cache_miss=timing.cache_miss if timing else None)
+        if task is None:  # Its end has been reported already, as after an abort.
             return
 
+        usage = done.usage
         is_deleted = done.code == "instance_deleted"
         deleted_by_user = is_deleted and not self._state().was_deleted_automatically(task.instance_id)
         status = TaskStatus.CANCELLED if deleted_by_user else _STATUS_BY_FINISH_REASON[done.reason]
@@ -264,14 +265,12 @@ class RequestManager:
 
     def _is_typical(self, task: GenerationTask, params: GenerationParams | None, status: TaskStatus) -> bool:
         """Return whether a task is a valid sample for the speed model: a plain text chat that ran alone to its end."""
-        if task.task_id != self._lone_task_id or task.migration or not isinstance(params, ChatParams):
+        if not isinstance(params, ChatParams):
             return False
-        return (
-            status is TaskStatus.COMPLETE
-            and not params.images
-            and not params.count_only
-            and params.prompt_logprobs is None
-        )
+        ran_alone = task.task_id == self._lone_task_id
+        ran_whole = status is TaskStatus.COMPLETE and not task.migration
+        is_plain_text = not params.images and not params.count_only and params.prompt_logprobs is None
+        return ran_alone and ran_whole and is_plain_text
 
     @property
     def running(self) -> list[tuple[GenerationTask, Stream]]:
@@ -303,6 +302,7 @@ class RequestManager:
         """Cancel tasks whose remote reader stopped polling, finish overdue cancellations and remove expired streams."""
         for task_id in self.streams.abandoned_ids(trio.current_time()):
             stream = self.streams.find(task_id)
+            # Fail the stream, unless it is being cancelled anyway or has ended while this loop awaited.
             if stream is not None and stream.is_open and stream.canceled_at is None:
                 # With the code `node_lost`, a reader that returns resumes the request in a new attempt.
                 stream.finish(trio.current_time(), "error", error=_READER_LOST, code="node_lost")
@@ -345,16 +345,17 @@ class RequestManager:
 
     async def _handle_poll(self, body: PollRequest) -> PollResponse:
         """Answer a long poll once a stream has new frames, or at once if a stream is unknown."""
-        streams = {task_id: stream for task_id in body.after if (stream := self.streams.find(task_id)) is not None}
-        unknown = tuple(task_id for task_id in body.after if task_id not in streams)
+        last_received = body.after  # The sequence number of the reader's last frame, by task ID.
+        streams = {task_id: stream for task_id in last_received if (stream := self.streams.find(task_id)) is not None}
+        unknown = tuple(task_id for task_id in last_received if task_id not in streams)
         now = trio.current_time()
         self.streams.record_poll(streams, now)
         if streams and not unknown:
             with trio.move_on_after(body.wait_seconds):
-                is_latest_poll = await self.streams.wait_for_frames(streams, body.after, now)
-                if not is_latest_poll:
+                has_frames = await self.streams.wait_for_frames(streams, last_received, now)
+                if not has_frames:  # A newer poll has superseded this one, and will get the frames.
                     return PollResponse()
-        return PollResponse(frames=collect_frames(streams, body.after), unknown=unknown)
+        return PollResponse(frames=collect_frames(streams, last_received), unknown=unknown)
 
     async def read_frames(
         self, task_id: str, address: str | None, *, dedicated: bool = False

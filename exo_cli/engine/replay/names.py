@@ -92,13 +92,14 @@ class Names:
 
     def resolve_path(self, path: str, downloads: Mapping[str, Collection[str]]) -> str:
         """Replace the names in a state path, such as `nodes.HOST.facts` or `downloads.HOST.MODEL`, with IDs."""
-        section, _, rest = path.removeprefix(".").partition(".")
-        if section not in {"nodes", "downloads", "cordons"}:
+        section, _, after_section = path.removeprefix(".").partition(".")
+        if section not in {"nodes", "downloads", "cordons"}:  # These are keyed by node ID.
             return path
-        node_id, rest = self._resolve_leading_name(rest, "node", self.hosts)
+        node_id, after_node = self._resolve_leading_name(after_section, "node", self.hosts)
         model_ids = downloads.get(node_id, ()) if section == "downloads" else ()
-        model_id, rest = self._resolve_leading_name(rest, "model", model_ids)
-        return ".".join(part for part in (section, node_id, model_id, rest) if part)
+        model_id, after_model = self._resolve_leading_name(after_node, "model", model_ids)
+        parts = (section, node_id, model_id, after_model)  # An ID is "" where no name matched.
+        return ".".join(part for part in parts if part)
 
     def _resolve_leading_name(self, path: str, entity_type: str, entity_ids: Collection[str]) -> tuple[str, str]:
         """Split a dotted path into the ID of the entity that it starts with, and the rest, or return `("", path)`.

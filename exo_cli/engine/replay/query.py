@@ -5,7 +5,7 @@ download. A sidecar is the cached SQLite index of a large log.
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import chain
@@ -114,19 +114,18 @@ class ReplayQuery:
     def _set_stop_point(self, fold: LogFold, at: int | str | None) -> int | None:
         """Stop the fold at `at` (an index or a timestamp) or at `stop_index`, whichever comes first.
 
-        Return `at` if it is the index to stop at. Otherwise return None: the log may end before a time or `stop_index`.
+        Return the index that the log must contain, if any.
         """
         if isinstance(at, str):
             if not fold.timed:
                 raise make_no_timestamps_error()
             fold.stop_after_time(parse_timestamp(at))
-            at = None
-        if self.stop_index is not None and (at is None or self.stop_index < at):
-            fold.stop_at(self.stop_index)
-            return None
-        if at is not None:
+        elif at is not None and (self.stop_index is None or at <= self.stop_index):
             fold.stop_at(at)
-        return at
+            return at
+        if self.stop_index is not None:
+            fold.stop_at(self.stop_index)
+        return None  # The log may end before a time or `stop_index`.
 
     def _is_in_range(self, index: int) -> bool:
         return (self.first is None or index >= self.first) and (self.last is None or index <= self.last)
@@ -202,17 +201,9 @@ class ReplayQuery:
         """Load the entity history from a sidecar instead of observing every event."""
         if self._history is None:
             return
-        query = self._history.id_prefix
-        names = Names.of_fold(fold)
-        postings = sidecar.find_postings(query)
-        # `postings` has the record indexes of each entity with that ID prefix. Add the entities that match by name.
-        for entity_type in NAMED_TYPES:
-            for entity in sidecar.list_entities(entity_type):
-                if names.matches(query, entity):
-                    _, entity_id = entity
-                    postings[entity] = sidecar.find_postings(entity_id)[entity]
+        indexes_by_entity = _find_record_indexes(sidecar, self._history.id_prefix, Names.of_fold(fold))
         entities_by_index: dict[int, list[EntityKey]] = {}
-        for entity, indexes in postings.items():
+        for entity, indexes in indexes_by_entity.items():
             for index in indexes:
                 if self._is_in_range(index):
                     entities_by_index.setdefault(index, []).append(entity)
@@ -234,18 +225,23 @@ class ReplayQuery:
         report["incidents_omitted"] = fold.incidents.count_omitted(self.first or 0)
         report["hosts"] = fold.incidents.host_names
         if self._history is not None:
-            if not self._history.entities and self._last_match_before_range is not None:
-                raise NotFoundError(
-                    f"no record from {self.first} onward mentions {self._history.id_prefix!a}: "
-                    f"it last appears in record {self._last_match_before_range}",
-                    f"exo replay {quote_path(path)} --explain {quote_path(self._history.id_prefix)}",
-                )
-            report["history"] = _build_history(self._history, fold, report, (path, *self.peer_logs), self.first or 0)
+            self._check_history_in_range(self._history, path)
+            log_paths = (path, *self.peer_logs)
+            report["history"] = _build_history(self._history, fold, report, log_paths, first=self.first or 0)
         if self.why is not None:
             self._answer_why(self.why, report, path)
         if self._statistics is not None:
             report["statistics"] = self._statistics.to_dict()
         return report
+
+    def _check_history_in_range(self, history: EntityHistory, path: str) -> None:
+        """Raise NotFoundError if the entity to explain appears only before the first reported record."""
+        if not history.entities and self._last_match_before_range is not None:
+            raise NotFoundError(
+                f"no record from {self.first} onward mentions {history.id_prefix!a}: "
+                f"it last appears in record {self._last_match_before_range}",
+                f"exo replay {quote_path(path)} --explain {quote_path(history.id_prefix)}",
+            )
 
     def _answer_why(self, subject: str, report: Replay, path: str) -> None:
         """Add the `--why` answer to `report`: the causes for matching instances or hosts, or else a task's report."""
@@ -254,7 +250,7 @@ class ReplayQuery:
         report["why"] = verdicts
         if causes:
             return
-        if self._requests is None:  # `subject` is not a task ID either.
+        if self._requests is None:  # Requests are analyzed only if `subject` looks like a task ID.
             location = f" on node {self.node!a}" if self.node else ""
             message = f"no placed or recently deleted instance matches {subject!a}{location}"
             raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", subject))
@@ -291,8 +287,9 @@ def resolve_negative_indexes(
     if end_index is None:
         raise BadDataError(f"{path} contains no event log", f"ls -l {quote_path(path)}")
     n_records = end_index + 1
-    if -lowest > n_records:
-        detail = f"fewer than {-lowest} records; the last record is {end_index}" if end_index >= 0 else "no records yet"
+    n_needed = -lowest
+    if n_needed > n_records:
+        detail = f"fewer than {n_needed} records; the last record is {end_index}" if n_records > 0 else "no records yet"
         raise NotFoundError(f"the log {path} has {detail}", f"exo replay {quote_path(path)}")
     if isinstance(at, int) and at < 0:
         at += n_records
@@ -320,6 +317,17 @@ def _parse_filter(text: str) -> tuple[str, str]:
             "exo replay LOG --filter type=RunnerStatusUpdated",
         )
     return key, value
+
+
+def _find_record_indexes(sidecar: Sidecar, query: str, names: Names) -> Mapping[EntityKey, Sequence[int]]:
+    """Return the indexes of the records that mention each entity that has `query` as its ID prefix or its name."""
+    postings = sidecar.find_postings(query)
+    for entity_type in NAMED_TYPES:
+        for entity in sidecar.list_entities(entity_type):
+            if names.matches(query, entity):
+                _, entity_id = entity
+                postings[entity] = sidecar.find_postings(entity_id)[entity]
+    return postings
 
 
 def _build_request_report(analyzer: RequestAnalyzer, names: Names, path: str) -> RequestReport:
@@ -363,14 +371,13 @@ def _build_history(history: EntityHistory, fold: LogFold, report: Replay, paths:
     """
     names = Names.of_fold(fold)
     entities = _select_entities(history, names, paths[0])
-    _, entity_id = entities[0]
+    _, entity_id = entities[0]  # They all have the same ID.
     findings = [finding for finding in report["findings"] if finding_mentions(finding, entity_id)]
     event_rows = history.get_rows(entity_id)
     related_ids = _expand_with_runner_ids(fold.state, entity_id)
     complete_from_index = max(first, history.resume_index or 0)  # A long history omits rows before `resume_index`.
-    had_shutdown = any(
-        row["what"].startswith(f"{entity_id}: ") and "-> RunnerShutdown" in row["what"] for row in event_rows
-    )
+    own_changes = (row["what"] for row in event_rows if row["what"].startswith(f"{entity_id}: "))
+    had_shutdown = any("-> RunnerShutdown" in change for change in own_changes)
     journals = (iter_unlogged_entries(path, related_ids, event_rows, complete_from_index) for path in paths)
     runner_outputs = (tail_runner_log(path, entity_id) for path in paths)  # Empty except on the runner's own node.
     return {
@@ -384,7 +391,7 @@ def _build_history(history: EntityHistory, fold: LogFold, report: Replay, paths:
         "findings": findings,
         "incidents": [entry for entry in report["incidents"] if incident_mentions(entry, entity_id)],
         "journal": list(chain.from_iterable(journals)),
-        "output": next(filter(None, runner_outputs), list[str]()),
+        "output": next((lines for lines in runner_outputs if lines), list[str]()),
     }
 
 

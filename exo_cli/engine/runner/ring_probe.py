@@ -51,14 +51,15 @@ class RingProbe:
         self._connections = set(list_connections())
         unchanged = self._connections & previous  # Their `delivered` counters have not moved.
         stuck = [connection for connection in unchanged if connection.has_unacknowledged]
+        connected_ports = {connection.remote_port for connection in self._connections}
+        stuck_ports = {connection.remote_port for connection in stuck}
         for rank, port in self._dialed_ports.items():
-            is_connected = any(connection.remote_port == port for connection in self._connections)
-            if is_connected:
+            if port in connected_ports:
                 self._reached.add(rank)
-            elif rank in self._reached:  # It was connected before.
+            has_disconnected = rank in self._reached and port not in connected_ports
+            if has_disconnected or port in stuck_ports:
                 return rank
-            if any(connection.remote_port == port for connection in stuck):
-                return rank
+        # The rank that dials this one is known only by the port that it connects to.
         is_caller_stuck = any(connection.local_port == self._own_port for connection in stuck)
         return self._caller if is_caller_stuck else None
 

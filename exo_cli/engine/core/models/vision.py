@@ -19,7 +19,7 @@ def supports_image_input(config: Mapping[str, object]) -> bool:
         str(config.get("model_type")) in VISION_FAMILIES
         and bool(config.get("vision_config"))
         and is_known_architecture(config)
-        and has_native_weights(config, lambda _: False)
+        and has_native_weights(config, has_file=lambda _name: False)  # Only the config is known here, not the files.
     )
 
 

@@ -47,10 +47,11 @@ class Search:
     def check(self) -> Rejection | None:
         """Return why the problem has no candidates however much memory there is, or None if it has some."""
         problem = self.problem
-        # With several nodes available, explain why two fail: the error for one node is uninformative.
-        n_nodes = max(self._min_nodes, min(2, self._max_nodes))
-        if not self._node_counts and (reason := self.proposer.check_node_count(n_nodes)):
-            return reject_infeasible(reason, "exo node list")
+        if not self._node_counts:
+            # Explain the allowed count that is nearest to two, since the error for one node is uninformative.
+            n_nodes = max(self._min_nodes, min(2, self._max_nodes))
+            if reason := self.proposer.check_node_count(n_nodes):
+                return reject_infeasible(reason, "exo node list")
         if problem.command.layers:
             return self._check_explicit_layers(problem.command.layers)
         if len(problem.node_ids) < self._min_nodes:
@@ -83,9 +84,10 @@ class Search:
         impaired_links = [(condition.peer_id, condition.node_id) for condition in conditions if condition.peer_id]
         connected = find_groups(node_ids, broken_links)
         if impaired_links:
-            connected = [*find_groups(node_ids, [*broken_links, *impaired_links]), *connected]
-        groups = (part for group in connected for part in self.proposer.divide_group(group))
-        return [group for group in dict.fromkeys(groups) if len(group) >= min_split_size]
+            healthy = find_groups(node_ids, [*broken_links, *impaired_links])
+            connected = [*healthy, *connected]
+        compatible = (subset for group in connected for subset in self.proposer.divide_group(group))
+        return [group for group in dict.fromkeys(compatible) if len(group) >= min_split_size]
 
     def _is_connected(self, node_ids: NodeSet) -> bool:
         members = {*node_ids}
@@ -115,8 +117,9 @@ class Search:
         """Yield a replaced instance's layout unchanged, or if one of its nodes is gone, once with each substitute."""
         problem = self.problem
         node_ids = tuple(shard.node_id for shard in shards)
-        was_tensor_parallel = len(shards) > 1 and shards[0].partial_layers is None
-        if was_tensor_parallel != problem.is_sliced(len(shards)):  # With `auto`, the strategy may have been another.
+        was_tensor_parallel = len(shards) > 1 and shards[0].partial_layers is None  # Each rank had every layer.
+        is_tensor_parallel = problem.is_sliced(len(shards))
+        if was_tensor_parallel != is_tensor_parallel:  # With `auto`, the strategy can change. The layout is then void.
             return
         shares = [shard.share for shard in shards] if was_tensor_parallel else []
         layout = Layout(node_ids, [shard.layers for shard in shards], shares)
@@ -190,15 +193,16 @@ class Search:
 
     def _grow(self, order: NodeSet, context_tokens: int, tried: dict[frozenset[str], list[Plan]]) -> Iterator[Plan]:
         """Add the nodes of `order` one by one until the model fits, and then for as long as each makes it faster."""
-        best_seconds = math.inf
+        previous_seconds = math.inf  # It stays infinite until the model fits.
         for size in self._list_split_sizes(order):
             plans = self._try_set(order[:size], context_tokens, tried)
             seconds = min((plan.expected_seconds for plan in plans), default=math.inf)
             yield from plans
-            has_fit = best_seconds < math.inf
-            if has_fit and AUTO_TOLERANCE * seconds >= best_seconds:
+            has_fit_before = previous_seconds < math.inf
+            is_clearly_faster = AUTO_TOLERANCE * seconds < previous_seconds
+            if has_fit_before and not is_clearly_faster:
                 return
-            best_seconds = seconds
+            previous_seconds = seconds
 
     @cached_property
     def _orders(self) -> list[NodeSet]:
@@ -207,13 +211,14 @@ class Search:
         for group in self._groups:
             if self._can_try_all_subsets(group):
                 continue
+            # Sorting is stable, so each order breaks its ties by the order that it is made from.
             by_memory = sorted(group, key=lambda node_id: -self.problem.memory[node_id].usable_bytes)
             by_vram = sorted(by_memory, key=lambda node_id: -self._count_gpu_bytes(node_id))
             by_speed = sorted(by_vram, key=lambda node_id: -self.problem.speed.best_rate(node_id).bytes_per_second)
+            # The first orders aim only at a fit.
             orders += [tuple(by_memory), self._defer_pool_sharers(by_memory), self._defer_pool_sharers(by_vram)]
             by_link = sorted(group, key=self._link_sort_key)
-            # A stable sort keeps each order, but puts the nodes that have drawbacks last.
-            for order in (group, by_memory, by_vram, by_speed, by_link):
+            for order in (group, by_memory, by_vram, by_speed, by_link):  # The others put nodes with drawbacks last.
                 orders.append(tuple(sorted(order, key=self._drawback_sort_key)))
         return list(dict.fromkeys(orders))
 

@@ -1,6 +1,7 @@
 """Choose the old turns to drop from a conversation that outgrows the context."""
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 from exo_cli.engine.core.tasks import ChatMessage
 
@@ -12,32 +13,45 @@ _SYSTEM_ROLES = frozenset({"system", "developer"})
 def find_cut_points(messages: Sequence[ChatMessage], step_bytes: int) -> list[int]:
     """Return the indexes at which a shortened conversation may start, in order, beginning with 0.
 
-    A cut falls before a user message, or before a tool call that follows a tool result, and never separates a call from
-    its result. Cuts are about `step_bytes` apart and, except for the last, depend only on earlier messages. Later turns
-    therefore get the same cut and can reuse the prefix cache.
+    Cuts are about `step_bytes` apart and, except for the last, depend only on earlier messages. Later turns therefore
+    get the same cut and can reuse the prefix cache.
     """
-    result_indexes = {message.call_id: index for index, message in enumerate(messages) if message.role == "tool"}
+    boundaries = _find_boundaries(messages)
     cuts = [0]
-    last_boundary = 0
     bytes_since_cut = 0
+    for start, boundary in pairwise([0, *boundaries]):
+        bytes_since_cut += sum(_count_bytes(message) for message in messages[start:boundary])
+        if bytes_since_cut >= step_bytes or boundary == boundaries[-1]:  # The last one drops as much as possible.
+            cuts.append(boundary)
+            bytes_since_cut = 0
+    return cuts
+
+
+def _find_boundaries(messages: Sequence[ChatMessage]) -> list[int]:
+    """Return the indexes of user messages, and of tool calls after a tool result, that a cut may come before."""
+    result_indexes = {message.call_id: index for index, message in enumerate(messages) if message.role == "tool"}
+    boundaries = []
+    has_droppable_messages = False
     last_result_index = -1
     for index, message in enumerate(messages):
         follows_result = index > 0 and messages[index - 1].role == "tool"
         is_follow_up_call = message.role == "assistant" and message.calls and follows_result
-        has_droppable_messages = bytes_since_cut > 0 or last_boundary > 0
-        are_calls_answered = index > last_result_index
+        are_calls_answered = index > last_result_index  # A cut never separates a call from its result.
         if has_droppable_messages and are_calls_answered and (message.role == "user" or is_follow_up_call):
-            last_boundary = index
-            if bytes_since_cut >= step_bytes:
-                cuts.append(index)
-                bytes_since_cut = 0
-        if message.role not in _SYSTEM_ROLES:  # System messages are never dropped.
-            texts = (message.content, *(call.arguments for call in message.calls))
-            bytes_since_cut += 1 + sum(len(text.encode(errors="replace")) for text in texts)
-            bytes_since_cut += _IMAGE_BYTES * len(message.images)
+            boundaries.append(index)
+        has_droppable_messages |= message.role not in _SYSTEM_ROLES
         for call in message.calls:
             last_result_index = max(last_result_index, result_indexes.get(call.id, index))
-    return cuts if last_boundary == cuts[-1] else [*cuts, last_boundary]
+    return boundaries
+
+
+def _count_bytes(message: ChatMessage) -> int:
+    """Return how much dropping a message saves. Even an empty one counts as a byte."""
+    if message.role in _SYSTEM_ROLES:  # System messages are never dropped.
+        return 0
+    texts = (message.content, *(call.arguments for call in message.calls))
+    text_bytes = sum(len(text.encode(errors="replace")) for text in texts)
+    return 1 + text_bytes + _IMAGE_BYTES * len(message.images)
 
 
 def drop_messages(messages: Sequence[ChatMessage], cut: int) -> tuple[ChatMessage, ...]:

@@ -62,13 +62,8 @@ class InputEncoder(ABC):
                 inputs.append(self._encode_token_ids(list(item.token_ids), params))
                 continue
             original = item if isinstance(item, str) else (item.text or "")
-            if query is None:
-                text, is_cut = self._prepare(prompt + original)
-                encoded = self._encode_text(text)
-            else:
-                text, is_cut = self._prepare(original)
-                encoded = self._encode_pair(query, text)
-            is_truncated = is_cut or is_query_cut or encoded.is_truncated
+            encoded = self._encode_document(original, prompt, query)
+            is_truncated = encoded.is_truncated or is_query_cut
             if is_truncated and not params.truncate:
                 message = f"input {original[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
                 raise EngineError(message, "context_overflow")
@@ -77,6 +72,16 @@ class InputEncoder(ABC):
             inputs.append(encoded._replace(is_truncated=is_truncated, is_decoded=isinstance(item, TokenInput)))
         check_tokens("input", (max(item.token_ids) for item in inputs), self._vocab_size)
         return inputs
+
+    def _encode_document(self, document: str, prompt: str, query: str | None) -> TokenizedInput:
+        """Tokenize a text after the prompt or, for reranking, paired with the query, which already has the prompt."""
+        if query is None:
+            text, is_cut = self._prepare(prompt + document)
+            encoded = self._encode_text(text)
+        else:
+            text, is_cut = self._prepare(document)
+            encoded = self._encode_pair(query, text)
+        return encoded._replace(is_truncated=is_cut or encoded.is_truncated)
 
     @abstractmethod
     def _encode_text(self, text: str) -> TokenizedInput:
@@ -97,29 +102,29 @@ class InputEncoder(ABC):
     def _uses_model_tokenizer(self, item: TokenInput) -> bool:
         """Return True if token IDs come from the model's tokenizer, and False if from OpenAI's, as LangChain sends.
 
-        The model's IDs have its special tokens at both ends or, if it has none, survive decoding and tokenizing again.
-        `item.text` is set if the IDs are valid for OpenAI's. Raises EngineError if neither fits, or both may.
+        Raises EngineError if neither fits, or both may.
         """
         ids = list(item.token_ids)
         first = self._first_ids
         last = self._last_ids
-        has_special_tokens = bool(first or last)
-        if has_special_tokens:
-            fits_model = ids[: len(first)] == first and ids[len(ids) - len(last) :] == last
+        if first or last:  # The model's special tokens at both ends settle it.
+            if ids[: len(first)] == first and ids[len(ids) - len(last) :] == last:
+                return True
+            fits_model = False
             expected_ids = f"the model's (which start with {first} and end with {last})"
-        else:
+        else:  # Without special tokens, the only sign is that the IDs survive decoding and tokenizing again.
             head = ids[: self._max_tokens]
             fits_model = self._retokenize(head) == head
             expected_ids = "the model's"
+        fits_openai = item.text is not None
         hint = "send text (in LangChain: check_embedding_ctx_length=False)"
-        is_certain = fits_model and has_special_tokens
-        if item.decode_error and not is_certain:  # OpenAI's tokenizer was unavailable, so it cannot be ruled out.
+        if item.decode_error:  # OpenAI's tokenizer was unavailable, so it cannot be ruled out.
             message = f"the token IDs may be from OpenAI's cl100k_base, but {item.decode_error}"
             raise EngineError(f"input: {message}; {hint}", "bad_request")
-        if not fits_model and item.text is None:
+        if not fits_model and not fits_openai:
             message = f"the token IDs are not {expected_ids}, and could not be decoded with OpenAI's cl100k_base"
             raise EngineError(f"input: {message}; {hint}", "bad_request")
-        if fits_model and item.text is not None and not has_special_tokens:
+        if fits_model and fits_openai:
             raise EngineError(f"input: the token IDs may be the model's or OpenAI's; {hint}", "bad_request")
         return fits_model
 

@@ -72,18 +72,15 @@ class Guide:
         return token in self._vocabulary.special_ids and self._checker.is_accepting
 
     def mask_biases(self, request: Mapping[str, Any]) -> list[tuple[int, float | bool]]:
-        """Return the request's `logit_bias` list, changed so that only tokens that the grammar allows are sampled.
-
-        A bias of False bans a token. If most tokens are banned, the allowed ones are boosted instead, unless a
-        repetition penalty would scale the boost.
-        """
+        """Return the request's `logit_bias` list, changed so that only tokens that the grammar allows are sampled."""
         mask = self._checker.compute_mask()
         biases = dict(request["logit_bias"])
-        if self._checker.is_accepting:
+        if self._checker.is_accepting:  # The response may end here.
             for token in self._vocabulary.metadata.eos_token_ids:
                 mask[token] = 1
         is_mostly_banned = 2 * mask.count(0) > len(mask)
-        if is_mostly_banned and request["repeat_penalty"] == 1:
+        can_boost = is_mostly_banned and request["repeat_penalty"] == 1  # Any other penalty would scale the boost.
+        if can_boost:  # Boosting the few allowed tokens gives a shorter list than banning the rest.
             return [(token, biases.get(token, 0.0) + _BOOST) for token, is_allowed in enumerate(mask) if is_allowed]
-        bans = {token: False for token, is_allowed in enumerate(mask) if not is_allowed}
+        bans = {token: False for token, is_allowed in enumerate(mask) if not is_allowed}  # A bias of False bans.
         return list((biases | bans).items())

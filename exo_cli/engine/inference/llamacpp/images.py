@@ -43,7 +43,8 @@ def extract_images(params: ChatParams, *, has_projector: bool) -> tuple[ChatPara
         except EngineError as error:
             if not image.optional:
                 raise
-            return describe_omission(str(error)) if error.code == "bad_request" else describe_omission()
+            is_invalid_image = error.code == "bad_request"  # The default note is for a model that reads only text.
+            return describe_omission(str(error)) if is_invalid_image else describe_omission()
         return format_marker(len(images) - 1)
 
     if params.images:

@@ -67,19 +67,16 @@ class SlotPool:
         with self._changed:
             if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
                 return None
-            if self._disk is not None and claim.uses_cache:
-                disk_state = self._disk.load(claim.tokens, self._table.count_reusable(claim))
-                if disk_state:
-                    self._table.add(disk_state)
+            self._load_from_disk(claim)
             assignment = self._table.assign(claim)
             if is_resuming:
                 claim.stops.clear()
             try:
-                self._clear(assignment.save, assignment.erase)
+                self._save_and_erase(assignment.save, assignment.erase)
                 if assignment.restore is not None:
                     self._restore(claim, assignment.slot, assignment.restore, cancelled)
             except BaseException:
-                claim.position = 0
+                claim.position = 0  # The slot's content is now unknown, so leave no prefix for reuse.
                 self.release(assignment.slot)
                 raise
             self._table.evict()
@@ -94,15 +91,16 @@ class SlotPool:
             if clearing is None:
                 return False
             to_save, to_erase = clearing
-            self._clear(to_save, to_erase)
+            self._save_and_erase(to_save, to_erase)
             return True
 
     def confirm(self, claim: SlotClaim, cached_tokens: int) -> None:
         """Discard the state restored for `claim` if the server's `cached_tokens` show that it was not reused."""
         claim.inherited_tokens = 0  # The server has now trimmed what the slot held before.
         restored = self._restored.pop(claim, None)
+        expected_tokens = claim.position
         # Some builds report a successful restore and then reuse nothing.
-        if restored and cached_tokens < claim.position - MIN_PREFIX_TOKENS:
+        if restored and cached_tokens < expected_tokens - MIN_PREFIX_TOKENS:
             with self._changed:
                 self._discard(restored, f"llama.cpp reused {cached_tokens} of {claim.position} tokens")
 
@@ -120,11 +118,15 @@ class SlotPool:
             tokens = claim.tokens[:position]
             claim.position = position
             is_trimmable = self._table.shape.is_trimmable
-            # Other prompts branch off here, the cache cannot be trimmed back to here later, or a request waits for it.
-            is_needed = kind is StateKind.ANCHOR or not is_trimmable or position in claim.awaited
-            if is_needed or (self._disk is not None and self._disk.is_due(tokens, kind)):
-                self._save(slot, PrefixEntry(tokens, is_trimmable, {}, position), kind)
-            if kind is not StateKind.INTERVAL:
+            should_save = (
+                kind is StateKind.ANCHOR  # Other prompts branch off here.
+                or not is_trimmable  # The cache cannot be cut back to this position later.
+                or position in claim.awaited  # Another request waits for this prefix.
+                or (self._disk is not None and self._disk.is_due(tokens, kind))
+            )
+            if should_save:
+                self._save(slot, PrefixEntry(tokens, is_trimmable, checkpoints={}, prompt_length=position), kind)
+            if kind is not StateKind.INTERVAL:  # An interval state must stay first in the eviction order.
                 self._table.refresh(claim)
             self._changed.notify_all()
 
@@ -140,18 +142,16 @@ class SlotPool:
             self._disk.close()
 
     def _wait_for_turn(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool) -> bool:
-        """Wait until `claim` is first in line and the table has room for it. Return False if cancelled.
-
-        It joins the line only once no other request is prefilling a prefix that it can reuse (`SlotTable.follow`). A
-        resuming response goes to the front.
-        """
+        """Wait until `claim` is first in line and the table has room for it. Return False if cancelled."""
+        # Before joining the line, wait while another request prefills a prefix that this one can reuse (`follow`).
         while self._table.follow(claim) and not cancelled():
             self._changed.wait(_POLL_SECONDS)
-        self._waiting.insert(0 if is_resuming else len(self._waiting), claim)
+        place_in_line = 0 if is_resuming else len(self._waiting)
+        self._waiting.insert(place_in_line, claim)
         try:
             while not cancelled():
-                is_first = self._waiting[0] is claim
-                if is_first and self._table.has_room(claim) and not self._table.follow(claim):
+                is_next = self._waiting[0] is claim and self._table.has_room(claim)
+                if is_next and not self._table.follow(claim):  # A request that was ahead may have begun such a prefill.
                     return True
                 self._changed.wait(_POLL_SECONDS)
             return False
@@ -159,7 +159,14 @@ class SlotPool:
             self._waiting.remove(claim)
             self._changed.notify_all()
 
-    def _clear(self, save: Mapping[int, PrefixEntry], erase: Iterable[int]) -> None:
+    def _load_from_disk(self, claim: SlotClaim) -> None:
+        """Add a state from disk to the table, if one serves more of the prompt than what is in memory."""
+        if self._disk is not None and claim.uses_cache:
+            disk_state = self._disk.load(claim.tokens, self._table.count_reusable(claim))
+            if disk_state:
+                self._table.add(disk_state)
+
+    def _save_and_erase(self, save: Mapping[int, PrefixEntry], erase: Iterable[int]) -> None:
         for slot, entry in save.items():
             self._save(slot, entry)
         for slot in erase:
@@ -173,10 +180,10 @@ class SlotPool:
     def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> None:
         """Copy a slot's state into the table and onto any disk tier. A failed or unusable copy is dropped."""
         assert self._files is not None, "without files, the table has no room for states"
-        size_bytes = self._table.shape.count_bytes(len(entry.tokens))
-        self._table.evict(size_bytes)
+        estimated_bytes = self._table.shape.count_bytes(len(entry.tokens))
+        self._table.evict(estimated_bytes)  # Make room before the copy.
         try:
-            data, n_tokens = self._files.save(slot, size_bytes)
+            data, n_tokens = self._files.save(slot, estimated_bytes)
         except SlotFileError as error:
             log_note("a prefix was not kept", str(error))
             return
@@ -184,26 +191,26 @@ class SlotPool:
         has_untrimmable_excess = n_tokens > len(entry.tokens) and not entry.is_trimmable
         if n_tokens < MIN_PREFIX_TOKENS or has_untrimmable_excess:
             return
-        saved_entry = PrefixEntry(entry.tokens[:n_tokens], entry.is_trimmable, {}, min(entry.prompt_length, n_tokens))
-        state = SavedState(saved_entry, data, kind)
+        prompt_length = min(entry.prompt_length, n_tokens)
+        saved = PrefixEntry(entry.tokens[:n_tokens], entry.is_trimmable, checkpoints={}, prompt_length=prompt_length)
+        state = SavedState(saved, data, kind)
         self._table.add(state)
-        self._table.evict()
+        self._table.evict()  # The real size may still exceed the limit.
         if self._disk is not None:
             self._disk.store(state)
 
     def _restore(self, claim: SlotClaim, slot: int, state: SavedState, cancelled: Cancelled) -> None:
-        """Load a state into a claim's slot. If that fails, the claim prefills from the start.
-
-        Builds such as b9222 save expired cells of a sliding window too, which fit only into an empty cache. So a
-        failed restore is tried again once the other slots are empty.
-        """
+        """Load a state into a claim's slot. If that fails, the claim prefills from position 0."""
         error = self._try_restore(slot, state)
         are_other_slots_used = bool(self._table.idle) or len(self._table.running) > 1
         if error is not None and are_other_slots_used:
+            # Builds such as b9222 save expired cells of a sliding window too, which fit only into an empty cache.
+            # So empty the other slots, and try again.
             if not self._wait_until_alone(claim, cancelled):
                 claim.position = 0
                 return
-            self._clear(*self._table.clear_idle_slots(is_forced=True))
+            to_save, to_erase = self._table.clear_idle_slots(is_forced=True)
+            self._save_and_erase(to_save, to_erase)
             error = self._try_restore(slot, state)
         if error is None:
             self._restored[claim] = state
@@ -263,20 +270,18 @@ class SlotLease:
         return {"id_slot": self._slot} if self._pool.chooses_slots else {}
 
     def reserve(self, tokens: list[int], reserved_tokens: int) -> bool:
-        """Acquire or keep a slot for the prompt `tokens`, with `reserved_tokens` of KV cache. False means cancelled.
-
-        A response that outgrows the free cache gives up its slot until there is room, so that others can finish.
-        """
-        is_resuming = self._slot is not None
-        if is_resuming and self._pool.extend(self.claim, reserved_tokens):
+        """Acquire or keep a slot for the prompt `tokens`, with `reserved_tokens` of KV cache. False means cancelled."""
+        has_started = self._slot is not None
+        if has_started and self._pool.extend(self.claim, reserved_tokens):
             self.claim.tokens = tokens
             return True
+        # A response that outgrows the free cache gives up its slot until there is room, so that others can finish.
         self.close()
         previous = self.claim
         start = time.perf_counter()
         self.claim = SlotClaim(tokens, reserved_tokens, previous.boundaries, previous.starts_turn, previous.uses_cache)
-        self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=is_resuming)
-        if not is_resuming:
+        self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=has_started)
+        if not has_started:
             self.queue_seconds = time.perf_counter() - start
         return self._slot is not None
 

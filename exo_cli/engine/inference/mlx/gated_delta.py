@@ -70,31 +70,39 @@ def chunked_gated_delta(
     batch_size, length, n_heads, value_dim = v.shape
     key_dim = k.shape[-1]
     dtype = q.dtype
-    chunk_size = min(_CHUNK_TOKENS, 1 << (length - 1).bit_length())
+    next_power_of_two = 1 << (length - 1).bit_length()
+    chunk_size = min(_CHUNK_TOKENS, next_power_of_two)
+    n_padding = -length % chunk_size
 
     def to_chunks(x: mx.array, neutral: int = 0) -> mx.array:
         """Convert [B, L, heads, D] to [chunks, B, H, C, D]. Masked and added positions get the `neutral` value."""
         if mask is not None:
             x = mx.where(mask[..., None, None], x, neutral)
-        if length % chunk_size:
-            x = mx.pad(x, [(0, 0), (0, -length % chunk_size), (0, 0), (0, 0)], constant_values=neutral)
-        x = x.reshape(batch_size, -1, chunk_size, *x.shape[2:]).transpose(1, 0, 3, 2, 4)
-        return mx.contiguous(mx.repeat(x, n_heads // x.shape[2], axis=2)).astype(mx.float32)
+        if n_padding:
+            x = mx.pad(x, [(0, 0), (0, n_padding), (0, 0), (0, 0)], constant_values=neutral)
+        x = x.reshape(batch_size, -1, chunk_size, *x.shape[2:])  # [B, chunks, C, heads, D]
+        x = x.transpose(1, 0, 3, 2, 4)  # [chunks, B, heads, C, D]
+        x = mx.repeat(x, n_heads // x.shape[2], axis=2)  # Queries and keys may have fewer heads than H.
+        return mx.contiguous(x).astype(mx.float32)
 
     q, k, v, beta = map(to_chunks, (q, k, v, beta[..., None]))
     g = to_chunks(g if g.ndim == 4 else g[..., None], neutral=1)
     # Everything that does not depend on the state is computed for all chunks at once.
     qk, kk = _decayed_scores(q, k, g)
+    # A chunk's updates u solve (I + beta * kk) u = beta * error, where error is v minus what its initial state recalls.
     solver = _invert_unit_lower(beta * kk) * _transpose(beta)
     since_start, until_end = _block_decays(g, chunk_size)
-    operands = q * since_start, k * since_start, k * until_end, v, qk, solver, since_start[..., -1:, :]
+    # A token reads the initial state as it has decayed since the start, and what it writes decays until the end.
+    read_q, read_k, write_k = q * since_start, k * since_start, k * until_end
+    chunk_decay = since_start[..., -1:, :]
+    operands = read_q, read_k, write_k, v, qk, solver, chunk_decay
 
     state = mx.zeros((batch_size, n_heads, value_dim, key_dim)) if state is None else state.astype(mx.float32)
     outputs = []
-    for queries, read_keys, write_keys, values, scores, inverse, decay in zip(*operands, strict=True):
-        updates = inverse @ (values - read_keys @ _transpose(state))
-        outputs.append((queries @ _transpose(state) + scores @ updates).astype(dtype))
-        state = state * decay + _transpose(updates) @ write_keys
+    for read_q_i, read_k_i, write_k_i, v_i, qk_i, solver_i, chunk_decay_i in zip(*operands, strict=True):
+        updates = solver_i @ (v_i - read_k_i @ _transpose(state))
+        outputs.append((read_q_i @ _transpose(state) + qk_i @ updates).astype(dtype))
+        state = state * chunk_decay_i + _transpose(updates) @ write_k_i
     return mx.concatenate([out.swapaxes(1, 2) for out in outputs], axis=1)[:, :length], state
 
 
@@ -105,11 +113,12 @@ def _decayed_scores(q: mx.array, k: mx.array, g: mx.array) -> tuple[mx.array, mx
     """
     chunk_size = g.shape[-2]
     if g.shape[-1] == 1:  # One gate per head, which can be applied after the product.
-        decay = mx.tril(mx.cumprod(mx.where(mx.tri(chunk_size, chunk_size, -1, dtype=mx.bool_), g, 1), axis=-2))
+        below_diagonal = mx.tri(chunk_size, chunk_size, -1, dtype=mx.bool_)
+        decay = mx.tril(mx.cumprod(mx.where(below_diagonal, g, 1), axis=-2))  # decay[i, j] = g[j + 1] * ... * g[i]
         return q @ _transpose(k) * decay, k @ _transpose(k) * decay
-    # Per-channel gates must be applied before the product. Splitting each decay at a position between its two tokens
-    # keeps both factors at most 1.
-    qk = q @ _transpose(k) * mx.eye(chunk_size)
+    # Per-channel gates must be applied before the product. Each quadrant pairs the tokens of one block with the keys of
+    # the block before it. Splitting their decay at the border between the two keeps both factors at most 1.
+    qk = q @ _transpose(k) * mx.eye(chunk_size)  # A token's own key has not decayed.
     kk = mx.zeros((chunk_size, chunk_size))
     for size, quadrants in _lower_quadrants(chunk_size):
         since_start, until_end = _block_decays(g, size)
@@ -138,6 +147,7 @@ def _invert_unit_lower(matrix: mx.array) -> mx.array:
     inverse = mx.eye(matrix.shape[-1])
     for size, quadrants in _lower_quadrants(matrix.shape[-1]):
         coupling = mx.where(quadrants, matrix, 0)
+        # The inverse of [[A, 0], [C, B]] has -B^-1 C A^-1 in place of the coupling C. At size 1, A and B are 1.
         inverse = inverse - (coupling if size == 1 else inverse @ coupling @ inverse)
     return inverse
 

@@ -16,10 +16,7 @@ _OTHER_BASE_KEYS = {"attn_config", "layer_rope_theta", "swa_rope_theta"}
 
 
 def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
-    """Rebuild each attention module's RoPE from the language model's config `fields`, including its scaling.
-
-    A LongRoPE module is kept, and only gets the config's attention factor.
-    """
+    """Rebuild each attention module's RoPE from the language model's config `fields`, including its scaling."""
     for path, module in model.named_modules():
         old_rope = module.get("rope")
         class_name = type(old_rope).__name__
@@ -30,23 +27,36 @@ def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
         parameters = _read_parameters(fields, path, old_rope)
         if class_name == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
             old_rope._scale = parameters.get("attention_factor") or old_rope._scale
-        # Dynamic NTK scaling needs no fix, because it starts only beyond max_position_embeddings.
-        elif parameters["rope_theta"] and parameters["rope_type"] != "dynamic":
-            dims = getattr(old_rope, "dims", None) or getattr(old_rope, "dim", None) or fields["qk_rope_head_dim"]
-            if quirks.default_partial_factor is not None:
-                dims = int(module.head_dim * parameters.get("partial_rotary_factor", quirks.default_partial_factor))
-            traditional = getattr(old_rope, "traditional", quirks.is_traditional)
-            if "kv_a_layernorm" in module:  # Only latent attention has this setting.
-                traditional = fields.get("rope_interleave", traditional)
-            module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
+            continue  # LongRoPE is kept, and only gets the config's attention factor.
+        if not parameters["rope_theta"]:
+            continue  # The base is unknown.
+        if parameters["rope_type"] == "dynamic":
+            continue  # Dynamic NTK scaling needs no fix, because it starts only beyond max_position_embeddings.
+        dims, traditional = _read_layout(module, fields, parameters, quirks)
+        module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
+
+
+def _read_layout(attention: Any, fields: Config, parameters: Config, quirks: RopeQuirks) -> tuple[int, bool]:
+    """Return how many dimensions an attention module rotates, and whether it pairs adjacent ones (`traditional`)."""
+    old_rope = attention.get("rope")
+    # Depending on its class, a RoPE module has `dims`, `dim` or neither.
+    dims = getattr(old_rope, "dims", None) or getattr(old_rope, "dim", None) or fields["qk_rope_head_dim"]
+    if quirks.default_partial_factor is not None:
+        rotated_fraction = parameters.get("partial_rotary_factor", quirks.default_partial_factor)
+        dims = int(attention.head_dim * rotated_fraction)
+    traditional = getattr(old_rope, "traditional", quirks.is_traditional)
+    is_latent_attention = "kv_a_layernorm" in attention
+    if is_latent_attention:  # No other kind has this setting.
+        traditional = fields.get("rope_interleave", traditional)
+    return dims, traditional
 
 
 def _read_parameters(fields: Config, path: str, old_rope: Any) -> Config:
     """Return the config's RoPE settings for the attention module at `path`, to which mlx-lm gave `old_rope`."""
     if has_rope_per_layer_type(fields):
         layer_types = fields.get("layer_types")
-        layer = LAYER_PATTERN.search(f"{path}.")
-        layer_type = layer_types[int(layer[1])] if layer_types and layer else "full_attention"
+        layer_match = LAYER_PATTERN.search(f"{path}.")  # Group 1 is the layer's index, which a dot must follow.
+        layer_type = layer_types[int(layer_match[1])] if layer_types and layer_match else "full_attention"
         parameters = get_rope_parameters(fields, layer_type)
         parameters.pop("truncate", None)  # transformers reads this only from a flat `rope_parameters`.
     else:

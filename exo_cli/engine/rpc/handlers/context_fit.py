@@ -27,23 +27,26 @@ async def fit_conversation(
     cuts = find_cut_points(request.messages, step_bytes=context_tokens)
     if len(cuts) <= 1:
         return request
-    tokens_by_cut = dict[int, float]()
+    tokens_by_index = dict[int, float]()  # The prompt's length after each cut that was tried, by index in `cuts`.
 
-    def shorten(position: int) -> ChatParams:
-        return request.model_copy(update={"messages": drop_messages(request.messages, cuts[position])})
+    def shorten(index: int) -> ChatParams:
+        return request.model_copy(update={"messages": drop_messages(request.messages, cuts[index])})
 
-    for max_prompt_tokens in (context_tokens - response_tokens, context_tokens - 1):
-        # Binary search for the first cut after which the prompt is within the limit.
+    async def find_first_fit(max_prompt_tokens: float) -> int | None:
+        """Return the index of the first cut that brings the prompt within the limit, by binary search."""
         low = 0
         high = len(cuts)
         while low < high:
-            middle = (low + high) // 2 if tokens_by_cut else 0  # Start uncut: most conversations fit whole.
-            if middle not in tokens_by_cut:
-                tokens_by_cut[middle] = await count_tokens(shorten(middle))
-            if tokens_by_cut[middle] <= max_prompt_tokens:
+            middle = (low + high) // 2 if tokens_by_index else 0  # The very first try is uncut: most prompts fit whole.
+            if middle not in tokens_by_index:
+                tokens_by_index[middle] = await count_tokens(shorten(middle))
+            if tokens_by_index[middle] <= max_prompt_tokens:
                 high = middle
             else:
                 low = middle + 1
-        if low < len(cuts):
-            return shorten(low)
+        return low if low < len(cuts) else None
+
+    for room_tokens in (response_tokens, 1):
+        if (index := await find_first_fit(context_tokens - room_tokens)) is not None:
+            return shorten(index)
     return request

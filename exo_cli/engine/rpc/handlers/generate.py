@@ -155,15 +155,11 @@ class _Generation:
         self._model = params.get("model")
         self._client = _client_name(params)
         self._reports_progress = bool(params.get("report_progress"))
-
-        # The options for placing the model on demand. `_auto_place` is None if the client does not allow that.
-        options = params.get("placement") or {}
-        known_keys = {*options_of(PlacementOptions), "context_is_minimum"}
-        placement = cast("rpc.PlaceParams", {key: value for key, value in options.items() if key in known_keys})
-        self._auto_place: rpc.PlaceParams | None = None
-        if params.get("place"):
-            self._auto_place = {**placement, "client": self._client}
         self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
+        placement = _select_placement_options(params)
+        self._auto_place: rpc.PlaceParams | None = None
+        if params.get("place"):  # The client allows placing the model on demand.
+            self._auto_place = {**placement, "client": self._client}
         self._deadline = WaitDeadline(params)
         preset_context = preset.context_tokens if preset else None
         self._min_context = placement.get("context_tokens") or preset_context
@@ -177,31 +173,35 @@ class _Generation:
         self._sequence = itertools.count()
 
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
-        """Stream the response and return its result.
-
-        With `truncate`, a long conversation moves to an instance with a larger context before it loses any messages.
-        """
+        """Route the request, truncate its conversation if the client allows that, and stream the response."""
         started_at = trio.current_time()
         route = await self._route()
-        request = self._request
         self._load_seconds = trio.current_time() - started_at
-        if not (self._truncates and isinstance(request, ChatParams)):
-            return await self._run_attempts(route)
+        n_dropped = 0
+        if self._truncates and isinstance(self._request, ChatParams):
+            route, n_dropped = await self._fit_request(self._request, route)
+        result = await self._run_attempts(route)
+        if n_dropped:
+            result["item"]["dropped_messages"] = n_dropped
+        return result
+
+    async def _fit_request(self, request: ChatParams, route: Route) -> tuple[Route, int]:
+        """Truncate `self._request` to fit a context. Return its route and the number of dropped messages.
+
+        A long conversation moves to an instance with a larger context before it loses any messages.
+        """
         while True:
             count_tokens = partial(self._count_tokens, self._router.route_to(route.instance))
             truncated_request = await fit_conversation(request, route.instance.context_tokens, count_tokens)
             n_dropped = len(request.messages) - len(truncated_request.messages)
             larger_context = self._router.next_larger_context(route.instance)
-            names_this_instance = self._model == route.instance.placement_id
-            if not n_dropped or larger_context is None or names_this_instance:
-                break
+            is_pinned = self._model == route.instance.placement_id  # The client named this instance, not its model.
+            can_move = larger_context is not None and not is_pinned
+            if n_dropped == 0 or not can_move:
+                self._request = truncated_request
+                return route, n_dropped
             self._min_context = larger_context
             route = await self._route()
-        self._request = truncated_request
-        result = await self._run_attempts(route)
-        if n_dropped:
-            result["item"]["dropped_messages"] = n_dropped
-        return result
 
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Return the length of a prompt: infinite if it is too long to count, and 0 after any other error."""
@@ -229,7 +229,8 @@ class _Generation:
                 if not response.can_resume or is_this_node_stopping:
                     raise
                 route = await self._recover(error, policy, response)
-            if policy.cause is not None:  # The next task's log entry records where it came from, and why.
+            # Only an interrupted attempt has a cause, not a refused one. The next task's log entry records it.
+            if policy.cause is not None:
                 self._migration = Migration(
                     task_id=task_id,
                     instance_id=policy.instance.instance_id,
@@ -260,21 +261,25 @@ class _Generation:
         """
         if error.code in CAUSE_BY_ERROR_CODE:
             policy.interrupt(error.code, trio.current_time(), response.progress)
-            if policy.cause is not None:
+            was_admitted = policy.cause is not None
+            if was_admitted:
                 self._interruption = error
-            error = self._interruption or error  # If a retry was merely refused, report the earlier interruption.
-        elif error.code != "context_overflow":
+            # If a retry was merely refused, report the earlier interruption.
+            return await self._migrate(self._interruption or error, policy, response)
+        if error.code != "context_overflow":
             raise error
-        elif response.n_tokens:  # The context overflowed after some output, so resume in a larger one.
+        if response.n_tokens:  # The context overflowed after some output, so resume in a larger one.
             self._min_context = policy.instance.context_tokens + 1
-        else:
-            # Only the runner knows the prompt's token count. Retry on an instance with a larger context.
-            self._min_context = self._router.next_larger_context(policy.instance)
-            names_this_instance = self._model == policy.instance.placement_id
-            if self._min_context is None or names_this_instance:
-                raise error
-            return await self._route()
+            return await self._migrate(error, policy, response)
+        # The prompt alone overflowed. Only a runner knows its token count, so try the next larger context.
+        self._min_context = self._router.next_larger_context(policy.instance)
+        is_pinned = self._model == policy.instance.placement_id  # The client named this instance, not its model.
+        if self._min_context is None or is_pinned:
+            raise error
+        return await self._route()
 
+    async def _migrate(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
+        """Wait for an instance on which the request can resume. If there is none, raise `error` with the reason."""
         outcome = await self._router.reroute(policy, self._request, self._emit, self._min_context or 1)
         if isinstance(outcome, Route):
             return outcome
@@ -295,7 +300,7 @@ class _Generation:
         if not isinstance(request, ChatParams) or not request.images:
             return request
         capabilities = instance_capabilities(self._node.state, instance)
-        if request.capability not in capabilities:
+        if request.capability not in capabilities:  # A request needs "vision" only if one of its images is required.
             raise missing_capability_error(instance.model_card, instance.engine, capabilities, request.capability)
         if "vision" in capabilities:
             return request
@@ -350,16 +355,10 @@ class _Generation:
         has_task_ended = False
         turn = self._start_turn(request, instance)
         try:
-            previous_turn = turn.previous if turn and not response.n_tokens else None
+            # The previous turn serves to explain a prefix cache miss. An attempt that resumes output goes without.
+            previous_turn = turn.previous if turn and response.n_tokens == 0 else None
             await self._admit(task_id, route, request, previous_turn)
-            started: rpc.GenerationEvent = {
-                "type": "started",
-                "task_id": task_id,
-                "instance_id": instance.instance_id,
-                "model": instance.served_card.model_id,
-                "node_id": instance.shards[0].node_id,
-                "max_tokens": request.sampling.max_tokens if request.sampling else None,
-            }
+            started = _started_event(task_id, instance, request)
             await self._emit({**started, **warning})
             streams_images = isinstance(request, ImageParams)
             async with aclosing(requests.read_frames(task_id, route.address, dedicated=streams_images)) as frames:
@@ -372,7 +371,9 @@ class _Generation:
                         return await _result_or_raise(self._node, finish, task_id, instance)
                     self._progress.add_frame(frame)
                     chunk = response.add_chunk(frame, trio.current_time())
-                    if chunk is not None and (self._reports_progress or not isinstance(chunk, ProgressChunk)):
+                    if chunk is None:
+                        continue
+                    if self._reports_progress or not isinstance(chunk, ProgressChunk):
                         await self._emit(_chunk_event(chunk, next(self._sequence)))
         except ExoError as error:
             # An unreachable node ends the task by itself, and must not log it as cancelled by the client.
@@ -393,6 +394,12 @@ def _select_fields(model: type[GenerationParams], params: Mapping[str, object]) 
     return {name: params[name] for name in model.model_fields if name in params}
 
 
+def _select_placement_options(params: rpc.RoutingParams) -> rpc.PlaceParams:
+    options = params.get("placement") or {}
+    known_keys = {*options_of(PlacementOptions), "context_is_minimum"}
+    return cast("rpc.PlaceParams", {key: value for key, value in options.items() if key in known_keys})
+
+
 def _client_name(params: rpc.RoutingParams) -> str:
     return (params.get("client") or "unknown")[:64]
 
@@ -411,6 +418,17 @@ def _derive_client_id(params: rpc.RoutingParams, salt: bytes) -> ClientId:
     if params.get("background"):
         return BACKGROUND_ACCOUNT, account + user
     return account, user
+
+
+def _started_event(task_id: str, instance: Instance, request: GenerationParams) -> rpc.GenerationEvent:
+    return {
+        "type": "started",
+        "task_id": task_id,
+        "instance_id": instance.instance_id,
+        "model": instance.served_card.model_id,
+        "node_id": instance.shards[0].node_id,
+        "max_tokens": request.sampling.max_tokens if request.sampling else None,
+    }
 
 
 def _chunk_event(frame: Chunk, sequence: int) -> rpc.GenerationEvent:
@@ -456,6 +474,7 @@ def _overflow_hint(state: State, instance: Instance) -> str:
             "exo models search", f"{card.model_id} is at its maximum context: shorten the prompt or switch models"
         )
     target_tokens = min(card.context_length, max(AGENT_CONTEXT_TOKENS, 2 * instance.context_tokens))
+    # Keep the instance's options, except for those that would force a second replica, a node count or a keep-alive.
     changes = {"context_tokens": target_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
     if instance.strategy == "pipeline":  # The default, which needs no flag.
         changes["strategy"] = None
@@ -463,9 +482,10 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     suggestion = suggest_context(state, PlacementRequest.for_command(command))
     if suggestion is None:
         return Hint("exo models fit", "no longer context fits in memory: shorten the prompt or switch models")
-    # No `contexts` means that the suggestion deletes an instance first.
-    needs_explanation = not suggestion.contexts or suggestion.contexts[0].context_tokens < target_tokens
-    return Hint(suggestion.command, suggestion.what) if needs_explanation else suggestion.command
+    deletes_instances = not suggestion.contexts  # Such a suggestion lists no contexts.
+    if deletes_instances or suggestion.contexts[0].context_tokens < target_tokens:
+        return Hint(suggestion.command, suggestion.what)
+    return suggestion.command  # It reaches the target, and needs no explanation.
 
 
 def _generation_item(frame: Finish, task_id: str, instance: Instance) -> rpc.Generation:
@@ -508,13 +528,14 @@ async def _result_or_raise(
     if frame.code == "bad_template":
         hint = Hint("exo models search instruct", "or put a valid chat_template.jinja in the model's directory")
         raise UsageError(f"{model}: {frame.error}", hint, code=frame.code, details=details)
-    if frame.code in {"busy", "bad_request"}:
-        error_type: type[ExoError] = UsageError if frame.code != "busy" else UnavailableError
-        help_command = "exo image --help" if instance.engine == "mlx-diffusion" else "exo chat --help"
-        raise error_type(message, help_command, code=frame.code, details=details)
-    # Cancellation is intentional and needs no hint.
-    hints: tuple[str, ...] = () if frame.reason == "cancelled" else ("exo runners",)
-    if frame.code == "unsupported":
-        # Image requests are rejected earlier, and mlx supports every other feature.
+    help_command = "exo image --help" if instance.engine == "mlx-diffusion" else "exo chat --help"
+    if frame.code == "busy":
+        raise UnavailableError(message, help_command, code=frame.code, details=details)
+    if frame.code == "bad_request":
+        raise UsageError(message, help_command, code=frame.code, details=details)
+    hints: tuple[str, ...] = ("exo runners",)
+    if frame.code == "unsupported":  # Image requests are rejected earlier, and mlx supports every other feature.
         hints = (f"exo place {quote(model)} --engine mlx", Hint(f"exo delete {instance_id}", "route requests to mlx"))
+    elif frame.reason == "cancelled":  # Cancellation is intentional and needs no hint.
+        hints = ()
     raise BadStateError(frame.error or f"the task was {frame.reason}", *hints, code=frame.code, details=details)

@@ -58,11 +58,11 @@ def _derive_llama4(fields: Config) -> None:
 def _has_regular_experts(moe_layers: list[int], fields: Config) -> bool:
     """Return whether `moe_layers` lists exactly every n-th layer."""
     step = fields["interleave_moe_layer_step"]
-    return (
-        step > 0
-        and len(moe_layers) == fields["num_hidden_layers"] // step
-        and all(index == number * step - 1 for number, index in enumerate(moe_layers, 1))
-    )
+    if step <= 0:
+        return False
+    has_right_count = len(moe_layers) == fields["num_hidden_layers"] // step
+    # Layers count from 0, so the k-th expert layer has the index k * step - 1.
+    return has_right_count and all(layer == k * step - 1 for k, layer in enumerate(moe_layers, start=1))
 
 
 _LLAMA4_RULES = (

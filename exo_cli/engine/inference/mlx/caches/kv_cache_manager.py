@@ -73,16 +73,20 @@ class KVCacheManager:
     def prepare_step(self) -> None:
         """Catch up with what any rank evicted while idle, and give back spare memory that the node has withdrawn."""
         if self._has_eviction_plan:
-            # All ranks and the index advance to the furthest step of the plan that any rank reached.
-            n_evictions = max(count or 0 for count in self._model_runner.gather("count_evictions"))
-            self._model_runner.broadcast("follow_eviction_plan", n_evictions)
-            for _ in range(n_evictions):
-                self._prefixes.shrink()
-            self._checkpoint_ids = self._used_checkpoints()
-            self._has_eviction_plan = False
+            self._catch_up_with_idle_evictions()
         if self._is_eviction_due:
             self._is_eviction_due = False
             self.evict_prefixes(self._running_lengths())
+
+    def _catch_up_with_idle_evictions(self) -> None:
+        """Advance all ranks and the index to the furthest step of the eviction plan that any rank reached."""
+        counts_by_rank = self._model_runner.gather("count_evictions")  # A failed rank gives None.
+        n_evictions = max(count or 0 for count in counts_by_rank)
+        self._model_runner.broadcast("follow_eviction_plan", n_evictions)
+        for _ in range(n_evictions):
+            self._prefixes.shrink()
+        self._checkpoint_ids = self._used_checkpoints()
+        self._has_eviction_plan = False
 
     def restore_from_disk(self, request: Request) -> None:
         """Load the request's longest saved prefix into memory, if that is faster than prefilling it."""
@@ -94,14 +98,14 @@ class KVCacheManager:
         min_length = cached_length + max(MIN_PREFIX_TOKENS, cached_length // RESTORE_SPEEDUP)
         if min_length >= len(tokens):
             return
-        for _ in range(_MAX_RESTORE_ATTEMPTS):
+        for _ in range(_MAX_RESTORE_ATTEMPTS):  # A failed load deletes its damaged files. A shorter prefix may remain.
             length = self._disk.find_longest(tokens[:-1], min_length)  # The last token must be prefilled.
             if not length:
                 return
             self.evict_prefixes([*self._running_lengths(), length])
             cache_id = self.next_cache_id()
             if self._disk.load(cache_id, tokens[:length]):
-                self._cache_prefix(cache_id, tokens[:length], {}, length)
+                self._cache_prefix(cache_id, tokens[:length], checkpoints={}, prompt_length=length)
                 return
 
     def save_chunk(self, request: Request, start: int) -> None:
@@ -119,11 +123,9 @@ class KVCacheManager:
         All rows must prefill the same length, so some recompute cached tokens and short prompts are left-padded.
         """
         cache_id = self.next_cache_id()
-        matches = [self._prefixes.find_longest(request.reusable_tokens) for request in requests]
-        prefill_length = max(
-            len(request.tokens) - prefix_length for request, (_, prefix_length) in zip(requests, matches, strict=True)
-        )
-        for request, (source, _) in zip(requests, matches, strict=True):
+        matches = [(request, self._prefixes.find_longest(request.reusable_tokens)) for request in requests]
+        prefill_length = max(len(request.tokens) - cached_length for request, (_, cached_length) in matches)
+        for request, (source, _) in matches:
             length = len(request.tokens)
             request.cache_id = cache_id
             request.num_computed_tokens = max(0, length - prefill_length)
@@ -133,7 +135,7 @@ class KVCacheManager:
                 self._running[request] = self._inherit_checkpoints(request, source)
             else:
                 left_padding = prefill_length - length
-                self._model_runner.fork(cache_id, 0, left_padding)
+                self._model_runner.fork(cache_id, 0, left_padding)  # Source 0 gives an empty row.
                 self._running[request] = {}
             self._plan_checkpoints(request)
         self.evict_prefixes(self._running_lengths())
@@ -148,18 +150,16 @@ class KVCacheManager:
         return {position: checkpoint for position, checkpoint in entry.checkpoints.items() if position <= length}
 
     def _plan_checkpoints(self, request: Request) -> None:
-        """Choose the positions at which the request's prefill saves checkpoints.
-
-        The candidates are its turn boundaries and the branch point where it diverges from all cached sequences, as when
-        a document is followed by different questions. Those too close to an earlier one are dropped. A new system
-        prompt also gets interval checkpoints, as many as half of the unused memory holds.
-        """
+        """Choose the positions at which the request's prefill saves checkpoints, if it was given turn boundaries."""
         if request not in self.checkpoint_positions:
             return
-        candidates = list(self.checkpoint_positions[request])
+        boundaries = self.checkpoint_positions[request]
+        # A new system prompt gets interval checkpoints, as many as half of the unused memory holds.
         self._interval_positions[request] = space_checkpoints(
-            request.num_computed_tokens, candidates, lambda spaced: self._has_room_for(2 * len(spaced))
+            request.num_computed_tokens, boundaries, is_affordable=lambda spaced: self._has_room_for(2 * len(spaced))
         )
+        candidates = list(boundaries)
+        # The prompt diverges from all cached sequences here, as when a document is followed by different questions.
         branch = self._prefixes.find_branch(request.tokens)
         if request.num_computed_tokens < branch < len(request.tokens):
             candidates.append(branch)
@@ -178,21 +178,19 @@ class KVCacheManager:
         return [*self.checkpoint_positions.get(request, ()), *self._interval_positions.get(request, ())]
 
     def checkpoint_if_due(self, request: Request) -> None:
-        """Save a checkpoint if the request's prefill is at a planned position that has none yet.
-
-        An interval checkpoint is skipped if memory is short. Any other replaces an older one if the request already has
-        `MAX_CHECKPOINTS`, and is also saved to disk.
-        """
+        """Save a checkpoint if the request's prefill is at a planned position that has none yet."""
         position = request.num_computed_tokens
         checkpoints = self._running[request]
         if position not in self.list_stops(request) or position in checkpoints:
             return
         is_interval = position not in self.checkpoint_positions[request]
-        reserved = {saved_at for saved_at, checkpoint in checkpoints.items() if checkpoint not in self._interval_ids}
-        if is_interval and not self._has_room_for(1):
-            return
-        if not is_interval and len(reserved) == MAX_CHECKPOINTS:
-            del checkpoints[self._select_replaced_checkpoint(request, reserved)]
+        if is_interval:
+            if not self._has_room_for(1):  # An interval checkpoint uses only memory that is left over.
+                return
+        else:
+            regular_positions = {at for at, checkpoint in checkpoints.items() if checkpoint not in self._interval_ids}
+            if len(regular_positions) == MAX_CHECKPOINTS:  # The request's reservation is full, so replace one.
+                del checkpoints[self._select_replaced_checkpoint(request, regular_positions)]
         checkpoint = self.next_cache_id()
         checkpoints[position] = checkpoint  # Listed first, so that the eviction makes room for it.
         self.evict_prefixes(self._running_lengths())
@@ -204,15 +202,12 @@ class KVCacheManager:
             self._disk.save(request.cache_id, request.tokens[:position])
 
     def _select_replaced_checkpoint(self, request: Request, saved_positions: set[int]) -> int:
-        """Return the position of the earliest checkpoint that the request does not need.
-
-        For each planned position that prefill has passed, it needs the last checkpoint up to there, within a tolerance.
-        """
+        """Return the position of the earliest checkpoint that serves no planned position that prefill has passed."""
+        passed = [planned for planned in self.checkpoint_positions[request] if planned < request.num_computed_tokens]
         needed = set[int]()
-        for planned in self.checkpoint_positions[request]:
-            if planned < request.num_computed_tokens:
-                limit = planned + BOUNDARY_TOLERANCE_TOKENS
-                needed.add(max((saved for saved in saved_positions if saved <= limit), default=0))
+        for planned in passed:  # Each is served by the last checkpoint up to there, within a tolerance.
+            usable = [saved for saved in saved_positions if saved <= planned + BOUNDARY_TOLERANCE_TOKENS]
+            needed.add(max(usable, default=0))
         return min(saved_positions - needed)
 
     def release(self, request: Request) -> None:
@@ -242,12 +237,11 @@ class KVCacheManager:
             return
         checkpoints = dict(self._running[request])
         can_rewind = bool(checkpoints) or self._model_runner.kv_caches.is_trimmable(request.cache_id)
-        if not can_rewind or any(self.count_reusable_tokens(other, request) > 0 for other in waiting):
+        if not can_rewind or any(self.count_reusable_tokens(other, prefilling=request) > 0 for other in waiting):
             snapshot_id = self.next_cache_id()
-            self._model_runner.fork(snapshot_id, request.cache_id, request.num_computed_tokens)
-            self._cache_prefix(
-                snapshot_id, request.tokens[: request.num_computed_tokens], checkpoints, len(request.prompt)
-            )
+            length = request.num_computed_tokens
+            self._model_runner.fork(snapshot_id, request.cache_id, length)
+            self._cache_prefix(snapshot_id, request.tokens[:length], checkpoints, len(request.prompt))
 
     def can_admit(self, request: Request, others: Iterable[Request]) -> bool:
         """Whether `request` fits alongside `others`, after evicting prefixes. A lone request always fits."""
@@ -260,16 +254,13 @@ class KVCacheManager:
         return excess_bytes == 0 or excess_bytes < self._available_bytes() // 2
 
     def reserve_draft(self, length: int, n_windows: int = 1) -> bool:
-        """Return whether a lone request may grow to `length` tokens with `n_windows` speculative drafts in flight.
-
-        The first draft always may, and evicts prefixes if needed, because the reservation covers it. Further drafts
-        must fit without eviction.
-        """
+        """Return whether a lone request may grow to `length` tokens with `n_windows` speculative drafts in flight."""
         # Rollback takes a snapshot per draft. Unless a layer is recurrent, the first draft needs none.
-        n_snapshots = n_windows if self._model_runner.kv_caches.recomputes_on_rollback else n_windows - 1
-        if n_windows > 1:
+        has_recurrent_layer = self._model_runner.kv_caches.recomputes_on_rollback
+        n_snapshots = n_windows if has_recurrent_layer else n_windows - 1
+        if n_windows > 1:  # Further drafts must fit without eviction.
             return not self._count_excess_bytes([length], self._spare_bytes, n_snapshots)
-        self.evict_prefixes([length], n_snapshots)
+        self.evict_prefixes([length], n_snapshots)  # The reservation covers the first draft, so it always fits.
         return True
 
     def drop(self, request: Request) -> None:

@@ -71,38 +71,42 @@ class Drafter:
         self._follow_up_lengths.clear()
         if draft:
             self._budget.charge_window(self._costs_by_length[length])
-        elif model is None:  # The caller waited for the latest token in vain.
+        elif model is None:  # Prompt lookup has no draft, so the caller stalled for the latest token in vain.
             self._budget.charge_stall()
         return draft
 
     def propose_window(self, unverified: Sequence[int], n_in_flight: int) -> list[int]:
         """Return the tokens of a follow-up window, to keep an idle pipeline stage busy, or [] if none would pay off.
 
-        Prompt lookup supplies them, and must agree with the `unverified` tokens of the `n_in_flight` earlier windows.
-        They are a guess at the token after those, followed by a draft.
+        They are a guess at the token after the `unverified` ones of the `n_in_flight` earlier windows, then a draft.
         """
         self._update()
-        n_follow_ups = n_in_flight - 1 if self._lead_start_time else n_in_flight
+        is_lead_in_flight = self._lead_start_time != 0
+        n_follow_ups = n_in_flight - 1 if is_lead_in_flight else n_in_flight
         del self._follow_up_lengths[n_follow_ups:]  # Forget a window that was never started, for lack of memory.
         # Windows overlap only if a stage takes less than the whole pass, which is unknown until one has run alone.
-        windows = {length: cost for length, cost in self._costs_by_length.items() if cost.stage < cost.latency}
-        start = len(unverified) + 1  # Where the new draft begins within the predicted tokens.
-        tokens = self._lookup.propose(start + MAX_DRAFT_TOKENS)
-        if self._lead_length not in windows or tokens[: start - 1] != list(unverified):
+        overlapping = {length: cost for length, cost in self._costs_by_length.items() if cost.stage < cost.latency}
+        # Prompt lookup predicts from the last verified token: the unverified tokens, the guess, and the draft.
+        guess_index = len(unverified)
+        draft_start = guess_index + 1
+        predicted = self._lookup.propose(draft_start + MAX_DRAFT_TOKENS)
+        agrees_with_earlier_windows = predicted[:guess_index] == list(unverified)
+        if self._lead_length not in overlapping or not agrees_with_earlier_windows:
             return []
-        lengths = [length for length in windows if start + length < self.request.remaining_tokens]
+        lengths = [length for length in overlapping if draft_start + length < self.request.remaining_tokens]
         if not lengths:
             return []
 
         # Take the length that yields the most tokens per unit of stage time.
-        rates = self._lookup.acceptance_rates(len(tokens))
-        expected_tokens = _count_expected_tokens(rates[start:])
-        length = max(lengths, key=lambda each: expected_tokens[each] / windows[each].stage)
-        if not _is_worth_pipelining(windows[length], prod(rates[:start]), n_in_flight):
+        rates = self._lookup.acceptance_rates(len(predicted))
+        expected_tokens = _count_expected_tokens(rates[draft_start:])
+        length = max(lengths, key=lambda each: expected_tokens[each] / overlapping[each].stage)
+        p_reaches_draft = prod(rates[:draft_start])
+        if not _is_worth_pipelining(overlapping[length], p_reaches_draft, n_in_flight):
             return []
-        self._budget.charge_pipelined_window(windows[length])
+        self._budget.charge_pipelined_window(overlapping[length])
         self._follow_up_lengths.append(length)
-        return tokens[start - 1 : start + length]
+        return predicted[guess_index : draft_start + length]
 
     def record_verification(self, n_accepted: int, n_recomputed: int, stage_seconds: float | None) -> None:
         """Update the budget and the measured costs for the oldest window, whose tokens have just been emitted.
@@ -114,19 +118,26 @@ class Drafter:
         if (cost := self._costs_by_length.get(self._lead_length)) is None:
             return
         self._budget.charge_recomputation(n_recomputed, cost, self._lead_length)
+        is_lead_in_flight = self._lead_start_time != 0
+        if is_lead_in_flight:  # Then it is the oldest window.
+            self._finish_lead_window(cost, stage_seconds)
+        elif self._follow_up_lengths:
+            length = self._follow_up_lengths.pop(0)
+            if stage_seconds is not None:  # A follow-up window never runs alone, so its latency is estimated.
+                seconds = self.costs.estimate_latency_seconds(stage_seconds)
+                self.costs.record_window(length, seconds, stage_seconds)
+
+    def _finish_lead_window(self, charged_cost: WindowCost, stage_seconds: float | None) -> None:
+        """Mark the lead window as finished. If it was timed, record its latency and correct what it was charged."""
         start_time = self._lead_start_time
         self._lead_start_time = 0.0
-        is_lead_window = bool(start_time)
-        if is_lead_window and stage_seconds is not None:
-            seconds = time.perf_counter() - start_time
-            if self._follow_up_lengths:  # This rank ran its stage of the later windows before it read the result.
-                seconds = min(seconds, self.costs.estimate_latency_seconds(stage_seconds))
-            latency = self.costs.record_window(self._lead_length, seconds, stage_seconds)
-            self._budget.settle_window(cost, latency)
-        elif not is_lead_window and self._follow_up_lengths:
-            length = self._follow_up_lengths.pop(0)
-            if stage_seconds is not None:
-                self.costs.record_window(length, self.costs.estimate_latency_seconds(stage_seconds), stage_seconds)
+        if stage_seconds is None:
+            return
+        seconds = time.perf_counter() - start_time
+        if self._follow_up_lengths:  # This rank ran its stage of the later windows before it read the result.
+            seconds = min(seconds, self.costs.estimate_latency_seconds(stage_seconds))
+        latency = self.costs.record_window(self._lead_length, seconds, stage_seconds)
+        self._budget.settle_window(charged_cost, latency)
 
     def _run_model(self, model: ModelProposer, length: int) -> list[int]:
         """Return the model's draft, and record and charge the time that it took."""
@@ -138,28 +149,25 @@ class Drafter:
         return draft
 
     def _plan(self) -> tuple[int, ModelProposer | None]:
-        """Return the draft length (0 to decode plainly), and the model to draft with (None for prompt lookup).
-
-        The proposer with the best expected speedup wins, if that reaches `_MIN_SPEEDUP`. While prompt lookup does not,
-        the model is also probed from time to time, to update its acceptance rate.
-        """
+        """Return the draft length (0 to decode plainly), and the model to draft with (None for prompt lookup)."""
         self._update()
         has_budget = self._budget.allows_draft(self._lookup.n_correct)
-        speedup, length = 0.0, 0
+        lookup_speedup, lookup_length = 0.0, 0
         if has_budget:
-            speedup, length = self._select_length(self._lookup.acceptance_rates(), token_cost=0.0)
+            lookup_speedup, lookup_length = self._select_length(self._lookup.acceptance_rates(), token_cost=0.0)
+        is_lookup_too_slow = lookup_speedup < _MIN_SPEEDUP
         model = self._model
         # Every request tries the model once even without budget, which other text or prompt lookup may have spent.
         if model is not None and (has_budget or not model.has_drafted) and model.can_continue(self._lookup.tokens):
             token_cost = self.costs.estimate_draft_token(model.prior_token_cost)
             model_speedup, model_length = self._select_length(model.acceptance_rates(), token_cost)
-            is_best = model_speedup > max(speedup, _MIN_SPEEDUP)
-            is_probe = model.is_probe_due and speedup < _MIN_SPEEDUP
+            is_best = model_speedup > max(lookup_speedup, _MIN_SPEEDUP)
+            is_probe = model.is_probe_due and is_lookup_too_slow  # An occasional draft updates its acceptance rate.
             if model_length and (is_best or is_probe):
                 return model_length, model
-        if speedup < _MIN_SPEEDUP:
+        if is_lookup_too_slow:
             return 0, None
-        return length, None
+        return lookup_length, None
 
     def _update(self) -> None:
         """Score the predictions for the tokens emitted since the last call, and refresh the costs."""
@@ -180,11 +188,13 @@ class Drafter:
         expected_tokens = _count_expected_tokens(rates)
         options = [(0.0, 0)]
         for length, (latency, _) in self._costs_by_length.items():
-            cost = latency + length * token_cost
+            cost = latency + length * token_cost  # In plain decode steps, so tokens per cost is the speedup.
             if self._recomputes:
                 # Every position that yielded a token runs again, unless the whole draft is accepted.
-                n_recomputed = expected_tokens[length] - (length + 1) * prod(rates[:length])
-                cost += n_recomputed * (latency - 1) / length
+                p_all_accepted = prod(rates[:length])
+                n_recomputed = expected_tokens[length] - (length + 1) * p_all_accepted
+                draft_latency = latency - 1  # What the `length` drafted positions add to a plain step.
+                cost += n_recomputed * draft_latency / length
             if length < self.request.remaining_tokens:
                 options.append((expected_tokens[length] / cost, length))
         return max(options)
@@ -192,11 +202,11 @@ class Drafter:
 
 def _is_worth_pipelining(cost: WindowCost, p_needed: float, n_in_flight: int) -> bool:
     """Return whether to send another window, given the probability that all tokens before it are accepted."""
-    # Windows beyond one round trip would only queue.
+    # Windows beyond one round trip would only queue. Three quarters of a stage count as a whole one.
     stages_per_round_trip = int(cost.latency / cost.stage + 0.25)
     max_in_flight = min(MAX_WINDOWS, max(2, stages_per_round_trip))
-    expected_gain = p_needed * (cost.latency - cost.stage)
-    expected_loss = (1 - p_needed) * cost.stage * _STALE_DELAY
+    expected_gain = p_needed * (cost.latency - cost.stage)  # Its result comes a stage later, not a round trip.
+    expected_loss = (1 - p_needed) * cost.stage * _STALE_DELAY  # After a rejection, it only delays the next pass.
     return n_in_flight < max_in_flight and expected_gain >= expected_loss
 
 

@@ -7,7 +7,7 @@ Whatever else layers share, such as a cache, goes unnoticed here: `split_check` 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import mlx.core as mx
 
@@ -82,6 +82,7 @@ def create_zeros_like(array: mx.array, float_dtype: mx.Dtype | None = None) -> m
 def probing(model: Any) -> Iterator[PromptCache]:
     """Keep forward passes lazy and zero the weights within a block, then restore the model. Yield an empty cache."""
     model.eval()
+    # An MLX module is a dict of its weights and submodules (its children), and keeps other attributes in `vars`.
     saved = [(module, dict(module), dict(vars(module))) for module in model.modules()]
     for module, children, _ in saved:
         for name, value in children.items():
@@ -91,15 +92,18 @@ def probing(model: Any) -> Iterator[PromptCache]:
         with patches.using_originals(), patches.replace_temporarily(mx, "async_eval", lambda *_arrays: None):
             yield list(import_model_module("cache").make_prompt_cache(model))
     finally:
-        # This also undoes what modules memoized. A module keeps its children as dict items, and the rest in `vars`.
-        for module, children, attributes in saved:
-            for fields, previous in ((module, children), (vars(module), attributes)):
-                dict.clear(fields)
-                dict.update(fields, previous)
+        for module, children, attributes in saved:  # Clearing also undoes what the modules have memoized.
+            dict.clear(module)
+            dict.update(module, children)
+            vars(module).clear()
+            vars(module).update(attributes)
 
 
-_Call = tuple[dict[Path, Any], dict[Path, Any]]
-"""The nodes of a layer's call, before and after it."""
+class _Call(NamedTuple):
+    """The nodes of a layer's call, before and after it."""
+
+    before: dict[Path, Any]
+    after: dict[Path, Any]
 
 
 def _trace_dataflow(model: Any) -> Dataflow:
@@ -114,32 +118,40 @@ def _trace_dataflow(model: Any) -> Dataflow:
     activations_by_id: dict[int, Activation] = {}
     owners_by_cache_id: dict[int, int] = {}
     layers = []
-    for index, ((short_before, short_after), (before, after)) in enumerate(zip(short_calls, long_calls, strict=True)):
+    for index, (short, long) in enumerate(zip(short_calls, long_calls, strict=True)):
         layer = LayerFlow()
-        layers.append(layer)
-        # Inputs and caches. An input that no earlier layer has produced comes from outside the layers.
-        for path, node in before.items():
-            if activation := _to_activation(short_before.get(path), node, producer=-1):
+        for path, node in long.before.items():
+            # An input comes from outside the layers (producer -1), unless an earlier layer has produced it.
+            if activation := _to_activation(short.before.get(path), node, producer=-1):
                 layer.inputs[path] = activations_by_id.setdefault(id(node), activation)
             if is_cache(node):
                 for leaf in iter_leaf_caches([node]):
-                    owner = owners_by_cache_id.setdefault(id(leaf), index)
+                    owner = owners_by_cache_id.setdefault(id(leaf), index)  # The first layer to be given it.
                     layer.owns_cache |= owner == index
-        # Outputs, which the layer has returned or stored in an argument.
-        argument_paths = {id(node): path for path, node in before.items() if _is_mutable(node)}
-        for path, node in after.items():
-            is_in_result = path[0] == RESULT
-            is_output = is_in_result or node is not before.get(path)
-            if is_output and (activation := _to_activation(short_after.get(path), node, producer=index)):
-                is_recorded = id(node) in activations_by_id and activations_by_id[id(node)].producer == index
-                if not is_recorded:
-                    activations_by_id[id(node)] = activation
-                layer.outputs[path] = activations_by_id[id(node)]
-            elif is_in_result:  # Not an activation. Note which argument it is, if any, to imitate a skipped layer.
-                is_inside_argument = any(layer.result_nodes.get(path[:end]) for end in range(len(path)))
-                if not is_inside_argument:
-                    layer.result_nodes[path] = argument_paths.get(id(node))
-    return Dataflow(slots, layers, [owners_by_cache_id.get(id(leaf)) for leaf in iter_leaf_caches(cache)])
+        _add_outputs(layer, index, short, long, activations_by_id)
+        layers.append(layer)
+    cache_owners = [owners_by_cache_id.get(id(leaf)) for leaf in iter_leaf_caches(cache)]
+    return Dataflow(slots, layers, cache_owners)
+
+
+def _add_outputs(
+    layer: LayerFlow, index: int, short: _Call, long: _Call, activations_by_id: dict[int, Activation]
+) -> None:
+    """Add to `layer` the activations that it returns or stores in an argument, and the other nodes of its result."""
+    argument_paths = {id(node): path for path, node in long.before.items() if _is_mutable(node)}
+    for path, node in long.after.items():
+        is_in_result = path[0] == RESULT
+        if not is_in_result and node is long.before.get(path):
+            continue  # An unchanged argument.
+        if activation := _to_activation(short.after.get(path), node, producer=index):
+            known = activations_by_id.get(id(node))
+            if known is None or known.producer != index:  # One array may be an output at several paths.
+                activations_by_id[id(node)] = activation
+            layer.outputs[path] = activations_by_id[id(node)]
+        elif is_in_result:  # Not an activation. Note which argument it is, if any, to imitate a skipped layer.
+            is_inside_returned_argument = any(layer.result_nodes.get(path[:end]) for end in range(len(path)))
+            if not is_inside_returned_argument:
+                layer.result_nodes[path] = argument_paths.get(id(node))
 
 
 def _record_calls(model: Any, slots: list[Slot], cache: PromptCache, length: int) -> list[_Call]:
@@ -148,10 +160,11 @@ def _record_calls(model: Any, slots: list[Slot], cache: PromptCache, length: int
     order = []
 
     def record(index: int, layer: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        # Skip the tree's root (an empty path), and before the call also `args` and `kwargs` themselves.
         before = {path: node for path, node in iter_nodes([args, kwargs]) if len(path) > 1}
         result = layer(*args, **kwargs)
         after = {path: node for path, node in iter_nodes([args, kwargs, result]) if path}
-        calls.append((before, after))
+        calls.append(_Call(before, after))
         order.append(index)
         return result
 

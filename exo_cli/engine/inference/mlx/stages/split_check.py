@@ -52,7 +52,7 @@ def find_cuts(config: Config) -> list[int]:
             raise EngineError("its layers share state that cannot be sent between nodes", "unsupported_model")
         n_layers = card_from_config("model", config, 0).n_layers
         # Verify one whole split, at the cuts that are nearest to one third and two thirds of the layers.
-        sample = {min(cuts, key=lambda cut: abs(3 * cut - thirds * n_layers)) for thirds in (1, 2)}
+        sample = {_find_nearest(cuts, n_layers / 3), _find_nearest(cuts, 2 * n_layers / 3)}
         _verify_logits(shrunken, [0, *sorted(sample), n_layers])
         return cuts
 
@@ -74,10 +74,14 @@ def verify_split(config: Config, layers: Sequence[range]) -> bool:
             invalid = set(boundaries[1:-1]) - set(cuts)
             if not cuts or not invalid:
                 raise
-            nearest = min(cuts, key=lambda cut: abs(cut - min(invalid)))
+            nearest = _find_nearest(cuts, min(invalid))
             reason = f"layers share state across layer {min(invalid)}; --layers can cut it after {nearest} instead"
             raise EngineError(reason, "unsupported_model") from error
         return _splits_batches_correctly(whole, stages)
+
+
+def _find_nearest(cuts: Sequence[int], layer: float) -> int:
+    return min(cuts, key=lambda cut: abs(cut - layer))
 
 
 def _splits_batches_correctly(whole: GenericModel, stages: Sequence[Stage]) -> bool:
@@ -113,57 +117,68 @@ def _trial_on_cpu() -> Iterator[None]:
             mx.enable_compile()
 
 
-def _list_cuts(model: Any) -> list[int]:
-    """Return the layers, other than 0, at which a stage can start. Return [] if even layer 0 fails the test.
+class _SegmentTester:
+    """Runs a segment of a model's layers on its own, against the activations of a whole run."""
 
-    The search works backward from the last layer. A cut is valid if the layers from it to the next valid cut, given
-    only the activations that cross it, reproduce the outputs of a whole run.
-    """
-    dataflow = get_dataflow(model)
-    tokens = _create_tokens(_SINGLE_STEPS)
-    n_layers = len(dataflow.layers)
-    new_cache = _create_black_box(model).new_cache
-    live = [[], *(dataflow.list_live(cut) for cut in range(1, n_layers + 1))]  # The activations that cross each cut.
-    all_live = list({activation for activations in live for activation in activations})
-    whole = PartialPass(model, range(n_layers), [], all_live)
-    expected = _run_single(lambda x, cache: whole.run_layers(x, cache, {}), new_cache, tokens)
+    def __init__(self, model: Any) -> None:
+        self._model = model
+        dataflow = get_dataflow(model)
+        self._tokens = _create_tokens(_SINGLE_STEPS)
+        self.n_layers = len(dataflow.layers)
+        self._new_cache = _create_black_box(model).new_cache
+        # The activations that cross each cut. Nothing enters layer 0.
+        self._live = [[], *(dataflow.list_live(cut) for cut in range(1, self.n_layers + 1))]
+        all_live = list({activation for activations in self._live for activation in activations})
+        whole = PartialPass(model, range(self.n_layers), [], all_live)
+        self._expected = _run_single(lambda x, cache: whole.run_layers(x, cache, {}), self._new_cache, self._tokens)
 
-    def compare_outputs(start: int, end: int) -> str | None:
+    def compare_outputs(self, start: int, end: int) -> str | None:
         """Return the reason why these layers cannot run on their own, if there is one."""
-        segment = PartialPass(model, range(start, end), live[start], live[end])
-        cache = new_cache()
-        for step_tokens, reference in zip(tokens, expected, strict=True):
-            incoming: Arrays = {activation: copy.copy(reference[activation]) for activation in live[start]}
+        inputs, outputs = self._live[start], self._live[end]
+        segment = PartialPass(self._model, range(start, end), inputs, outputs)
+        cache = self._new_cache()
+        for step_tokens, expected in zip(self._tokens, self._expected, strict=True):
+            incoming: Arrays = {activation: copy.copy(expected[activation]) for activation in inputs}
             try:
-                actual = segment.run_layers(mx.zeros_like(step_tokens) if start else step_tokens, cache, incoming)
-                for activation in live[end]:
-                    if activation in incoming:
+                tokens = step_tokens if start == 0 else mx.zeros_like(step_tokens)  # Later stages get no token IDs.
+                actual = segment.run_layers(tokens, cache, incoming)
+                for activation in outputs:
+                    if activation in incoming:  # It only passes through.
                         continue
-                    if reason := compare_arrays(actual[activation], reference[activation], _TOLERANCE).reason:
+                    if reason := compare_arrays(actual[activation], expected[activation], _TOLERANCE).reason:
                         return reason
             except Exception as error:  # A layer fails in any way without the state that it expects.
                 return describe_exception(error)
         return None
 
-    def reset_shared_state(start: int, end: int) -> None:
+    def reset_shared_state(self, start: int, end: int) -> None:
         """Run these layers lazily on one token, to overwrite any state that they share outside their caches.
 
         Stale indexes into a longer context would corrupt memory in the next trial.
         """
-        incoming = {activation: copy.copy(expected[-1][activation]) for activation in live[start]}
-        PartialPass(model, range(start, end), live[start], []).run_layers(tokens[-1], new_cache(), incoming)
+        incoming = {activation: copy.copy(self._expected[-1][activation]) for activation in self._live[start]}
+        segment = PartialPass(self._model, range(start, end), self._live[start], [])
+        segment.run_layers(self._tokens[-1], self._new_cache(), incoming)
 
-    boundaries = [n_layers]
-    reset_shared_state(0, n_layers)
-    for cut in reversed(range(n_layers)):
-        end = boundaries[0]
-        if reason := compare_outputs(cut, end):
-            log_note(f"no stage can start at layer {cut}", reason)
-            reset_shared_state(0, end)
+
+def _list_cuts(model: Any) -> list[int]:
+    """Return the layers, other than 0, at which a stage can start. Return [] if even layer 0 fails the test.
+
+    The search works backward. A cut is valid if the layers from it to the next valid cut can run on their own.
+    """
+    tester = _SegmentTester(model)
+    tester.reset_shared_state(0, tester.n_layers)
+    starts: list[int] = []
+    end = tester.n_layers
+    for start in reversed(range(tester.n_layers)):
+        if reason := tester.compare_outputs(start, end):
+            log_note(f"no stage can start at layer {start}", reason)
+            tester.reset_shared_state(0, end)
         else:
-            boundaries.insert(0, cut)
-            reset_shared_state(cut, end)
-    return boundaries[1:-1] if boundaries[0] == 0 else []
+            tester.reset_shared_state(start, end)
+            starts.insert(0, start)
+            end = start
+    return starts[1:] if 0 in starts else []
 
 
 def _verify_logits(shrunken: ShrunkenModel, boundaries: Sequence[int]) -> tuple[GenericModel, list[Stage]]:
@@ -189,12 +204,12 @@ def _compare_logits(
     """Return the reason why the stages' logits are not those of the whole model, if there is one."""
     tokens = _create_tokens(steps)
     expected = run(whole.forward_tokens, whole.new_cache, tokens)
-    frames = tokens
-    for stage in stages:
-        forward = stage.forward_tokens if stage is stages[0] else stage.forward_hidden
-        frames = run(forward, stage.new_cache, frames)
+    first_stage = stages[0]  # It embeds the tokens, and also holds the LM head.
+    frames = run(first_stage.forward_tokens, first_stage.new_cache, tokens)
+    for stage in stages[1:]:
+        frames = run(stage.forward_hidden, stage.new_cache, frames)
     for frame, output in zip(frames, expected, strict=True):
-        if reason := compare_arrays(stages[0].compute_logits(frame), whole.compute_logits(output), _TOLERANCE).reason:
+        if reason := compare_arrays(first_stage.compute_logits(frame), whole.compute_logits(output), _TOLERANCE).reason:
             return reason
     return None
 
@@ -205,19 +220,19 @@ def _run_single(forward: _Forward, new_cache: Callable[[], PromptCache], inputs:
 
 
 def _run_batched(forward: _Forward, new_cache: Callable[[], PromptCache], inputs: Sequence[mx.array]) -> list[Any]:
-    """Prefill each prompt as a new row and decode the other inputs. One with fewer rows first removes row 0."""
+    """Run inputs [rows, length] through one batch: prefill each prompt as a new row, and decode the other inputs."""
     store = KVCacheStore(new_cache)
-    cache_id = 1
+    prompt_id = 1  # Every prompt reuses this cache ID, which is free again once its row has joined the batch.
     batch = 0
     outputs = []
     for x in inputs:
         is_prompt = x.shape[1] > 1
         if is_prompt:
-            store.fork(cache_id, source=0, length=0)
-            outputs.append(_run_step(forward, x, store.get(cache_id)))
-            store.add_to_batch(cache_id, count=1, batch=batch)
+            store.fork(prompt_id, source=0, length=0)  # Source 0 gives an empty cache.
+            outputs.append(_run_step(forward, x, store.get(prompt_id)))
+            store.add_to_batch(prompt_id, count=1, batch=batch)
             continue
-        if len(x) < store.batch_size(batch):
+        if len(x) < store.batch_size(batch):  # The first prompt has left, so discard its row.
             store.remove_from_batch(row=0, cache_id=0, batch=batch)
         outputs.append(_run_step(forward, x, store.batch_cache(batch)))
     return outputs

@@ -32,6 +32,7 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     # Deduplicate, because some models reference a module twice.
     modules = {id(module): module for _, module in model.named_modules()}.values()
     supported = [module for module in modules if type(module) in _method_overrides() and supports_module(module)]
+    # A module that runs GGUF blocks natively already has its matrix.
     matrices = [getattr(module, "ggml_matrix", None) or WeightMatrix(module) for module in supported]
     fuser = _MatmulFuser()
     pool.set_thread_count(cores)
@@ -39,16 +40,22 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     n_modules_by_address = Counter(matrix.bases[0] for matrix in matrices)
     for module, matrix in zip(supported, matrices, strict=True):
         matrix.uses_blas = not int8  # The rounding of BLAS depends on the number of positions.
-        if int8 and n_modules_by_address[matrix.bases[0]] == 1:  # Shared weights cannot be rearranged in place.
+        weight_address = matrix.bases[0]
+        if int8 and n_modules_by_address[weight_address] == 1:  # Shared weights cannot be rearranged in place.
             matrix.interleave(module)
         module.cpu_matmul = ModuleMatmul(matrix, fuser)
-        for name, override in _method_overrides()[type(module)].items():
-            patches.override_method(module, name, override)
-        if hasattr(module, "swapped_columns"):
-            patches.override_method(module, "__call__", _permute_input_features)
+        _override_methods(module)
     if precompile and cores > 1:  # Compile in the background, ahead of the first request.
         threading.Thread(target=precompile_kernels, args=[matrices], daemon=True).start()
     return bool(supported)
+
+
+def _override_methods(module: Any) -> None:
+    """Make a module's methods call its `cpu_matmul`."""
+    for name, override in _method_overrides()[type(module)].items():
+        patches.override_method(module, name, override)
+    if hasattr(module, "swapped_columns"):  # Its GGUF weight expects the input features in another order.
+        patches.override_method(module, "__call__", _permute_input_features)
 
 
 class _MatmulFuser:
@@ -67,22 +74,21 @@ class _MatmulFuser:
         self._precomputed: dict[WeightMatrix, Array] = {}
 
     def matmul(self, matrix: WeightMatrix, x: mx.array) -> Array:
-        """Multiply x [..., I] by the matrix and return [P, O].
-
-        On a new input, the matrix's successors (those that last shared its input) are multiplied too, and their results
-        kept. On the same input, a kept result is returned if there is one.
-        """
-        if x is not self._x or self._x_array is None:
-            self._x, self._x_array = x, np.asarray(x.astype(mx.float32)).reshape(-1, matrix.columns)
-            # A result for the previous input that is still here went unused, so stop precomputing it.
-            self._successors[:] = [successor for successor in self._successors if successor not in self._precomputed]
-            self._successors = self._successors_by_matrix.setdefault(matrix, [])
-            fused = (matrix, *self._successors)
-            self._precomputed = dict(zip(fused, matmul(fused, self._x_array), strict=True))
-        elif matrix not in self._precomputed:  # The input is the same, so fuse this matrix next time.
-            if matrix not in self._successors:
+        """Multiply x [..., I] by the matrix and return [P, O]. Its successors are those that last shared its input."""
+        if x is self._x and self._x_array is not None:  # This matrix succeeds the first one that had this input.
+            if matrix in self._precomputed:
+                return self._precomputed.pop(matrix)
+            if matrix not in self._successors:  # Fuse it next time.
                 self._successors.append(matrix)
             return matmul((matrix,), self._x_array)[0]
+
+        self._x, self._x_array = x, np.asarray(x.astype(mx.float32)).reshape(-1, matrix.columns)
+        # Stop precomputing results that the previous input left unused. `_successors_by_matrix` shares this list.
+        self._successors[:] = [successor for successor in self._successors if successor not in self._precomputed]
+        # Multiply the new input by this matrix and its successors at once, and keep their results.
+        self._successors = self._successors_by_matrix.setdefault(matrix, [])
+        fused = (matrix, *self._successors)
+        self._precomputed = dict(zip(fused, matmul(fused, self._x_array), strict=True))
         return self._precomputed.pop(matrix)
 
 
@@ -107,11 +113,12 @@ class ModuleMatmul:
         """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [..., 1, O]."""
         if indices.shape[:-1] != x.shape[:-3]:  # DeepSeek V4.1 has one row of indices for all positions.
             indices = mx.broadcast_to(indices, np.broadcast_shapes(indices.shape, x.shape[:-2]))
-        top_k = indices.shape[-1] if x.shape[-3] == 1 else 1  # The experts of a position share its input.
+        # x is [..., 1, 1, I] if the K experts of a position share its input, and [..., K, 1, I] if each has its own.
+        experts_per_row = indices.shape[-1] if x.shape[-3] == 1 else 1
         inputs = mx.broadcast_to(x.astype(mx.float32), (*indices.shape[:-1], *x.shape[-3:]))
-        out = gather_matmul(
-            self.matrix, np.asarray(inputs).reshape(-1, self.matrix.columns), np.asarray(indices).reshape(-1, top_k)
-        )
+        rows = np.asarray(inputs).reshape(-1, self.matrix.columns)
+        experts_by_row = np.asarray(indices).reshape(-1, experts_per_row)
+        out = gather_matmul(self.matrix, rows, experts_by_row)
         return mx.array(out.reshape(*indices.shape, 1, -1))
 
     def gather_rows(self, indices: mx.array) -> mx.array:
@@ -151,7 +158,8 @@ def _heads_forward(self: Any, inner: patches.Method, x: mx.array, transpose: boo
     batch_size, _, length, _ = x.shape
     n_heads = self.cpu_matmul.matrix.experts
     heads = mx.broadcast_to(mx.arange(n_heads, dtype=mx.uint32), (batch_size, length, n_heads))
-    out = self.cpu_matmul.gather_matmul(mx.expand_dims(x.swapaxes(1, 2), -2), heads)
+    inputs = mx.expand_dims(x.swapaxes(1, 2), -2)  # [B, L, H or 1, 1, I]
+    out = self.cpu_matmul.gather_matmul(inputs, heads)  # [B, L, H, 1, O]
     return out.squeeze(-2).swapaxes(1, 2)
 
 
@@ -170,15 +178,15 @@ def _method_overrides() -> dict[type, dict[str, patches.Override]]:
     """Return the replacement methods for each supported module class."""
     switch_layers = import_model_module("switch_layers")
     mla = import_model_module("mla")
-    embedding_methods: dict[str, patches.Override] = {"__call__": _embedding_forward, "as_linear": _tied_head_forward}
     return {
-        module_type: methods
-        for module_types, methods in (
-            ((nn.Linear, nn.QuantizedLinear), {"__call__": _linear_forward}),
-            ((nn.ShardedToAllLinear, nn.QuantizedShardedToAllLinear), {"__call__": _row_parallel_forward}),
-            ((switch_layers.SwitchLinear, switch_layers.QuantizedSwitchLinear), {"__call__": _experts_forward}),
-            ((mla.MultiLinear, mla.QuantizedMultiLinear), {"__call__": _heads_forward}),
-            ((nn.Embedding, nn.QuantizedEmbedding), embedding_methods),
-        )
-        for module_type in module_types
+        nn.Linear: {"__call__": _linear_forward},
+        nn.QuantizedLinear: {"__call__": _linear_forward},
+        nn.ShardedToAllLinear: {"__call__": _row_parallel_forward},
+        nn.QuantizedShardedToAllLinear: {"__call__": _row_parallel_forward},
+        switch_layers.SwitchLinear: {"__call__": _experts_forward},
+        switch_layers.QuantizedSwitchLinear: {"__call__": _experts_forward},
+        mla.MultiLinear: {"__call__": _heads_forward},
+        mla.QuantizedMultiLinear: {"__call__": _heads_forward},
+        nn.Embedding: {"__call__": _embedding_forward, "as_linear": _tied_head_forward},
+        nn.QuantizedEmbedding: {"__call__": _embedding_forward, "as_linear": _tied_head_forward},
     }
