@@ -135,11 +135,11 @@ def _parse_selectors(args: list[str], *, delete_all: bool) -> list[str]:
         raise UsageError("missing argument 'INSTANCE'", "exo delete --help")
     selectors: list[str] = []
     for arg in dict.fromkeys(args):  # stdin can be read only once
-        selectors += read_text(arg, "").split() if arg == "-" else [arg]
-    for arg in selectors:
-        if arg.startswith(("runner/", "node/", "task/")):
-            raise UsageError(f"{arg!a} is not an instance", "exo runners -o value=.instance_id | exo delete -")
-    ids = list(dict.fromkeys(normalize_model_name(arg.removeprefix("instance/")) for arg in selectors))
-    if not all(ids):
+        selectors += read_text(arg, option="").split() if arg == "-" else [arg]
+    for selector in selectors:
+        if selector.startswith(("runner/", "node/", "task/")):
+            raise UsageError(f"{selector!a} is not an instance", "exo runners -o value=.instance_id | exo delete -")
+    normalized = [normalize_model_name(selector.removeprefix("instance/")) for selector in selectors]
+    if "" in normalized:
         raise UsageError("instance ID is empty", "exo runners")
-    return ids
+    return list(dict.fromkeys(normalized))

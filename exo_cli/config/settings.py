@@ -140,6 +140,7 @@ def iter_config_options(node: dict[str, Any], prefix: str = "") -> Iterator[tupl
     """Yield the dotted key and completion kind of each configurable option under a node of the completion table."""
     for option, (_, kind) in node["options"].items():
         name = option.removeprefix("--")
+        # `--no-wait` has no key of its own if there is a `--wait`.
         is_negation = name.startswith("no-") and f"--{name.removeprefix('no-')}" in node["options"]
         if option.startswith("--") and name not in UNCONFIGURABLE_OPTIONS and not is_negation:
             yield f"{prefix}{name}", kind
@@ -155,22 +156,20 @@ def get_settings(ctx: Any) -> Settings:
 
 
 def check_settings(ctx: Any, name: str, rest: Sequence[str]) -> None:
-    """Raise the error from an unreadable config file or an invalid root option, if there was one.
-
-    The subcommand `name`, with arguments `rest`, runs anyway if it is exempt, is `config path` or asks for help. An
-    invalid value does not block any `config` command, so that the user can correct it.
-    """
+    """Raise any error from a config file or a root option's setting, unless the subcommand `name` must run anyway."""
     settings = get_settings(ctx)
     error: Exception | None = settings.load_error
-    if error is None and name != "config":
+    if error is None and name != "config":  # `exo config` is how the user corrects an invalid value.
         error = settings.value_error
-    is_config_path = name == "config" and list(rest[:1]) == ["path"]
-    if error is None or name in CONFIG_EXEMPT_COMMANDS or is_config_path:
-        return
-    options = takewhile(lambda arg: arg != "--", rest)
-    asks_for_help = any(option in {"-h", "--help"} for option in options)
-    if not asks_for_help:
+    if error is not None and not _runs_with_broken_config(name, rest):
         raise error
+
+
+def _runs_with_broken_config(command: str, args: Sequence[str]) -> bool:
+    is_config_path = command == "config" and list(args[:1]) == ["path"]
+    options = takewhile(lambda arg: arg != "--", args)
+    asks_for_help = any(option in {"-h", "--help"} for option in options)
+    return command in CONFIG_EXEMPT_COMMANDS or is_config_path or asks_for_help
 
 
 def option_source(ctx: Any, name: str) -> str | None:
@@ -247,25 +246,28 @@ def _apply_setting(parameter: Any, name: str) -> None:
     typer_consume_value = parameter.consume_value
 
     def consume_value(ctx: Any, opts: Any) -> Any:
-        value, source = typer_consume_value(ctx, opts)
-        if source.name == "COMMANDLINE":
-            return value, source
+        typer_value, typer_source = typer_consume_value(ctx, opts)
+        if typer_source.name == "COMMANDLINE":
+            return typer_value, typer_source
         settings = get_settings(ctx)
         command_names = ctx.command_path.split()[1:]  # without `exo`
         setting = settings.find(".".join([*command_names, name]))
         if setting is None:
-            return value, source
+            return typer_value, typer_source
 
-        setting_source = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
-        other_sources = (source.name, *_parent_sources(ctx, parameter.name))
-        setting_precedence = _SOURCE_PRECEDENCE.index(setting_source)
-        if any(_SOURCE_PRECEDENCE.index(other) > setting_precedence for other in other_sources):
-            return value, source
+        setting_kind = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
+        other_kinds = (typer_source.name, *_parent_sources(ctx, parameter.name))
+        if any(_takes_precedence(kind, over=setting_kind) for kind in other_kinds):
+            return typer_value, typer_source
         settings.sources[parameter.name] = setting.source
-        source_enum = type(source)  # typer's ParameterSource
-        return _to_cli_value(parameter, setting.value), source_enum[setting_source]
+        source_enum = type(typer_source)  # typer's ParameterSource
+        return _to_cli_value(parameter, setting.value), source_enum[setting_kind]
 
     parameter.consume_value = consume_value
+
+
+def _takes_precedence(source: str, *, over: str) -> bool:
+    return _SOURCE_PRECEDENCE.index(source) > _SOURCE_PRECEDENCE.index(over)
 
 
 def _parent_sources(ctx: Any, name: str) -> Iterator[str]:

@@ -32,11 +32,11 @@ def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[P
             rows.append(ProgressRow(names.substitute(f"retrying after: {item['error']}")))
         return rows
     status = format_cell(item.get("status"))
-    status = PROGRESS_LABELS.get(status, status)
+    phase = PROGRESS_LABELS.get(status, status)
     if event.get("total"):
-        return [_build_row(subject, status, event)]
-    status = format_phase(status, item.get("progress"))
-    return [ProgressRow(names.substitute(f"{subject}: {status}"), is_done=status == "ready")]
+        return [_build_row(subject, phase, counts=event)]
+    description = format_phase(phase, item.get("progress"))
+    return [ProgressRow(names.substitute(f"{subject}: {description}"), is_done=description == "ready")]
 
 
 def _build_row(label: str, phase: str, counts: rpc.ProgressCounts) -> ProgressRow:

@@ -225,16 +225,16 @@ def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
 
     Return {} if the command line replaces them: with --reset, or with any `typed` option that is itself remembered.
     """
-    is_replaced = reset or without_one_offs(typed)
-    if not is_replaced:
-        if remembered := read_options(host.paths):
-            host.console.info(f"using remembered options: {sanitize(format_options(remembered))}")
-        return remembered
-    with suppress(ExoError):  # a damaged file is replaced
-        dropped = {name: value for name, value in read_options(host.paths).items() if name not in typed}
-        if dropped:
-            host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
-    return {}
+    if reset or without_one_offs(typed):
+        with suppress(ExoError):  # A damaged file is no error here, because it is about to be replaced.
+            dropped = {name: value for name, value in read_options(host.paths).items() if name not in typed}
+            if dropped:
+                host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
+        return {}
+    remembered = read_options(host.paths)
+    if remembered:
+        host.console.info(f"using remembered options: {sanitize(format_options(remembered))}")
+    return remembered
 
 
 @contextmanager
@@ -247,7 +247,8 @@ def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
         yield
     except ExoError as error:
         if has_other_options and any(hint.startswith("exo node start") for hint in error.hints):
-            hints = (re.sub(r"^exo node start(?= --(?!help|reset))", "exo node restart", hint) for hint in error.hints)
+            start_with_option = r"^exo node start(?= --(?!help|reset))"  # any option but --help and --reset
+            hints = (re.sub(start_with_option, "exo node restart", hint) for hint in error.hints)
             error.hints = (*hints, Hint("exo node restart --reset", "to forget the remembered options"))
         raise
 
@@ -372,7 +373,7 @@ def _check_interface(interface: str, option: str) -> None:
 
     names = [name for _, name in socket.if_nameindex()]
     with suppress(ValueError):
-        ipaddress.ip_address(interface)
+        ipaddress.ip_address(interface)  # raises for a name, which is checked below
         return
     if interface not in names:
         available = ", ".join(names)

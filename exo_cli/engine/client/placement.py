@@ -28,17 +28,17 @@ def call_place(
         try:
             with delay_notices:
                 reply = client.call(rpc.place(**request.params, retry_hashing=True), deadline_seconds=60)
+            break
         except UnavailableError as error:
             if error.code != "hashing":
                 raise
             if on_progress is not None:
                 on_progress(error.message)
-        else:
-            item = reply.get("item", {})
-            for note in (item.get("format_note"), item.get("tuning_note")):
-                if note and on_progress is not None:
-                    on_progress(note)
-            return reply
+    item = reply.get("item", {})
+    for note in (item.get("format_note"), item.get("tuning_note")):
+        if note and on_progress is not None:
+            on_progress(note)
+    return reply
 
 
 @contextmanager

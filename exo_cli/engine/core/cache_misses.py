@@ -65,9 +65,11 @@ def _count_reusable_tokens(
     min_lost_tokens: float,
 ) -> int:
     """Estimate how many prompt tokens would be cache hits if the prompt had not changed and nothing was evicted."""
+    # A client that replaced the end of the conversation could reuse only what came before it.
     earlier_tokens = unchanged_tokens if previous.is_branch else previous.prompt_tokens
     reusable_tokens = min(prompt_tokens, earlier_tokens)
-    if reusable_tokens - unchanged_tokens < min_lost_tokens:
+    changed_tokens = reusable_tokens - unchanged_tokens
+    if changed_tokens < min_lost_tokens:  # The change is too small to count.
         return reusable_tokens
     # The change may have removed text, which is not prefilled again. So count only the history that the prompt retains.
     history_fraction = 1 - previous.new_chars / max(1, checksums.n_chars)
@@ -95,8 +97,9 @@ def classify_miss(
     is_mostly_changed = tokens_lost_to_change >= tokens_lost_by_runner
     # A model with checkpoints rewinds to the last one before a changed message, so the change costs that distance too.
     is_rewound = previous.needs_checkpoints and previous.client_change == "message_changed"
+    is_rewound_on_same_runner = is_rewound and previous.runner_change is None
     cause: MissCause
-    if is_mostly_changed or (is_rewound and previous.runner_change is None):
+    if is_mostly_changed or is_rewound_on_same_runner:
         cause = previous.client_change or "history_rewritten"
         changed_at_token = unchanged_tokens
     else:

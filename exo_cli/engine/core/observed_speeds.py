@@ -92,18 +92,15 @@ class SlowdownEstimate(FrozenModel):
         """
         if sample is None:
             return self
-        value = self.value
         samples = (*self.samples, sample)[-_MAX_SAMPLES:]
         median = median_low(samples)
-        if value is None:
-            value = median if len(samples) >= _MIN_SAMPLES else None
-        else:
-            is_faster = median < value / _TOLERANCE
-            # The last two samples must both be slow, so that a single slow request cannot tip the median.
-            is_slower = min(median, *samples[-2:]) > value * _TOLERANCE
-            if is_faster or is_slower:
-                value = median
-        return SlowdownEstimate(value=value, samples=samples)
+        if self.value is None:
+            return SlowdownEstimate(value=median if len(samples) >= _MIN_SAMPLES else None, samples=samples)
+        is_faster = median < self.value / _TOLERANCE
+        # The last two samples must be slow too, so that a single slow request cannot tip the median.
+        slow_threshold = self.value * _TOLERANCE
+        is_slower = median > slow_threshold and all(recent > slow_threshold for recent in samples[-2:])
+        return SlowdownEstimate(value=median if is_faster or is_slower else self.value, samples=samples)
 
 
 class ObservedSpeed(FrozenModel):

@@ -26,10 +26,11 @@ def detect_capabilities(path: Path) -> list[str]:
         reasoning_markers = metadata.reasoning_markers
         infill_format = metadata.infill_format
     else:
-        config = load_optional_model_json(path, "tokenizer_config.json")
-        template, tool_template = read_chat_templates(path, config)
-        is_deepseek = uses_deepseek_template(path, load_optional_model_json(path, "config.json"), config)
-        can_chat = is_deepseek or "chat_template_type" in config or is_valid_template(tool_template or template)
+        tokenizer_config = load_optional_model_json(path, "tokenizer_config.json")
+        template, tool_template = read_chat_templates(path, tokenizer_config)
+        is_deepseek = uses_deepseek_template(path, load_optional_model_json(path, "config.json"), tokenizer_config)
+        has_python_template = is_deepseek or "chat_template_type" in tokenizer_config
+        can_chat = has_python_template or is_valid_template(tool_template or template)
         has_token = _create_token_lookup(path)
         reasoning_markers = detect_reasoning_markers(has_token, template)
         infill_format = detect_infill_format(has_token)

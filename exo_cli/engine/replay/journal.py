@@ -83,14 +83,18 @@ def iter_unlogged_entries(
         mentioned_ids = extract_ids(" ".join(str(entry.get(field, "")) for field in _ID_FIELDS))
         if wanted_ids.isdisjoint(mentioned_ids):
             continue
-        if entry["kind"] != "failed":
+        if entry["kind"] != "failed":  # It is a rejection, and those are never logged.
             yield entry
-            continue
-        index = entry.get("index")  # The log's last index at the time, so a report would be at `index + 1` or later.
-        is_in_history = isinstance(index, int) and index + 1 >= complete_from_index
-        is_logged = (str(entry.get("id")), str(entry.get("attempt"))) in logged_failures
-        if is_in_history and not is_logged:
+        elif _is_missing_from_log(entry, logged_failures, complete_from_index):
             yield entry | {"reason": _describe_failure(entry)}
+
+
+def _is_missing_from_log(failure: JsonObject, logged_failures: set[tuple[str, str]], complete_from_index: int) -> bool:
+    """Return whether a failure is not logged, although its event would lie within the complete part of the history."""
+    index = failure.get("index")  # The log's last index at the time, so its event would be at `index + 1` or later.
+    is_in_history = isinstance(index, int) and index + 1 >= complete_from_index
+    is_logged = (str(failure.get("id")), str(failure.get("attempt"))) in logged_failures
+    return is_in_history and not is_logged
 
 
 def _describe_failure(entry: JsonObject) -> str:

@@ -33,6 +33,7 @@ from exo_cli.engine.log.reader import (
 )
 from exo_cli.engine.log.sources import (
     ZSTD_SUFFIX,
+    SourceFormat,
     ZstdReader,
     detect_format,
     open_source,
@@ -93,7 +94,6 @@ class UpstreamClient:
             return self._events.read(n_bytes)
 
     def close(self) -> None:
-        """Close the event stream."""
         if self._events is not None:
             self._events.close()
 
@@ -158,7 +158,7 @@ class LogSource:
     on_progress: ClassVar[Callable[[int, float | None], None] | None] = None
 
     def __init__(self, path: str) -> None:
-        """Open a log and detect its format."""
+        """Open a log and detect its format. A directory of segments has no `stream`, and is always native."""
         self.path = path
         self.name = path
         self.directory = None
@@ -173,9 +173,10 @@ class LogSource:
             self.directory = directory
         else:
             self.stream = open_source(Path(path))
+        self.format: SourceFormat = "ours"
         try:
-            self.format = "ours" if self.stream is None else detect_format(self.stream)
             if self.stream is not None:
+                self.format = detect_format(self.stream)
                 self._reject_other_formats(peek_head(self.stream))
         except BadDataError:
             self.close()
@@ -211,8 +212,10 @@ class LogSource:
 
     def iter_lines(self, skip_policy: SkipPolicy, start: ScanPosition | None = None) -> Iterator[ScanItem]:
         """Iterate over the lines of a native log, resuming from `start` if given."""
-        # Use the directory, else the single file, which can be reread, else the stream.
-        source = self.directory or next(iter(self.files), self.stream)
+        source: Path | BinaryIO | None = self.directory
+        if source is None:
+            files = self.files
+            source = files[0] if files else self.stream  # Unlike its stream, a file can be read again.
         assert source is not None, "a source has a directory or a stream"
         entries = scan_log(
             source, self.name, skip_bad=skip_policy.skip_bad, skip_unknown=skip_policy.skip_unknown, start=start
@@ -246,15 +249,12 @@ class LogSource:
         return (preceding_bytes + bytes_into_file) / max(1, sum(sizes.values()))
 
     def __enter__(self) -> "LogSource":
-        """Return the open source."""
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
-        """Close the source."""
         self.close()
 
     def close(self) -> None:
-        """Close the underlying file or connection."""
         if self.stream is not None:
             self.stream.close()
         if self.remote is not None:
@@ -294,8 +294,8 @@ def find_node_home(path: str) -> Path | None:
     location = Path(path).absolute()
     if (location / "data" / "log").is_dir():
         return location
-    ancestors = (location if location.is_dir() else location.parent, *location.parents)
-    for ancestor in ancestors:
+    directory = location if location.is_dir() else location.parent
+    for ancestor in (directory, *directory.parents):
         if ancestor.parts[-2:] == ("data", "log"):
             return ancestor.parent.parent
     return None
@@ -320,14 +320,17 @@ def read_last_index(path: str) -> int | None:
         return None
     with LogSource(path) as source:
         if source.is_upstream:
-            return sum(isinstance(entry, RawUpstreamEvent) for entry in source.iter_upstream_events()) - 1
+            n_events = sum(isinstance(entry, RawUpstreamEvent) for entry in source.iter_upstream_events())
+            return n_events - 1
         for file in reversed(source.files):  # the newest segment may be empty or have a torn header
-            # Try the tail first. Its leading partial line is skipped as corrupt.
-            tail_start = ScanPosition(str(file), max(0, file.stat().st_size - _TAIL_BYTES), number=0, record=-1)
-            for start in (tail_start, None):  # None scans the whole file.
-                index = _scan_last_index(scan_log(file, skip_bad=True, skip_unknown=True, start=start))
-                if index is not None:
-                    return index
+            # Try the tail first, where the line and record numbers are unknown. Its partial first line is skipped.
+            tail_offset = max(0, file.stat().st_size - _TAIL_BYTES)
+            tail_start = ScanPosition(str(file), tail_offset, number=0, record=-1)
+            index = _scan_last_index(scan_log(file, skip_bad=True, skip_unknown=True, start=tail_start))
+            if index is None:
+                index = _scan_last_index(scan_log(file, skip_bad=True, skip_unknown=True))
+            if index is not None:
+                return index
     return None
 
 
@@ -355,10 +358,11 @@ def fold_source(fold: LogFold, source: LogSource, skip_policy: SkipPolicy, *, st
         UnavailableError: the upstream server's event stream was truncated.
     """
     if isinstance(fold, UpstreamFold):
-        upstream_policy = SkipPolicy(skip_policy.skip_bad, skip_unknown=skip_policy.skip_unknown or not strict)
+        upstream_policy = skip_policy if strict else skip_policy._replace(skip_unknown=True)
         has_entries = fold_upstream_log(fold, source, upstream_policy)
     else:
         has_entries = fold_native_log(fold, source, skip_policy)
+    # A server's events must reach the index of its state, unless the fold chose to stop earlier.
     if source.remote is not None and fold.state.index < source.remote.index and not fold.is_done:
         raise source.remote.make_truncated_error(fold.state.index)
     if not has_entries:

@@ -156,17 +156,18 @@ def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
 
     private_key = Ed25519PrivateKey.from_private_bytes(key.key)
     name = x509.Name.from_rfc4514_string("CN=exo")
-    validity = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
-    serial_number = 1
-    builder = x509.CertificateBuilder(name, name, private_key.public_key(), serial_number, *validity)
-    certificate = builder.sign(private_key, None).public_bytes(Encoding.PEM)
+    builder = x509.CertificateBuilder(
+        issuer_name=name, subject_name=name, public_key=private_key.public_key(), serial_number=1,
+        not_valid_before=datetime(1970, 1, 1, tzinfo=UTC), not_valid_after=datetime(9999, 1, 1, tzinfo=UTC),
+    )  # fmt: skip
+    certificate = builder.sign(private_key, algorithm=None).public_bytes(Encoding.PEM)  # Ed25519 has its own hash.
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     if is_server:
-        context.num_tickets = 0
+        context.num_tickets = 0  # Sessions are never resumed.
     context.load_verify_locations(cadata=certificate.decode())
 
     password = key.text.encode()

@@ -31,10 +31,11 @@ def may_need_correction(config: Config) -> bool:
         return False
     fields = get_text_fields(config)
     family = resolve_family(config)
-    # mlx-lm is right by itself only for the family's `stock_rope_types`, and only if it ignores no sliding window.
-    if not family.stock_rope_types or get_rope_parameters(fields)["rope_type"] not in family.stock_rope_types:
+    if not family.stock_rope_types:  # mlx-lm needs corrections for this family with any RoPE type.
         return True
-    return any(list_masked_windows(fields, family.name))
+    if get_rope_parameters(fields)["rope_type"] not in family.stock_rope_types:
+        return True
+    return any(list_masked_windows(fields, family.name))  # mlx-lm ignores these sliding windows.
 
 
 def find_unsupported_setting(config: Config) -> str | None:
@@ -84,11 +85,14 @@ def list_masked_windows(fields: Config, family: str) -> list[int | None]:
     """
     rule = find_family(family).masked_window
     window = fields.get("sliding_window")
-    if rule is None or not window or window >= fields.get("max_position_embeddings", window + 1):
+    if rule is None or not window:
+        return []
+    context_tokens = fields.get("max_position_embeddings", window + 1)  # If unknown, assume that it exceeds the window.
+    if window >= context_tokens:
         return []
     if rule.switch_key and not fields.get(rule.switch_key):
         return []
-    if layer_types := fields.get("layer_types"):
+    if layer_types := fields.get("layer_types"):  # With these, mlx-lm applies some families' windows natively.
         is_masked = [kind == "sliding_attention" and not rule.is_native_with_layer_types for kind in layer_types]
     else:
         is_masked = [rule.is_sliding(fields, index) for index in range(fields["num_hidden_layers"])]

@@ -8,7 +8,6 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from itertools import pairwise
 from typing import Annotated, NamedTuple, Self
 
 from pydantic import Field
@@ -68,10 +67,11 @@ class SplitDimension:
             parts = _split_range(range(self.n_groups), self.n_units, shares)
             return [HeadRange(range(groups.start * group_size, groups.stop * group_size), groups) for groups in parts]
         # Otherwise spread the ranks evenly over the groups, and divide each group's heads among its ranks.
-        rank_bounds = pairwise(group * len(shares) // self.n_groups for group in range(self.n_groups + 1))
         units_per_group = self.max_ranks // self.n_groups
         ranges = list[HeadRange]()
-        for group, (first_rank, end_rank) in enumerate(rank_bounds):
+        for group in range(self.n_groups):
+            first_rank = group * len(shares) // self.n_groups
+            end_rank = (group + 1) * len(shares) // self.n_groups
             group_heads = range(group * group_size, (group + 1) * group_size)
             for heads in _split_range(group_heads, units_per_group, shares[first_rank:end_rank]):
                 ranges.append(HeadRange(heads, range(group, group + 1)))

@@ -88,13 +88,14 @@ def _list_plans(searches: Sequence[Search], lengths: Sequence[int]) -> list[Plan
     """
     plans = list(_list_fitting(searches, lengths[-1]))
     if not plans:
-        plans = _list_longest(searches, lengths[:-1], lambda _plan: True)
+        plans = _list_longest(searches, lengths[:-1], accepts=lambda _plan: True)
     if not plans:
         return [plan for search in searches for plan in search.list_overcommitted(lengths[0])]
-    has_gpus = any(pool != RAM for pools in searches[0].problem.pools.values() for pool in pools)
+    pools_by_node = searches[0].problem.pools  # All searches have the same nodes.
+    has_gpus = any(pool != RAM for pools in pools_by_node.values() for pool in pools)
     if has_gpus and not any(plan.uses_gpu for plan in plans):
         shorter = [length for length in lengths if length < plans[0].context_tokens]
-        plans += _list_longest(searches, shorter, lambda plan: plan.relies_on_gpus)
+        plans += _list_longest(searches, shorter, accepts=lambda plan: plan.relies_on_gpus)
     return plans
 
 

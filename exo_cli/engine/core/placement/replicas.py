@@ -24,9 +24,9 @@ def satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
         and _has_options(instance, command)
         and len(instance.shards) >= command.min_nodes
         and command.strategy in (None, AUTO_STRATEGY, instance.strategy)
-        and (not command.nodes or set(instance.node_ids) <= set(command.nodes))
-        and (command.layers is None or _has_split(instance, dict(zip(command.nodes, command.layers, strict=False))))
-        and (command.is_default_context or (command.context_tokens or 0) <= instance.context_tokens)
+        and _is_on_allowed_nodes(instance, command)
+        and _has_requested_split(instance, command)
+        and (command.is_default_context or instance.context_tokens >= (command.context_tokens or 0))
     )
 
 
@@ -38,8 +38,15 @@ def _has_options(instance: Instance, command: PlaceInstance) -> bool:
     return all(display_value(value) == display_value(instance.effective_options.get(key)) for key, value in requested)
 
 
-def _has_split(instance: Instance, counts: dict[str, int]) -> bool:
-    return counts == dict(zip(instance.node_ids, split_counts(instance.strategy, instance.shards), strict=True))
+def _is_on_allowed_nodes(instance: Instance, command: PlaceInstance) -> bool:
+    return not command.nodes or set(instance.node_ids) <= set(command.nodes)
+
+
+def _has_requested_split(instance: Instance, command: PlaceInstance) -> bool:
+    if command.layers is None:
+        return True
+    requested = dict(zip(command.nodes, command.layers, strict=False))
+    return requested == dict(zip(instance.node_ids, split_counts(instance.strategy, instance.shards), strict=True))
 
 
 class Sharing(NamedTuple):

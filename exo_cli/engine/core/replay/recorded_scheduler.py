@@ -116,11 +116,12 @@ class RecordedScheduler(Scheduler):
         """
         if placement_status(state, command.instance_id).pending is not None:
             return self._read_decision(state, command, command_id)
-        decision = super().decide(state, command, command_id)
-        was_infeasible = _is_infeasible(self._next_rejection()) and not self._find_events(state, command_id)
-        if was_infeasible or _is_infeasible(decision):
+        current_decision = super().decide(state, command, command_id)
+        # The next recorded rejection can be this command's only if the command logged no events.
+        recorded_as_infeasible = _is_infeasible(self._next_rejection()) and not self._find_events(state, command_id)
+        if recorded_as_infeasible or _is_infeasible(current_decision):
             return self._read_decision(state, command, command_id)
-        return decision
+        return current_decision
 
     def _read_decision(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> Decision:
         """Return a command's recorded events, or else its recorded rejection. An empty tuple means it was a no-op."""
@@ -141,7 +142,8 @@ class RecordedScheduler(Scheduler):
         # A peer's batch is answered in a later step, after its append, so infer the outcome from the state.
         if isinstance(command, RestartInstance):
             failures = state.failures.get(command.instance_id)
-            return command.instance_id in state.instances and not (failures and failures.terminal)
+            has_failed_for_good = failures is not None and failures.terminal
+            return command.instance_id in state.instances and not has_failed_for_good
         return bool(find_existing_instance(state, command) or find_retried_placement(state, command, command_id))
 
     # Timing
@@ -150,13 +152,12 @@ class RecordedScheduler(Scheduler):
         self, state: State, is_reachable: Callable[[str], bool], now: float
     ) -> Iterator[ReconcilePlacement]:
         """Yield a command for each reconciliation that comes next in the step's recorded events."""
-        previous_index = None
-        while state.index != previous_index:  # The caller applies the events of each command before it asks again.
-            events = _match_reconciliation(state, self._next_events(state))
-            if not events:
-                return
-            previous_index = state.index
+        while events := _match_reconciliation(state, self._next_events(state)):
+            index_before = state.index
             yield ReconcilePlacement(placement_id=_find_placement_id(state, events))
+            # The caller has now applied the command's events to `state`. If there were none, the match would repeat.
+            if state.index == index_before:
+                return
 
     def due_moves(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
@@ -226,6 +227,11 @@ def _match_reconciliation(state: State, events: tuple[Event, ...]) -> tuple[Even
         if first.action is RecoveryAction.REPLACE:
             return (first, *_match_reconciliation(state, events[1:]))
         return (first,)
+    return _match_rescheduling(state, events)
+
+
+def _match_rescheduling(state: State, events: tuple[Event, ...]) -> tuple[Event, ...]:
+    """Return the leading events that create an instance for a pending placement or in place of another, or ()."""
     creation = _match_creation(events)
     if not creation:
         return ()

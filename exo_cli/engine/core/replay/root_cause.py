@@ -4,7 +4,7 @@ A fault is an `Incident` that runs from `start` to `cleared`, both log positions
 models did not serve. An `end` or `cleared` of None means ongoing. `a.is_within(seconds, b)` means `a <= b + seconds`.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
@@ -71,25 +71,33 @@ def _group_outages(faults: Sequence[Incident]) -> Iterator[Incident]:
     """Group the faults that stem from one event, such as a power cut, and yield one incident per group."""
     groups: list[list[Incident]] = []
     for new_faults in _pair_elections(faults):
-        main_fault = new_faults[-1]  # In a pair, the loss of the master rather than the election.
-        for group in reversed(groups):
-            if any(are_independent(main_fault, earlier) for earlier in group):
-                continue
-            if any(_belongs_to(fault, group) for fault in new_faults):
-                group.extend(new_faults)
-                break
+        if (group := _find_group(new_faults, groups)) is not None:
+            group.extend(new_faults)
         else:
             groups.append(new_faults)
+    yield from map(_combine_group, groups)
 
-    for group in groups:
-        root = _select_root(group)
-        incident = combine(root, (fault for fault in group if fault is not root))
-        is_whole_cluster_down = len(root.member_ids) > 1 and incident.downed_ids.issuperset(root.member_ids)
-        if is_whole_cluster_down:
-            cause = "every node went down at once without a clean stop, as in a power cut"
-            cluster_down = Incident("cluster_down", "host", root.start, node_id="", cause=cause, cleared=root.start)
-            incident = combine(cluster_down, [incident])
-        yield incident
+
+def _find_group(new_faults: Sequence[Incident], groups: Sequence[list[Incident]]) -> list[Incident] | None:
+    """Return the latest group to which `new_faults` (one fault, or a pair from `_pair_elections`) belong, if any."""
+    main_fault = new_faults[-1]  # In a pair, the loss of the master rather than the election.
+    for group in reversed(groups):
+        if any(are_independent(main_fault, earlier) for earlier in group):
+            continue
+        if any(_belongs_to(fault, group) for fault in new_faults):
+            return group
+    return None
+
+
+def _combine_group(group: Sequence[Incident]) -> Incident:
+    """Combine a group's faults under their root cause, or under "cluster_down" if every member went down."""
+    root = _select_root(group)
+    incident = combine(root, (fault for fault in group if fault is not root))
+    if len(root.member_ids) > 1 and incident.downed_ids.issuperset(root.member_ids):
+        cause = "every node went down at once without a clean stop, as in a power cut"
+        cluster_down = Incident("cluster_down", "host", root.start, node_id="", cause=cause, cleared=root.start)
+        return combine(cluster_down, [incident])
+    return incident
 
 
 def _select_root(group: Sequence[Incident]) -> Incident:
@@ -103,23 +111,23 @@ def _select_root(group: Sequence[Incident]) -> Incident:
 
 def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
     """Yield each fault in a list of its own, but pair an election with the old master's loss, which is logged later."""
-    paired_indexes: set[int] = set()
-    for index, fault in enumerate(faults):
-        if index in paired_indexes:
-            continue
-        if fault.kind != "master_changed":
+    remaining = deque(faults)
+    while remaining:
+        fault = remaining.popleft()
+        if fault.kind == "master_changed" and (master_loss := _pop_master_loss(remaining, election=fault)):
+            yield [fault, master_loss]
+        else:
             yield [fault]
-            continue
-        pair = [fault]
-        for later_index in range(index + 1, len(faults)):
-            later = faults[later_index]
-            is_master_loss = later.kind == "node_lost" and later.node_id == fault.node_id
-            is_unpaired = later_index not in paired_indexes
-            if is_master_loss and is_unpaired and later.start.is_within(DETECTION_SECONDS, fault.start):
-                paired_indexes.add(later_index)
-                pair.append(later)
-                break
-        yield pair
+
+
+def _pop_master_loss(faults: deque[Incident], election: Incident) -> Incident | None:
+    """Remove and return the first loss of the old master that was detected soon after `election`, if any."""
+    for index, fault in enumerate(faults):
+        is_master_loss = fault.kind == "node_lost" and fault.node_id == election.node_id
+        if is_master_loss and fault.start.is_within(DETECTION_SECONDS, election.start):
+            del faults[index]
+            return fault
+    return None
 
 
 def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
@@ -128,10 +136,11 @@ def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
     still_down = {item.placement_id for item in outages if item.end is None or item.end.index >= fault.start.index}
     recovered = {outage.placement_id for outage in outages} - still_down
     affected = {outage.placement_id for outage in fault.outages}
-    if affected and affected <= still_down:
+    if affected and affected.issubset(still_down):
         return True
     # A model that recovered had working hosts, so its next outage has a new cause, unless a partition is healing.
-    if affected & recovered and fault.kind != "placement_pending":
+    is_healing_partition = fault.kind == "placement_pending"
+    if affected & recovered and not is_healing_partition:
         return False
     return any(_is_same_host_event(earlier, fault) for earlier in group)
 
@@ -139,23 +148,29 @@ def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
 def _is_same_host_event(earlier: Incident, later: Incident) -> bool:
     """Return whether two faults show one disturbance of the cluster's membership, such as a power cut."""
     kinds = {earlier.kind, later.kind}
-    if not kinds <= HOST_KINDS | _MEMBERSHIP_SYMPTOMS or later.start.at is None:
+    if not kinds.issubset(HOST_KINDS | _MEMBERSHIP_SYMPTOMS):
         return False
-    # A clean stop is unrelated to an election in which that node was neither the old nor the new master.
-    for stop, election in ((earlier, later), (later, earlier)):
-        is_other_host = stop.node_id not in {election.node_id, election.peer_id}
-        if stop.root_cause == "stop" and election.kind == "master_changed" and is_other_host:
-            return False
+    if later.start.at is None:  # Without a time, nothing shows that the two were close together.
+        return False
+    if _is_unrelated_stop(earlier, election=later) or _is_unrelated_stop(later, election=earlier):
+        return False
     if later.start.is_within(DETECTION_SECONDS, earlier.start):
         return True
     # After that window, only a membership symptom or a version mismatch can still belong to the event.
-    if later.kind not in _MEMBERSHIP_SYMPTOMS and "version_mismatch" not in kinds:
+    may_come_late = later.kind in _MEMBERSHIP_SYMPTOMS or "version_mismatch" in kinds
+    if not may_come_late:
         return False
     if earlier.cleared is not None:  # A returning node can cause an election.
         return later.start.is_within(DETECTION_SECONDS, earlier.cleared)
     # The earlier fault is ongoing, so the later one belongs to it if it involves the same node.
     outage_node_ids = (node_id for outage in later.outages for node_id in outage.node_ids)
     return earlier.node_id in {later.node_id, later.peer_id, *outage_node_ids}
+
+
+def _is_unrelated_stop(stop: Incident, election: Incident) -> bool:
+    """Return whether these are an election and the clean stop of a node that was neither the old nor the new master."""
+    is_other_host = stop.node_id not in {election.node_id, election.peer_id}
+    return stop.root_cause == "stop" and election.kind == "master_changed" and is_other_host
 
 
 def _causal_rank(fault: Incident) -> tuple[int, bool]:
@@ -180,7 +195,7 @@ def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> lis
 def _find_root_indexes(incidents: Sequence[Incident], instances: Instances) -> list[int]:
     """Return the index of each incident's root cause (its own if nothing explains it), as in a union-find."""
     cause_indexes = sorted(range(len(incidents)), key=lambda index: _rank_cause(incidents[index]))
-    roots = list(range(len(incidents)))
+    roots = list(range(len(incidents)))  # Each incident starts as the root of its own tree.
     for symptom_index, symptom in enumerate(incidents):
         symptom_tree = [incident for incident, root in zip(incidents, roots, strict=True) if root == symptom_index]
         overlapping_first = sorted(cause_indexes, key=lambda index: _are_disjoint(incidents[index], symptom))
@@ -190,6 +205,7 @@ def _find_root_indexes(incidents: Sequence[Incident], instances: Instances) -> l
                 continue  # Attaching the symptom to its own tree would make a cycle.
             is_explained = explains(incidents[cause_index], symptom, instances)
             if is_explained and _may_precede_all(incidents[new_root], symptom_tree):
+                # Move the symptom's whole tree under the root of its cause.
                 roots = [new_root if root == symptom_index else root for root in roots]
                 break
     return roots
@@ -225,24 +241,24 @@ def _select_representative(root: Incident, group: Sequence[Incident]) -> Inciden
 
 
 def _split_off_outages(incident: Incident, incidents: Sequence[Incident]) -> Iterator[Incident]:
-    """Yield `incident`, with each outage that continues for another reason cut short and marked "superseded".
-
-    The reason is another of `incidents`, or that the node left for good. The latter also yields a new incident.
-    """
+    """Yield `incident`, with each outage that continues for another reason cut short and marked "superseded"."""
     if (cleared := _find_last_cleared(incident)) is None:
         yield incident
         return
     outages: list[Outage] = []
     for outage in incident.outages:
         if (successor := _find_successor(outage, cleared, incidents)) is not None:
+            # Another incident accounts for the rest of the outage.
             handover = max(cleared, successor.start, key=lambda position: position.index)
-            outage = replace(outage, status="superseded", end=handover)
+            outages.append(replace(outage, status="superseded", end=handover))
         elif incident.is_retired and outage.end is None:
+            # The node left for good, so also yield a new incident for the rest of the outage.
             cause = f"it ran on {incident.node_id}, which is no longer a member"
             pending = Incident("placement_pending", "other", start=cleared, node_id="", cause=cause, cleared=cleared)
             yield replace(pending, outages=[outage], is_retired=True)
-            outage = replace(outage, status="superseded", end=cleared)
-        outages.append(outage)
+            outages.append(replace(outage, status="superseded", end=cleared))
+        else:
+            outages.append(outage)
     yield replace(incident, outages=outages)
 
 
@@ -254,18 +270,18 @@ def _find_last_cleared(incident: Incident) -> Position | None:
 
 def _find_successor(outage: Outage, cleared: Position, incidents: Sequence[Incident]) -> Incident | None:
     """Return the first incident that kept the model of `outage` down after its own fault ended at `cleared`, if any."""
-    if outage.end is not None and outage.end.index <= cleared.index:
+    if not _ends_after(outage.end, cleared):
         return None
-
-    def outlasts_fault(end: Position | None) -> bool:
-        return end is None or end.index > cleared.index
-
     successors: list[Incident] = []
     for other in incidents:
-        began_after_outage = outage.end is not None and other.start.index >= outage.end.index
-        if began_after_outage:
+        if not _ends_after(outage.end, other.start):  # The outage was over when `other` began.
             continue
         same_placement = (item for item in other.outages if item.placement_id == outage.placement_id)
-        if any(outlasts_fault(item.end) for item in same_placement) and outlasts_fault(_find_last_cleared(other)):
+        keeps_model_down = any(_ends_after(item.end, cleared) for item in same_placement)
+        if keeps_model_down and _ends_after(_find_last_cleared(other), cleared):  # Its fault must last longer too.
             successors.append(other)
     return min(successors, key=lambda other: other.start.index, default=None)
+
+
+def _ends_after(end: Position | None, position: Position) -> bool:
+    return end is None or end.index > position.index

@@ -86,11 +86,12 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
 
 def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> tuple[str, ...]:
     """Return the hint templates for a failure whose remedy is known, or none."""
-    if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:
+    if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:  # A local model cannot be fetched.
         return (_REPLACE,)
     if failure.cause in _BY_CAUSE:
         return (_BY_CAUSE[failure.cause],)
-    if failure.runner_id and NON_FINITE_LOGITS in (state.failures[instance.instance_id].last_error or ""):
+    runner_error = state.failures[instance.instance_id].last_error if failure.runner_id else None
+    if NON_FINITE_LOGITS in (runner_error or ""):  # The weights may be corrupt.
         return (_VERIFY, _RETRY) if instance.model_card.commit else (_RESTORE,)  # Only the hub publishes checksums.
     runner = state.runners.get(failure.runner_id)
     if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.is_permanent:

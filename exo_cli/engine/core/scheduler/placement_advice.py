@@ -89,7 +89,7 @@ def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, Placeme
     if command.transport == "tcp":
         yield "with the default transport", request.amend(transport=None)
     if command.engine in {"mlx", "llamacpp"}:
-        request = replace(request.amend(engine=AUTO), name=None)
+        request = replace(request.amend(engine=AUTO), name=None)  # The substitutes below may use any engine too.
         yield "on the {engine} engine", request
     for substitute in request.substitutes:
         yield "as {model} ({size})", replace(request, formats=[substitute], name=None)
@@ -102,7 +102,7 @@ def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bo
     has_engine_choice = bool(request.name) or command.model_card.source == "gguf"
     # Spell out `--engine` if the advice changes it, or if the user chose mlx where another engine could be picked.
     names_engine = changes_engine or (has_engine_choice and requested_engine == "mlx")
-    if request.name:
+    if request.name:  # A catalog name stands for several formats, so keep the request's engine and not the plan's.
         command = copy_with(command, {"engine": requested_engine})
     return format_place_command(command, request.name, names_engine=names_engine)
 
@@ -133,12 +133,7 @@ def suggest_context(state: State, request: PlacementRequest) -> Nearest | None:
 
     If none fits beside those instances, suggest deleting them first. Return None if that does not help either.
     """
-    existing = list[Instance]()
-    if not request.command.new:
-        commands = [variant.command for variant in list_variants(state, request.amend(context_tokens=None))]
-        for instance in state.instances.values():
-            if any(satisfies_command(instance, command) for command in commands):
-                existing.append(instance)
+    existing = _list_satisfying_instances(state, request)
     existing_tokens = max((instance.context_tokens for instance in existing), default=0)
 
     if plans := _find_longest_plans(state, request, above_tokens=existing_tokens):
@@ -152,6 +147,15 @@ def suggest_context(state: State, request: PlacementRequest) -> Nearest | None:
     existing_ids = [instance.instance_id for instance in existing]
     what = f"without {', '.join(existing_ids)}, {nearest.what}"
     return Nearest(what=what, command=f"exo delete {' '.join(existing_ids)} && {nearest.command}")
+
+
+def _list_satisfying_instances(state: State, request: PlacementRequest) -> list[Instance]:
+    """Return the instances that satisfy a request apart from its context. None does if it asks for a new one."""
+    if request.command.new:
+        return []
+    commands = [variant.command for variant in list_variants(state, request.amend(context_tokens=None))]
+    instances = state.instances.values()
+    return [instance for instance in instances if any(satisfies_command(instance, command) for command in commands)]
 
 
 def suggest_gpu_context(state: State, request: PlacementRequest) -> Nearest | None:
@@ -172,13 +176,13 @@ def _find_longest_plans(
     wanted_tokens = min(command.context_tokens or 0, command.model_card.context_length)
     smaller_kv_bits = [bits for bits in (8, 4) if bits < (command.kv_bits or 16)]
     for kv_bits in (command.kv_bits, *smaller_kv_bits):
-        if above_tokens >= wanted_tokens:
+        tokens_to_beat = plans[-1].context_tokens if plans else above_tokens
+        if tokens_to_beat >= wanted_tokens:
             break
-        next_step_tokens = (above_tokens // CONTEXT_STEP + 1) * CONTEXT_STEP
+        next_step_tokens = (tokens_to_beat // CONTEXT_STEP + 1) * CONTEXT_STEP
         lengths = [*range(next_step_tokens, wanted_tokens, CONTEXT_STEP), wanted_tokens]
         if plan := _find_longest(state, request.amend(kv_bits=kv_bits), lengths, accepts):
             plans.append(plan)
-            above_tokens = plan.context_tokens
     return plans
 
 
@@ -193,8 +197,8 @@ def _find_longest(
 
     if plan_with(lengths[0]) is None:
         return None
-    n_fitting = bisect_left(lengths, True, lo=1, key=lambda length: plan_with(length) is None)
-    return plan_with(lengths[n_fitting - 1])
+    first_without_plan = bisect_left(lengths, True, lo=1, key=lambda length: plan_with(length) is None)
+    return plan_with(lengths[first_without_plan - 1])
 
 
 def _describe_contexts(opening: str, request: PlacementRequest, plans: Sequence[Plan]) -> Nearest:
@@ -248,12 +252,11 @@ def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_Setu
     allowed = request.command.nodes or state.nodes
     servers = {key: node.facts for key, node in state.nodes.items() if key in allowed and not node.facts.is_client}
     without_engine = [facts for facts in servers.values() if not runs_on("llamacpp", facts)]
-    names = ", ".join(shorten_node_name(facts.name) for facts in without_engine)
-    if names:
+    if names := ", ".join(shorten_node_name(facts.name) for facts in without_engine):
         yield _SetupStep(f"llama.cpp on {names}", llamacpp_install_hint(names), _install_llamacpp)
+    # `_enable_gpus` changes the facts only if llama.cpp cannot use one of the node's GPUs.
     with_unused_gpus = [facts for facts in servers.values() if _enable_gpus(facts) != facts]
-    names = ", ".join(shorten_node_name(facts.name) for facts in with_unused_gpus)
-    if names:
+    if names := ", ".join(shorten_node_name(facts.name) for facts in with_unused_gpus):
         yield _SetupStep(f"a GPU build of llama.cpp on {names}", llamacpp_install_hint(names), _enable_gpus)
     rejection = reject_rpc_nodes(state, list(servers)) if len(servers) > 1 else None
     if rejection:

@@ -66,7 +66,8 @@ class Completion:
         self._avoids_drafts = False
 
         # A `Guide` enforces the grammar here if the server has no grammars, or would have to start one midway.
-        may_start_midway = self._penalties or self._may_lose_logprobs or "grammar_prefix" in payload
+        may_resend = self._penalties or self._may_lose_logprobs
+        may_start_midway = may_resend or "grammar_prefix" in payload
         if "grammar" in payload and (may_start_midway or not backend.enforces_grammars):
             grammar = self._payload.pop("grammar")
             prefix = self._payload.pop("grammar_prefix", "")
@@ -77,12 +78,15 @@ class Completion:
         self._prompt_length = len(self._tokens)
         self._room = backend.settings.context_tokens - self._prompt_length
         self._max_tokens = self._room if payload["n_predict"] < 0 else min(self._room, payload["n_predict"])
+
+        # The progress of the output and of the requests.
         self._token_counts = Counter[int]()
-        self._draft_counts = Counter[str]()
-        self._stream_draft_counts = Counter[str]()
+        self._draft_counts = Counter[str]()  # Of the finished requests.
+        self._stream_draft_counts = Counter[str]()  # Of the current request.
         self._n_tokens = self._n_tokens_before_stream = 0  # Output tokens: in all, and before the current request.
         self._n_repeats = 0  # The length of the run of equal tokens that ends the output.
-        self._n_requests = self._n_empty_requests = self._request_max_tokens = 0
+        self._n_requests = self._request_max_tokens = 0
+        self._n_empty_requests = 0  # Consecutive requests that hit their limit without any output.
         self._sent_length = 0  # The length of the latest request's prompt.
         self._single_token_prompt_length = 0  # Set by `_build_request` if it asks for one token, and otherwise 0.
         self._chunk_end = 0  # Where the latest partial prefill ended.
@@ -126,17 +130,26 @@ class Completion:
         remaining = self._max_tokens - self._n_tokens
         # Output is reserved in fixed steps, but all at once under a server grammar, which cannot restart midway.
         step_tokens = remaining if "grammar" in self._payload else count_step_tokens(context_tokens)
-        request_tokens = _UNDRAFTED_TOKENS if self._avoids_drafts else step_tokens
-        if self._penalties:  # The penalties change with each token.
-            request_tokens = 1
-        # The server withholds an incomplete character, so a request that got no further must ask for more.
-        self._request_max_tokens = min(remaining, request_tokens * (1 + self._n_empty_requests))
-        left_in_step = step_tokens - self._n_tokens % step_tokens
-        n_reserved = max(self._request_max_tokens, min(remaining, left_in_step))
-        if not self._lease.reserve(self._tokens, min(context_tokens, len(self._tokens) + n_reserved)):
+        self._request_max_tokens = min(remaining, self._count_request_tokens(step_tokens))
+
+        # Reserve the rest of the current step, or more if the request goes beyond it.
+        left_in_step = min(remaining, step_tokens - self._n_tokens % step_tokens)
+        reserved_length = len(self._tokens) + max(self._request_max_tokens, left_in_step)
+        if not self._lease.reserve(self._tokens, min(context_tokens, reserved_length)):
             self._is_finished = True
             self._on_chunk({})
         return not self._is_finished
+
+    def _count_request_tokens(self, step_tokens: int) -> int:
+        """Return how many tokens the next request should ask for."""
+        if self._penalties:  # The penalties change with each token.
+            n_tokens = 1
+        elif self._avoids_drafts:
+            n_tokens = _UNDRAFTED_TOKENS
+        else:
+            n_tokens = step_tokens
+        # The server withholds an incomplete character, so a request that got no further must ask for more.
+        return n_tokens * (1 + self._n_empty_requests)
 
     def _stream(self) -> None:
         """Send one request: a prefill up to the next stop or chunk end, if any remains, or else one that generates.
@@ -146,14 +159,19 @@ class Completion:
         self._gate.enter(self._prefill)
         stop = self._lease.find_stop()
         chunk_end = self._find_chunk_end()
-        if self._must_pause:
+        if self._must_pause:  # `_find_chunk_end` sets this when the prefill's time slice is over.
             return
-        end = min(filter(None, (stop, chunk_end)), default=None)
-        if end is not None:
-            self._prefill_to(end)
-            if end == stop and not self._is_finished and not self._must_pause:
-                self._lease.reach_stop(end)
+        prefill_ends = [position for position in (stop, chunk_end) if position]
+        if not prefill_ends:
+            self._generate()
             return
+        end = min(prefill_ends)
+        self._prefill_to(end)
+        was_interrupted = self._is_finished or self._must_pause
+        if end == stop and not was_interrupted:
+            self._lease.reach_stop(end)
+
+    def _generate(self) -> None:
         self._n_tokens_before_stream = self._n_tokens
         self._backend.stream(self._build_request(), self._forward_chunk)
         self._draft_counts += self._stream_draft_counts
@@ -182,27 +200,33 @@ class Completion:
     def _build_request(self) -> Payload:
         """Return the request that continues the output so far, with penalties as logit biases and a fresh seed."""
         request = self._payload | self._lease.request_fields | {"n_predict": self._request_max_tokens}
-        # Record this prompt's length, and compare it with that of the previous request.
-        repeats_slot_content = self._single_token_prompt_length == len(self._tokens)
-        self._single_token_prompt_length = len(self._tokens) if self._request_max_tokens == 1 else 0
         self._sent_length = len(self._tokens)
         request["prompt"] = self._tokens.copy()
         if self._payload.get("images"):  # `_tokens` has only placeholders for them.
             request["prompt"] = [*self._payload["prompt"], *self._tokens[self._prompt_length :]]
         if self._penalties:
-            presence, frequency = self._penalties
-            biases = dict(self._payload["logit_bias"])
-            for token, count in self._token_counts.items():
-                biases[token] = biases.get(token, 0.0) - presence - frequency * count
-            request["logit_bias"] = list(biases.items())
-        if self._penalties and self._guide is None:  # A response that migrates continues with the same seeds.
+            request["logit_bias"] = self._compute_penalized_biases()
+
+        is_follow_up = self._n_requests > 0
+        if self._penalties and self._guide is None:  # Seed by position, so that a migration keeps the same seeds.
             request["seed"] = derive_seed(request["seed"], self._n_tokens)
-        elif self._n_requests:
+        elif is_follow_up:
             request["seed"] = derive_seed(request["seed"], self._n_requests)
-        if self._n_requests:
-            # Build 9222 aborts if a recurrent slot holds exactly the prompt, as it does after a request for one token.
+
+        # A request for one token leaves exactly its prompt in the slot. Build 9222 aborts if a recurrent slot is then
+        # sent the same prompt, so bypass the cache in that case.
+        if is_follow_up:
+            repeats_slot_content = self._single_token_prompt_length == len(self._tokens)
             request["cache_prompt"] = not (repeats_slot_content and self._backend.aborts_on_repeat)
+        self._single_token_prompt_length = len(self._tokens) if self._request_max_tokens == 1 else 0
         return request
+
+    def _compute_penalized_biases(self) -> list[tuple[int, float]]:
+        presence, frequency = self._penalties
+        biases = dict(self._payload["logit_bias"])
+        for token, count in self._token_counts.items():
+            biases[token] = biases.get(token, 0.0) - presence - frequency * count
+        return list(biases.items())
 
     def _forward_progress(self, chunk: Chunk) -> bool:
         """Pass on an error, or prefill progress relative to the whole prompt. Return True to stop the stream."""
@@ -212,15 +236,15 @@ class Completion:
         elif (progress := chunk.get("prompt_progress")) is not None:
             processed = int(progress["processed"])
             self._lease.record_progress(int(progress["cache"]), processed)
-            # The request may lack the end of the prompt, or may include output.
+            # The server's total counts only what was sent: add the rest of the prompt, and subtract earlier output.
             n_unsent = len(self._tokens) - self._sent_length
             prompt_tokens = int(progress["total"]) + n_unsent - self._n_tokens
             report = {"total": prompt_tokens, "cache": self._lease.cached_tokens, "processed": processed}
             self._is_finished = self._on_chunk({} if self._has_output else {"prompt_progress": report})
             if self._prefill.is_chunked and processed < self._chunk_end - MIN_PREFIX_TOKENS:
-                # The server has lost the earlier chunks, and might do so every time.
+                # The server has lost the earlier chunks, and might do so every time. Stop chunking and pausing.
                 self._prefill.is_chunked = self._prefill.may_pause = False
-            if not self._prefill.is_chunked:
+            if not self._prefill.is_chunked:  # A chunked prefill reports to the gate between its requests instead.
                 self._must_pause = self._gate.record_progress(self._prefill, processed, self._sent_length)
         return self._is_finished or self._must_pause
 
@@ -244,9 +268,8 @@ class Completion:
         if self._may_lose_logprobs and not logprobs:  # It was a draft token, so sample it again without drafts.
             self._must_resample = self._avoids_drafts = True
             return True
-        # The count exceeds 1 for a multi-token character, whose last token alone is reported, and in builds that count
-        # all accepted draft tokens at the first. Correct the latter, in which `token` alone spells the text.
-        if n_new_tokens <= 1 or text.isascii() or self._backend.client.token_bytes([token]) == [text.encode()]:
+        # Only a multi-token character counts as several tokens, though some builds count a whole draft at its first.
+        if n_new_tokens <= 1 or self._is_spelled_by(token, text):
             n_new_tokens = 1
         if self._guide is not None and not self._guide.accept(token, text, n_new_tokens):
             self._must_resample = True
@@ -256,6 +279,10 @@ class Completion:
         self._record_text(token, text, n_new_tokens)
         self._emit(text, token, logprobs)
         return self._is_finished or self._stop_if_repeating()
+
+    def _is_spelled_by(self, token: int, text: str) -> bool:
+        """Whether `token` alone spells `text`. Of a multi-token character, the server reports only the last token."""
+        return text.isascii() or self._backend.client.token_bytes([token]) == [text.encode()]
 
     def _stop_if_repeating(self) -> bool:
         """Return True to stop the stream and check for NaN logits, if a token keeps repeating and a resume is safe."""
@@ -268,23 +295,29 @@ class Completion:
 
         The request's last `n_withheld` tokens came without text. Raises EngineError if the grammar is left incomplete.
         """
-        n_tokens = self._n_tokens + n_withheld
-        hit_request_limit = reason == "length" and n_tokens - self._n_tokens_before_stream >= self._request_max_tokens
         if self._guide is not None and n_withheld:  # They are part of a character, or another EOS token.
             self._must_resample = True
-        elif hit_request_limit and n_tokens < self._max_tokens:
+            return
+        n_tokens = self._n_tokens + n_withheld
+        hit_request_limit = reason == "length" and n_tokens - self._n_tokens_before_stream >= self._request_max_tokens
+        if hit_request_limit and n_tokens < self._max_tokens:  # The completion goes on with another request.
             has_progressed = self._n_tokens != self._n_tokens_before_stream
             self._n_empty_requests = 0 if has_progressed else self._n_empty_requests + 1
-        elif self._guide is not None and reason != "length":
+            return
+        if self._guide is not None and reason != "length":  # `_emit` would have finished a complete grammar.
             raise EngineError("cannot enforce the JSON schema: the model ended its response early")
-        else:
-            self._is_finished = True
-            # An empty output, or one of a single repeated token, may come from NaN logits.
-            is_degenerate = self._n_repeats == self._n_tokens and (reason != "length" or self._n_tokens > 1)
-            # After an empty output, the check would repeat the prompt, on which some builds abort.
-            can_verify = self._n_tokens > 0 or not self._backend.aborts_on_repeat
-            self._must_verify_logits = is_degenerate and can_verify
-            self._send({"finish_reason": reason}, n_tokens)
+        self._is_finished = True
+        self._must_verify_logits = self._should_verify_output(reason)
+        self._send({"finish_reason": reason}, n_tokens)
+
+    def _should_verify_output(self, reason: str) -> bool:
+        """Whether to check for NaN logits, because the finished output is empty or is one token throughout."""
+        has_varied_tokens = self._n_repeats != self._n_tokens
+        is_too_short_to_tell = reason == "length" and self._n_tokens <= 1
+        if has_varied_tokens or is_too_short_to_tell:
+            return False
+        # After an empty output, the check would repeat the prompt, on which some builds abort.
+        return self._n_tokens > 0 or not self._backend.aborts_on_repeat
 
     def _resample_character(self) -> None:
         """Sample one token per request, under any grammar's mask, until the tokens form a whole UTF-8 character.
@@ -307,14 +340,16 @@ class Completion:
                 return
             self._lease.claim.sent_tokens = self._sent_length
             token = response["tokens"][0]
-            # Under the mask, the grammar rejects a token only if that is EOS, or if no token is allowed.
-            is_end = response["stop_type"] == "eos" if guide is None else not guide.accept(token, "", 1)
-            if is_end:
-                if guide is not None and not guide.is_accepting:
+            if guide is None:
+                is_eos = response["stop_type"] == "eos"
+            else:  # Under the mask, the grammar rejects a token only if that is EOS, or if no token is allowed.
+                is_eos = not guide.accept(token, text="", n_tokens=1)
+                if is_eos and not guide.is_accepting:
                     raise EngineError("cannot enforce the JSON schema: the model can produce no allowed token")
+            if is_eos:
                 self._finish("stop", self._n_tokens + 1)
                 return
-            self._record_text(token, "", 1)
+            self._record_text(token, text="", n_tokens=1)
             text += decoder.decode(self._backend.client.token_bytes([token])[0])
             incomplete_bytes, _ = decoder.getstate()
             if not incomplete_bytes:

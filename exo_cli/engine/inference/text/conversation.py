@@ -34,18 +34,25 @@ def normalize_conversation(
     roles = [message.role for message in merged]
     if roles == ["user"]:  # A lone user message has nothing to rewrite.
         return merged
-    if ("tool", "system") in pairwise(roles) and not _allows_system_after_result(render):
+    has_system_after_result = ("tool", "system") in pairwise(roles)
+    if has_system_after_result and not _allows_system_after_result(render):
         merged = _append_system_to_results(merged)
     rejected: list[list[ChatMessage]] = []
     for candidate in _generate_rewrites(merged):
-        if candidate not in rejected:
-            if _is_lossless(candidate, render):
-                return candidate
-            rejected.append(candidate)
+        if candidate in rejected:  # Different rewrites may give the same result.
+            continue
+        if _is_lossless(candidate, render):
+            return candidate
+        rejected.append(candidate)
     # No rewrite is lossless, so put the whole conversation into one user message.
-    history, tail = (merged[:-1], merged[-1:]) if prefill else (merged, [])
-    transcript = _join(f"{message.role}: {message.content}" for message in _inline_tool_history(history))
-    return [ChatMessage(role="user", content=transcript), *tail]
+    if prefill:
+        return [_build_transcript(merged[:-1]), *merged[-1:]]
+    return [_build_transcript(merged)]
+
+
+def _build_transcript(messages: list[ChatMessage]) -> ChatMessage:
+    transcript = _join(f"{message.role}: {message.content}" for message in _inline_tool_history(messages))
+    return ChatMessage(role="user", content=transcript)
 
 
 def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage]]:
@@ -57,11 +64,11 @@ def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage
         lambda turns: _separate_text_from_calls(_split_parallel_calls(turns)),
         _inline_tool_history,
     )
+    # Where to start converting system messages to user text. Moving one to the top would invalidate the prefix cache.
+    convert_none, convert_all_but_first, convert_all = len(messages), 1, 0
     for rewrite_tools in tool_rewrites:
-        # Convert no system message to user text, then all but a leading one, then all. They stay in place, because
-        # moving one to the top would invalidate the prefix cache.
-        for first_converted in (len(messages), 1, 0):
-            candidate = rewrite_tools(_convert_system_to_user(messages, first_converted))
+        for start in (convert_none, convert_all_but_first, convert_all):
+            candidate = rewrite_tools(_convert_system_to_user(messages, start))
             yield candidate
             yield _start_with_user(candidate)
 
@@ -69,11 +76,23 @@ def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage
 def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
     """Whether rendering keeps every text and call, and moves no later system message to the top.
 
-    This renders a copy with a unique marker in place of each text. Reasoning is not checked, because templates drop
-    earlier reasoning by design.
+    Reasoning is not checked, because templates drop earlier reasoning by design.
     """
+    probe, markers = _replace_with_markers(messages)
+    try:
+        rendered_markers = _MARKER.findall(render(probe))
+    except EngineError:
+        return False
+    positions = {marker: index for index, marker in enumerate(rendered_markers)}
+    if any(marker not in positions for marker in markers):
+        return False
+    system_markers = {message.content for message in probe if message.role == "system"}
+    return all(positions[earlier] < positions[later] for earlier, later in pairwise(markers) if later in system_markers)
+
+
+def _replace_with_markers(messages: Sequence[ChatMessage]) -> tuple[list[ChatMessage], list[str]]:
+    """Return a copy with a unique marker in place of each text and each call's arguments, and the markers in order."""
     markers: list[str] = []
-    late_system_indexes: list[int] = []  # The marker indexes of the system messages that follow other text.
 
     def add_marker() -> str:
         markers.append(f"exo{len(markers)}marker")
@@ -84,18 +103,9 @@ def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
         calls = tuple(
             call.model_copy(update={"arguments": json.dumps({"key": add_marker()})}) for call in message.calls
         )
-        if message.role == "system" and message.content and markers:
-            late_system_indexes.append(len(markers))
         content = add_marker() if message.content else ""
         probe.append(message.model_copy(update={"content": content, "calls": calls}))
-
-    try:
-        positions = {marker: index for index, marker in enumerate(_MARKER.findall(render(probe)))}
-    except EngineError:
-        return False
-    if not positions.keys() >= set(markers):
-        return False
-    return all(positions[markers[index]] > positions[markers[index - 1]] for index in late_system_indexes)
+    return probe, markers
 
 
 def _allows_system_after_result(render: Renderer) -> bool:
@@ -175,12 +185,14 @@ def _split_parallel_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
     turn_by_call_id: dict[str | None, list[ChatMessage]] = {}
     for message in messages:
         for index, call in enumerate(message.calls):
-            base = message if index == 0 else ChatMessage(role=message.role, content="")  # The text goes first.
-            turns.append([base.model_copy(update={"calls": (call,)})])
-            turn_by_call_id[call.id] = turns[-1]
-        if message.role == "tool" and message.call_id in turn_by_call_id:
+            # Only the turn of the first call keeps the message's text.
+            base = message if index == 0 else ChatMessage(role=message.role, content="")
+            call_turn = [base.model_copy(update={"calls": (call,)})]
+            turns.append(call_turn)
+            turn_by_call_id[call.id] = call_turn
+        if message.role == "tool" and message.call_id in turn_by_call_id:  # A result joins the turn of its call.
             turn_by_call_id.pop(message.call_id).append(message)
-        elif not message.calls:
+        elif not message.calls:  # Any other message is a turn of its own.
             turns.append([message])
     return [message for turn in turns for message in turn]
 
@@ -189,14 +201,13 @@ def _inline_tool_history(messages: list[ChatMessage]) -> list[ChatMessage]:
     """Rewrite calls and results as user text. In assistant text, the model would copy a format we do not parse."""
     inlined: list[ChatMessage] = []
     for message in messages:
+        has_only_calls = message.calls and not message.content
         if message.role == "tool":
             inlined.append(ChatMessage(role="user", content=f"Tool result: {message.content}"))
-        elif message.content or not message.calls:
+        elif not has_only_calls:
             inlined.append(message.model_copy(update={"calls": ()}))
-        inlined += (
-            ChatMessage(role="user", content=f"You called the tool {call.name} with {call.arguments}")
-            for call in message.calls
-        )
+        descriptions = (f"You called the tool {call.name} with {call.arguments}" for call in message.calls)
+        inlined += (ChatMessage(role="user", content=description) for description in descriptions)
     return _merge_repeated_roles(inlined)
 
 

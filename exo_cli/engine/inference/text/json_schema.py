@@ -125,14 +125,14 @@ def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...],
         validate_schema(text)  # Reports the error.
         return text
 
-    for schema in _walk(root):  # Inline a reference in propertyNames, which the rewrites do not follow.
-        names = schema.get("propertyNames")
-        if isinstance(names, dict) and names.keys() == {"$ref"}:
-            schema["propertyNames"] = resolve_ref(root, str(names["$ref"])) or names
+    _inline_property_names(root)
     for rewrite in rewrites:
         for schema in _walk(root):
             rewrite(schema)
-        if _is_enforceable(root) and not (bounds_arrays and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS):
+        if not _is_enforceable(root):
+            continue
+        has_oversized_arrays = bounds_arrays and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS
+        if not has_oversized_arrays:
             break
 
     # Validate before forbidding undeclared keys, which could make the branches of a oneOf look disjoint.
@@ -141,6 +141,14 @@ def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...],
     with suppress(TypeError, AttributeError):  # llguidance does not check the definitions that nothing refers to.
         _close_objects(root)
     return json.dumps(root, ensure_ascii=False) if _is_enforceable(root) else open_schema
+
+
+def _inline_property_names(root: object) -> None:
+    """Replace a reference in `propertyNames` with its target, because the rewrites do not follow references."""
+    for schema in _walk(root):
+        names = schema.get("propertyNames")
+        if isinstance(names, dict) and names.keys() == {"$ref"}:
+            schema["propertyNames"] = resolve_ref(root, str(names["$ref"])) or names
 
 
 def _is_enforceable(schema: object) -> bool:
@@ -170,28 +178,33 @@ def _narrow(schema: Schema) -> None:
         del schema["uniqueItems"]
     if isinstance(branches := schema.get("anyOf"), list):  # zod 3 writes `undefined` this way.
         schema["anyOf"] = [branch for branch in branches if branch != {"not": {}}]
-    # Restate lookaheads and some string formats as plain patterns, all of which must match.
+    _narrow_patterns(schema)
+    if isinstance(schema.get("propertyNames"), dict) and not schema.keys() & {"properties", "patternProperties"}:
+        _narrow_property_names(schema)
+
+
+def _narrow_patterns(schema: Schema) -> None:
+    """Restate lookaheads and some string formats as plain patterns, all of which must match."""
     patterns = _split_lookahead(schema["pattern"]) if isinstance(schema.get("pattern"), str) else []
     format_name = str(schema.get("contentEncoding") or schema.get("format"))
     if format_name in _PATTERNS_BY_FORMAT:
         patterns.append(_PATTERNS_BY_FORMAT[format_name])
     all_of = schema.get("allOf", [])
     if patterns and isinstance(all_of, list):
-        schema["pattern"], *other_patterns = patterns
-        if other_patterns:
-            schema["allOf"] = all_of + [{"pattern": pattern} for pattern in other_patterns]
-    if isinstance(schema.get("propertyNames"), dict) and not schema.keys() & {"properties", "patternProperties"}:
-        _narrow_property_names(schema)
+        schema["pattern"] = patterns[0]
+        if len(patterns) > 1:  # A schema has only one `pattern`, so the others go into `allOf`.
+            schema["allOf"] = all_of + [{"pattern": pattern} for pattern in patterns[1:]]
 
 
 def _split_lookahead(pattern: str) -> list[str]:
     """Replace a known lookahead, which llguidance lacks, with plain patterns that together imply `pattern`."""
     if pattern == _ZOD_DURATION:
-        return [re.sub(r"\(\?[!=][^)]*\)", "", pattern), "[YMWDHS]$"]
+        without_lookaheads = re.sub(r"\(\?[!=][^)]*\)", "", pattern)
+        return [without_lookaheads, "[YMWDHS]$"]  # A duration must end in a unit.
     for lookahead, replacement in _PATTERNS_BY_LOOKAHEAD.items():
         if pattern.startswith(lookahead):
             return [f"^{pattern.removeprefix(lookahead)}", replacement]
-    if match := _LEADING_LOOKAHEAD.match(pattern):
+    if match := _LEADING_LOOKAHEAD.match(pattern):  # `^(?=A)B` means both `^B` and `^A`.
         return [f"^{pattern[match.end() :]}", f"^{match[1]}"]
     return [pattern]
 
@@ -232,9 +245,11 @@ def _relax(schema: Schema) -> None:
     for keyword in ("pattern", "format"):
         if keyword in schema and not _is_enforceable({"type": "string", keyword: schema[keyword]}):
             del schema[keyword]
-    patterns = schema.get("patternProperties")
-    if isinstance(patterns, dict) and not _is_enforceable({"patternProperties": dict.fromkeys(patterns, True)}):
-        schema["additionalProperties"] = {"anyOf": list(schema.pop("patternProperties").values())}
+    key_patterns = schema.get("patternProperties")
+    if isinstance(key_patterns, dict) and not _is_enforceable({"patternProperties": dict.fromkeys(key_patterns, True)}):
+        # The patterns themselves do not compile, so allow any key, with the value schema of any pattern.
+        del schema["patternProperties"]
+        schema["additionalProperties"] = {"anyOf": list(key_patterns.values())}
     if "oneOf" in schema:
         schema.setdefault("anyOf", schema.pop("oneOf"))
 
@@ -273,15 +288,19 @@ def _close_objects(root: object) -> None:
     groups = [
         _collect_group(schema, root) for schema in _walk(root) if "properties" in schema or _combines_schemas(schema)
     ]
-    member_ids = {id(member) for group in groups for member in group[1:]}  # Only a group's first schema is closed.
+    nested_ids = {id(member) for group in groups for member in group[1:]}
     for group in groups:
         schema = group[0]
         declared = [key for member in group for key in member.get("properties", ())]
         sets_other_keys = any(member.keys() & {"additionalProperties", "patternProperties"} for member in group)
         needs_other_keys = any(member.get("minProperties", 0) > len(declared) for member in group)
-        # Empty `properties` at the root, as for a tool without parameters, mean that no key is allowed.
-        is_free_form = not declared and not (schema is root and "properties" in schema)
-        if id(schema) in member_ids or sets_other_keys or needs_other_keys or is_free_form:
+        if sets_other_keys or needs_other_keys:
+            continue
+        if id(schema) in nested_ids:  # Closing it would forbid the keys that the rest of its outer group declares.
+            continue
+        # An object that declares no key is free-form, except a root with empty `properties`: a tool without parameters.
+        is_root_with_properties = schema is root and "properties" in schema
+        if not declared and not is_root_with_properties:
             continue
         properties = schema.setdefault("properties", {})
         required = [key for member in group for key in member.get("required", ())]

@@ -77,6 +77,7 @@ class LlamaCppProposer:
 
         def file_sort_key(node_id: str) -> tuple[bool, float]:
             lacks_disk = storable_layers(problem.state, node_id, card) < card.n_layers
+            # If the user listed the nodes, their order decides, and not what they have downloaded.
             downloaded = 0 if problem.command.nodes else downloaded_fraction(problem.state, node_id, card)
             return lacks_disk, -downloaded
 
@@ -90,9 +91,10 @@ class LlamaCppProposer:
         n_layers = self._card.n_layers
         memory = self._problem.memory
         largest_first = sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)
-        node_ids = tuple(largest_first[: sizes[-1]])
-        weights = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]
-        layers = apportion(n_layers, weights, [n_layers] * len(node_ids))
+        max_nodes = sizes[-1]
+        node_ids = tuple(largest_first[:max_nodes])
+        weights = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]  # The 1 keeps their sum above zero.
+        layers = apportion(n_layers, weights, capacities=[n_layers] * len(node_ids))
         assert layers is not None, "`check_node_count` allows no more nodes than layers"
         return self.build(Layout(node_ids, layers), context_tokens)
 
@@ -117,7 +119,7 @@ class LlamaCppProposer:
         layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards])
         too_large = list[Settings]()
         best = plan, _SMALLEST_SETTINGS
-        for settings in SETTINGS[:-1]:  # The most useful first.
+        for settings in SETTINGS[:-1]:  # The most useful first. The plan already has the last, which are the smallest.
             if upgraded := self._stages.improve(plan, layout, settings):
                 best = upgraded, settings
                 break

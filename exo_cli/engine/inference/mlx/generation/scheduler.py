@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import cycle, islice
 from typing import TYPE_CHECKING
 
 import mlx.core as mx
@@ -86,28 +87,27 @@ def select_prefill_batch(
     prefilling = [other for other in prefill_queue if other.cache_id]
     running = [*prefilling, *decoding]
     n_running = Counter(other.client_id for other in running)
-    max_running = len(running)
     turns.update([request.client_id for request in prefill_queue])
-    n_total = Counter(other.client_id for other in (*prefill_queue, *decoding))
+    n_requests = Counter(other.client_id for other in (*prefill_queue, *decoding))
+    # A client with more running requests than this may start no other. At first, that excludes nobody.
+    max_running = len(running)
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
         # Move the request to the back, so that its client's other requests come first next time.
         prefill_queue.remove(request)
         prefill_queue.append(request)
-        if request.cache_id:
+        if request.cache_id:  # Its prefill has begun, so it was admitted earlier.
             return [request]
         if n_running[request.client_id] > max_running:
             continue
         if any(_should_wait_for_prefix(request, other, cache_manager) for other in prefilling):
             continue
-        if cache_manager.can_admit(request, running):
-            cache_manager.restore_from_disk(request)
-            batchable = [
-                other
-                for other in prefill_queue
-                if n_running[other.client_id] <= max_running and n_total[other.client_id] <= n_total[request.client_id]
-            ]
-            return _extend_prefill_batch(request, batchable, running, cache_manager, chunk_tokens)
-        max_running = n_running[request.client_id]  # It waits for memory, which busier clients must not take.
+        if not cache_manager.can_admit(request, running):
+            max_running = n_running[request.client_id]  # It waits for memory, which busier clients must not take.
+            continue
+        cache_manager.restore_from_disk(request)
+        may_start = (other for other in prefill_queue if n_running[other.client_id] <= max_running)
+        batchable = [other for other in may_start if n_requests[other.client_id] <= n_requests[request.client_id]]
+        return _extend_prefill_batch(request, batchable, running, cache_manager, chunk_tokens)
     return []
 
 
@@ -138,20 +138,25 @@ def _extend_prefill_batch(
             continue  # It does better to wait and reuse the prefix that `request` computes.
         if cache_manager.can_admit(other, running + candidates):
             candidates.append(other)
+    # Choose by length only now, because admission may have evicted cached prefixes.
+    return _select_similar_lengths(candidates, cache_manager, max_tokens=_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens)
 
-    # Add candidates while the padding stays small. Count uncached tokens only now: admission may have evicted prefixes.
-    prefill_batch = [request]
-    lengths = [cache_manager.count_uncached_tokens(request)]
+
+def _select_similar_lengths(candidates: list[Request], cache_manager: KVCacheManager, max_tokens: int) -> list[Request]:
+    """Return the first candidate, and each other with which the padded batch wastes little and stays small enough."""
+    prefill_batch = [candidates[0]]
+    lengths = [cache_manager.count_uncached_tokens(candidates[0])]
     for other in candidates[1:]:
-        new_lengths = [*lengths, cache_manager.count_uncached_tokens(other)]
-        rows = len(new_lengths)
-        width = max(new_lengths)
-        tokens_with_max_padding = sum(new_lengths) + _MAX_WASTED_TOKENS * (rows - 1)
-        limit = min(_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens, tokens_with_max_padding)
+        other_length = cache_manager.count_uncached_tokens(other)
+        rows = len(prefill_batch) + 1
+        width = max(*lengths, other_length)
+        padding_tokens = rows * width - sum(lengths) - other_length
+        if rows * width > max_tokens or padding_tokens > _MAX_WASTED_TOKENS * len(prefill_batch):
+            continue
         kv_len = max(len(row.tokens) for row in (*prefill_batch, other))
-        if rows * width <= limit and cache_manager.fits_workspace(rows, width, kv_len):
-            prefill_batch = [*prefill_batch, other]
-            lengths = new_lengths
+        if cache_manager.fits_workspace(rows, width, kv_len):
+            prefill_batch.append(other)
+            lengths.append(other_length)
     return prefill_batch
 
 
@@ -239,7 +244,7 @@ class Scheduler:
         while self._count_queue:
             request = self._count_queue.popleft()
             yield request.task_id, GenerationResult("stop", Usage(prompt_tokens=len(request.prompt)))
-        prefill_batch: list[Request] = []
+        error_scope: list[Request] = []  # The requests that an error would fail. Empty means all that are running.
         try:
             self._cache_manager.prepare_step()
             yield from self._finish_cancelled()
@@ -249,6 +254,8 @@ class Scheduler:
                 yield from self._decode()
                 self._slicer.record_decode(self._config.clock() - start_time)
                 return
+
+            error_scope = prefill_batch
             first = prefill_batch[0]
             delays_others = any(request.client_id != first.client_id for request in self._decoding)
             n_tokens, sampled = self._prefill(prefill_batch)
@@ -258,17 +265,15 @@ class Scheduler:
             if sampled is None:  # The prompt has more chunks.
                 yield first.task_id, TextDelta("", 0, prefill=_describe_progress(first))
             else:
-                # Empty `prefill_batch`, so that an error from here on fails all running requests, not just these.
-                prefilled = prefill_batch
-                prefill_batch = []
-                yield from self._start_decoding(prefilled, sampled)
+                error_scope = []  # The requests now join a decode batch, which they share with others.
+                yield from self._start_decoding(prefill_batch, sampled)
             seconds = self._config.clock() - start_time
             self._slicer.record_prefill(n_tokens, seconds, delays_others=delays_others, is_last=sampled is not None)
             self._turns.record(first.client_id, n_tokens)
         except GroupLostError:
             raise
         except Exception as error:  # Keep the scheduler usable for later requests.
-            yield from self._fail_requests(error, prefill_batch)
+            yield from self._fail_requests(error, error_scope)
 
     @property
     def _decoding(self) -> list[Request]:
@@ -291,8 +296,9 @@ class Scheduler:
         if request.is_scoring:
             chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS)
         checkpoints = self._cache_manager.list_stops(request)
-        end = min(position for position in (*checkpoints, len(tokens)) if position > start)
-        end = start + self._config.budget.fit_chunk(min(chunk_tokens, end - start), start)
+        next_stop = min(position for position in (*checkpoints, len(tokens)) if position > start)
+        wanted_tokens = min(chunk_tokens, next_stop - start)
+        end = start + self._config.budget.fit_chunk(wanted_tokens, position=start)
         if request.images is None:
             return tokens[start:end]
         end = request.images.align_chunk(start, end)
@@ -334,18 +340,11 @@ class Scheduler:
     def _prefill(self, prefill_batch: list[Request]) -> tuple[int, SampledTokens | None]:
         """Prefill one chunk. Return its padded size, and the first sampled tokens (None before the last chunk)."""
         first = prefill_batch[0]
-        if not first.cache_id:
+        if not first.cache_id:  # This is the first chunk.
             self._cache_manager.allocate(prefill_batch)
         self._cache_manager.checkpoint_if_due(first)
 
-        # Cut the next chunk from each prompt.
-        chunk_tokens = self._chunk_tokens
-        n_stages = self._model_runner.num_microbatches
-        if n_stages > 1 and len(prefill_batch) == 1:
-            n_tokens = len(first.tokens) - first.cached_tokens
-            overhead_tokens = self._config.forward_overhead_tokens
-            chunk_tokens = min(chunk_tokens, select_pipeline_chunk(n_tokens, n_stages, overhead_tokens))
-        chunks = [self._next_chunk(request, chunk_tokens) for request in prefill_batch]
+        chunks = self._cut_chunks(prefill_batch)
         longest = max(map(len, chunks))
         is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
         input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])  # Left-padded.
@@ -362,13 +361,22 @@ class Scheduler:
             request.num_computed_tokens += len(chunk)
         sampled = None if logits is None else sample_batch(prefill_batch, logits)
 
-        # Offer an unbatched prompt to the prefix cache.
-        if len(prefill_batch) == 1:
-            self._cache_manager.save_chunk(first, first.num_computed_tokens - longest)
-        if sampled is not None and len(prefill_batch) == 1:
-            waiting = [request for request in self._prefill_queue if not request.cache_id]
-            self._cache_manager.snapshot_prompt(first, waiting)
+        if len(prefill_batch) == 1:  # Only an unbatched prompt is offered to the prefix cache.
+            self._cache_manager.save_chunk(first, start=first.num_computed_tokens - longest)
+            if sampled is not None:
+                waiting = [request for request in self._prefill_queue if not request.cache_id]
+                self._cache_manager.snapshot_prompt(first, waiting)
         return input_ids.size, sampled
+
+    def _cut_chunks(self, prefill_batch: list[Request]) -> list[list[int]]:
+        """Return the next chunk of each prompt. In a pipeline, a lone prompt is cut finer, so that stages overlap."""
+        chunk_tokens = self._chunk_tokens
+        n_stages = self._model_runner.num_microbatches
+        if n_stages > 1 and len(prefill_batch) == 1:
+            n_tokens = len(prefill_batch[0].tokens) - prefill_batch[0].cached_tokens
+            overhead_tokens = self._config.forward_overhead_tokens
+            chunk_tokens = min(chunk_tokens, select_pipeline_chunk(n_tokens, n_stages, overhead_tokens))
+        return [self._next_chunk(request, chunk_tokens) for request in prefill_batch]
 
     def _start_decoding(
         self, prefill_batch: list[Request], sampled: SampledTokens
@@ -414,27 +422,28 @@ class Scheduler:
         return self._drafter
 
     def _speculate(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
-        """Run one step of speculative decoding, or a plain step if no draft would pay off.
-
-        A window is one forward pass that verifies a draft. This starts as many as the pipeline can use, and then emits
-        the tokens of the oldest.
-        """
-        request = drafter.request
-        if decode_batch.unverified:  # Windows are in flight, so the draft continues theirs.
+        """Run one step of speculative decoding, or a plain step if no draft would pay off."""
+        if decode_batch.unverified:  # Earlier drafts are in flight, so this one continues them.
             draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
-        elif not drafter.is_promising():
+            yield from self._verify_drafts(decode_batch, drafter, draft)
+            return
+        if not drafter.is_promising():
             # A draft needs the latest token. Waiting for that in every step would leave a lazy runner's device idle.
             yield from self._decode_and_time(decode_batch, drafter)
             return
+        yield from decode_batch.synchronize()
+        if not decode_batch:  # The request has finished.
+            return
+        if draft := drafter.propose():
+            yield from self._verify_drafts(decode_batch, drafter, draft)
         else:
-            yield from decode_batch.synchronize()
-            if not decode_batch:  # The request has finished.
-                return
-            draft = drafter.propose()
-            if not draft:
-                yield from self._decode_only_batch(decode_batch)
-                return
+            yield from self._decode_only_batch(decode_batch)
 
+    def _verify_drafts(
+        self, decode_batch: DecodeBatch, drafter: Drafter, draft: list[int]
+    ) -> Iterator[tuple[str, EngineOutput]]:
+        """Start as many windows (passes that verify a draft) as the pipeline can use, and emit the oldest's tokens."""
+        request = drafter.request
         while draft:
             # Drafts grow the cache faster than `_preempt_if_needed` assumes, so each reserves its own memory.
             length = request.num_computed_tokens + len(decode_batch.unverified) + len(draft)
@@ -469,10 +478,11 @@ class Scheduler:
             fits = self._cache_manager.ensure_capacity([request.num_computed_tokens for request in decoding])
             if fits or len(decoding) == 1:
                 return
-            # `select_excess` prefers later requests. Among batches of equal size, the last one has the newest.
-            batches = {request: batch for batch in sorted(self._decode_batches, key=len) for request in batch.requests}
-            preempted = select_excess({request: request.client_id for request in batches})
-            batches[preempted].preempt(preempted)
+            # `select_excess` picks from the end, so the largest batch goes last. On a tie, the last has the newest.
+            smallest_first = sorted(self._decode_batches, key=len)
+            batch_by_request = {request: batch for batch in smallest_first for request in batch.requests}
+            preempted = select_excess({request: request.client_id for request in batch_by_request})
+            batch_by_request[preempted].preempt(preempted)
             self._prefill_queue.append(preempted)
 
     def _rebalance(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -493,7 +503,8 @@ class Scheduler:
         """
         self._model_runner.set_image_inputs(None)
         has_rank_failed = getattr(error, "code", None) == "rank_failed"
-        if prefill_batch and prefill_batch[0].cache_id and not has_rank_failed:
+        failed_in_prefill = prefill_batch and prefill_batch[0].cache_id  # Without a cache, its pass had not begun.
+        if failed_in_prefill and not has_rank_failed:
             for failed_request in prefill_batch:
                 self._prefill_queue.remove(failed_request)
                 self._cache_manager.drop(failed_request)
@@ -519,11 +530,13 @@ def run_warmup(
     tokens = tokenizer.encode(hello.content) or [0]
     with suppress(EngineError):  # Compile the template now, but leave its errors to chat requests.
         tokens = tokenizer.apply_chat_template((hello,)) or tokens
-    length = max(1, min(config.chunk_tokens + 1, INTERLEAVED_CHUNK_TOKENS + 1, config.context_tokens - 1))
-    prompt = (tokens * (length // len(tokens) + 1))[:length]
+    chunk_tokens = min(config.chunk_tokens, INTERLEAVED_CHUNK_TOKENS)
+    max_prompt_tokens = config.context_tokens - 1  # Leave room for output.
+    length = max(1, min(chunk_tokens + 1, max_prompt_tokens))
+    prompt = tuple(islice(cycle(tokens), length))
     scheduler = Scheduler(model_runner, tokenizer.without_eos(), replace(config, uses_disk=False))
     sampling = Sampling(max_tokens=_WARMUP_TOKENS, seed=0)
-    params = ChatParams(messages=(hello,), sampling=sampling, raw=True, prompt_token_ids=tuple(prompt))
+    params = ChatParams(messages=(hello,), sampling=sampling, raw=True, prompt_token_ids=prompt)
     scheduler.add_request("warm-up", params, cancelled)
     while scheduler.has_unfinished_requests:
         for _, output in scheduler.step():

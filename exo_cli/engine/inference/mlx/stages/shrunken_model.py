@@ -33,8 +33,9 @@ class ShrunkenModel:
             self._config = candidate
             try:
                 model = self._build_lazily()
-                if sum(weight.size for weight in _list_weights(model).values()) > _MAX_WEIGHTS:
-                    break
+                n_weights = sum(weight.size for weight in _list_weights(model).values())
+                if n_weights > _MAX_WEIGHTS:
+                    break  # The remaining candidates are even larger.
                 if _describe_dataflow(model) == expected:
                     return
             except Exception:  # A model fails in any way on sizes that do not match.
@@ -47,7 +48,7 @@ class ShrunkenModel:
         weights = []
         for name, weight in _list_weights(model).items():
             if mx.issubdtype(weight.dtype, mx.floating):
-                offset = zlib.crc32(name.encode()) % _NOISE_OFFSETS
+                offset = zlib.crc32(name.encode()) % _NOISE_OFFSETS  # Weights of one shape share noise, so shift it.
                 noise = self._get_noise(weight.shape)[offset : offset + weight.size].reshape(weight.shape)
                 is_norm_gain = weight.ndim < 2 and "bias" not in name
                 weights.append((name, noise + 1 if is_norm_gain else noise))

@@ -18,7 +18,7 @@ def install_chunked_attention(model: Any) -> None:
     for module in model.modules():
         if not type(module).__module__.endswith("mlx_lm.models.llama4"):
             continue
-        if hasattr(module, "attention_chunk_size"):
+        if hasattr(module, "attention_chunk_size"):  # Only `LlamaModel`, which has the layer loop, has this.
             patches.override_method(module, "__call__", _forward_layers, innermost=True)
         elif getattr(module, "attn_temperature_tuning", False) and not module.use_rope:
             patches.override_method(module, "__call__", _attend_with_temperature, innermost=True)
@@ -40,12 +40,13 @@ def _attend_with_temperature(self: Any, inner: patches.Method, x: mx.array, mask
     """During a capture, attend without RoPE, scaling the queries by the log of their position (arXiv:2501.19399)."""
     if capture.record is None:
         return inner(x, mask, cache)
+    batch_size, n_tokens = x.shape[:2]
     queries, keys, values = (
-        projection(x).reshape(*x.shape[:2], -1, self.head_dim).swapaxes(1, 2)
+        projection(x).reshape(batch_size, n_tokens, -1, self.head_dim).swapaxes(1, 2)  # [batch, heads, tokens, dim]
         for projection in (self.q_proj, self.k_proj, self.v_proj)
     )
-    # Padding in front of a prompt has negative positions, so clamp them.
-    positions = mx.maximum(cache.offset + mx.arange(1, x.shape[1] + 1), 0)
+    # Positions count from 1. Those of the padding in front of a prompt are negative, so clamp them.
+    positions = mx.maximum(cache.offset + mx.arange(1, n_tokens + 1), 0)
     scales = mx.log(mx.floor(positions / self.floor_scale) + 1.0) * self.attn_scale + 1.0
     out = attend(queries * scales[:, None], keys, values, cache, mask, scale=self.scale)
-    return self.o_proj(out.swapaxes(1, 2).reshape(*x.shape[:2], -1))
+    return self.o_proj(out.swapaxes(1, 2).reshape(batch_size, n_tokens, -1))
