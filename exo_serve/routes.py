@@ -6,7 +6,7 @@ route's API.
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -23,7 +23,7 @@ from exo_serve.apis import anthropic, embeddings, ollama, ollama_models, openai,
 from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
 from exo_serve.client_identity import identify_client
 from exo_serve.context import ServerContext
-from exo_serve.generation import Generation, report_internal_error
+from exo_serve.generation import Generation, NodeRequest, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
 from exo_serve.placement import apply_placement_options
 from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_deltas, send_error, stream_generation
@@ -110,9 +110,11 @@ async def _open_generation(
     An Ollama body's `keep_alive` and `num_ctx` are applied before and after the block.
     """
     is_ollama = "keep_alive" in type(body).model_fields
-    request_scope = (
-        apply_placement_options(context, body) if is_ollama else nullcontext(context.build_node_request(body))
-    )
+    request_scope: AbstractAsyncContextManager[NodeRequest]
+    if is_ollama:
+        request_scope = apply_placement_options(context, body)
+    else:
+        request_scope = nullcontext(context.build_node_request(body))
     async with request_scope as request:
         client_params = identify_client(exchange.request, body)
         with context.open_generation(id_prefix, request.with_params(client_params)) as generation:
@@ -281,7 +283,8 @@ def create_app(context: ServerContext) -> routing.Router:
     app_routes = list[routing.Route]()
     for path, routes in routes_by_path.items():
         endpoint = Endpoint(partial(_handle_request, context, routes))
-        app_routes.append(routing.Route(path.replace("{id}", "{id:id}"), endpoint))
+        pattern = path.replace("{id}", "{id:id}")  # Starlette's syntax is {parameter:convertor}.
+        app_routes.append(routing.Route(pattern, endpoint))
     not_found = Endpoint(partial(_handle_request, context, {}))
     return routing.Router(app_routes, redirect_slashes=False, default=not_found)
 

@@ -99,16 +99,19 @@ def why(
     elif not reply["items"]:
         host.console.info("no model is placed")
     elif host.format is Format.TABLE and host.console.on_terminal:
-        reasons = reply["items"]
-        if rules:
-            lines: Iterable[str] = replay.format_planner_reasons(reasons)
-        else:
-            lines = summarize_runners(reasons, *_fetch_runners_and_instances(host))
-        for line in lines:
-            host.console.prose(sanitize(host.console.names.substitute_message(line)))
+        _print_reasons_on_terminal(host, reply["items"], list_rules=rules)
     else:
         for line in replay.format_planner_reasons(reply["items"]):
             host.console.data(line)
+
+
+def _print_reasons_on_terminal(host: Host, reasons: list[rpc.Reason], *, list_rules: bool) -> None:
+    if list_rules:
+        lines: Iterable[str] = replay.format_planner_reasons(reasons)
+    else:
+        lines = summarize_runners(reasons, *_fetch_runners_and_instances(host))
+    for line in lines:
+        host.console.prose(sanitize(host.console.names.substitute_message(line)))
 
 
 def _fetch_runners_and_instances(host: Host) -> tuple[list[rpc.Runner], list[rpc.Instance]]:
@@ -176,7 +179,8 @@ def restart(
     if host.allows_summary:
         host.console.data(f"restarted {sanitize(str(reply['item'].get('instance_id')))}")
     else:
-        host.show_item(views.RUNNER if "runner_id" in reply["item"] else views.INSTANCE, reply)
+        view = views.RUNNER if "runner_id" in reply["item"] else views.INSTANCE  # Waiting yields an instance.
+        host.show_item(view, reply)
 
 
 @app.command()

@@ -61,9 +61,9 @@ def _format_candidates(shell: str, current: str, breaks: str, matches: "Candidat
     for value, description in matches:
         if shell == "bash":
             # bash replaces only the text after the last word break.
-            replace_from = max((current.rfind(char) for char in "=:" if char in breaks), default=-1) + 1
-            space = "" if value.endswith("=") else " "
-            lines.append((prefix + value)[replace_from:] + space)
+            last_break = max((current.rfind(char) for char in "=:" if char in breaks), default=-1)
+            replacement = (prefix + value)[last_break + 1 :]
+            lines.append(replacement if value.endswith("=") else f"{replacement} ")  # `NAME=` still needs its value.
         else:
             lines.append(f"{prefix}{value}\t{_sanitize_description(description)}")
     return "\n".join([*lines, ":done\n"])
@@ -138,8 +138,8 @@ def find_candidates(
         return _complete_option_value(parsed.value_kind, current)
     if current.startswith("-") and not parsed.options_ended:
         name, equals, value = current.partition("=")
-        kind = parsed.option_kind(name) if equals and name.startswith("--") else None
-        if kind is not None:
+        has_inline_value = equals and name.startswith("--")  # --option=VALUE
+        if has_inline_value and (kind := parsed.option_kind(name)) is not None:
             return _complete_option_value(kind, value, prefix=f"{name}=")
         return _complete_option_name(command, current), ""
     expects_subcommand = bool(command["commands"]) and not parsed.arguments and not parsed.options_ended
@@ -198,22 +198,12 @@ def _complete_option_value(kind: ValueKind, current: str, prefix: str = "") -> t
 
 def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
     """Return the candidates for the next positional argument, without those already given; None for file names."""
-    from exo_cli.completion.command_table import TABLE
-
     declared = parsed.command["arguments"]
     given = parsed.arguments
     if given and parsed.path == ["help"]:  # exo help COMMAND... SUBCOMMAND
-        topic = _ParsedWords(TABLE, given)
-        if topic.arguments:  # The words do not name a command.
-            return []
-        return [(name, child["help"]) for name, child in topic.command["commands"].items()]
+        return _complete_help_topic(given)
     if given and parsed.path == ["config", "set"]:  # exo config set COMMAND.OPTION VALUE
-        *path, option = given[0].split(".")
-        options = _ParsedWords(TABLE, path).command["options"]
-        _, kind = options.get(f"--{option}", ("", ""))
-        is_flag = kind is None
-        return _complete_value(("true", "false") if is_flag else kind, current)
-
+        return _complete_setting_value(given[0], current)
     if not declared:
         return []
     # Arguments beyond the declared ones repeat the last, if that is variadic.
@@ -224,6 +214,27 @@ def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
     if candidates is None:
         return None
     return [(value, description) for value, description in candidates if value not in given]
+
+
+def _complete_help_topic(words: list[str]) -> Candidates:
+    from exo_cli.completion.command_table import TABLE
+
+    topic = _ParsedWords(TABLE, words)
+    if topic.arguments:  # The words do not name a command.
+        return []
+    return [(name, child["help"]) for name, child in topic.command["commands"].items()]
+
+
+def _complete_setting_value(setting: str, current: str) -> Candidates | None:
+    from exo_cli.completion.command_table import TABLE
+
+    *command_path, option = setting.split(".")
+    options = _ParsedWords(TABLE, command_path).command["options"]
+    if f"--{option}" not in options:
+        return []
+    _help, kind = options[f"--{option}"]
+    is_flag = kind is None
+    return _complete_value(("true", "false") if is_flag else kind, current)
 
 
 def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
@@ -261,7 +272,8 @@ def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
     matches = _filter_by_prefix(names, current)
     if not matches and kind in _PLACEABLE_KINDS:
         matches = _filter_by_prefix(_list_catalog(kind), current)
-    return None if current and not matches else matches
+    may_be_relative_path = current and not matches
+    return None if may_be_relative_path else matches
 
 
 def _complete_resource(kind: str) -> Candidates:

@@ -36,6 +36,14 @@ def _format_byte_ratio(completed: float, total: float) -> str:
     return f"{completed / scale:.{decimals}f}/{total / scale:.{decimals}f} {unit}"
 
 
+def _fit_label_width(rows: Sequence[ProgressRow], width_without_figures: int) -> int:
+    """Return the width of the longest label that precedes a phase, cut to leave room for the phase and a bar."""
+    longest_label = max((Text(row.label).cell_len for row in rows if row.phase), default=0)
+    other_cells_width = _SPINNER_AND_GAPS_WIDTH + _PHASE_GAP + _PHASE_WIDTH + _MIN_BAR_WIDTH
+    room_for_label = max(_MIN_LABEL_WIDTH, width_without_figures - other_cells_width)
+    return min(longest_label, room_for_label)
+
+
 class ProgressDisplay(Progress):
     """Draws a spinner and label per row, and for measurable work a bar, amount, rate and ETA."""
 
@@ -53,23 +61,24 @@ class ProgressDisplay(Progress):
 
         Each row has a rich task, which estimates its rate. A row gets a new task when its phase or total changes.
         """
-        unused_task_ids = self._task_ids
+        old_task_ids = self._task_ids
         self._task_ids = {}
         for index, row in enumerate(rows):
             key = (index, row.phase, row.total)
-            task_id = unused_task_ids.pop(key, None)
-            if task_id is None:
-                # Starting at `completed` keeps the bytes of a resumed download out of the rate.
-                task_id = self.add_task("", total=row.total, completed=int(row.completed), advanced_at=self.get_time())
-                self.advance(task_id, 0)  # Record the first sample of the rate.
-            self._task_ids[key] = task_id
+            self._task_ids[key] = old_task_ids.pop(key) if key in old_task_ids else self._add_row_task(row)
         tasks = {task.id: task for task in self.tasks}
         self._rows = [(row, tasks[task_id]) for row, task_id in zip(rows, self._task_ids.values(), strict=True)]
         for row, task in self._rows:
             if row.completed != task.completed:
                 self.update(task.id, completed=row.completed, advanced_at=self.get_time())
-        for task_id in unused_task_ids.values():
-            self.remove_task(task_id)
+        for unused_task_id in old_task_ids.values():
+            self.remove_task(unused_task_id)
+
+    def _add_row_task(self, row: ProgressRow) -> TaskID:
+        # Starting at `completed` keeps the bytes of a resumed download out of the rate.
+        task_id = self.add_task("", total=row.total, completed=int(row.completed), advanced_at=self.get_time())
+        self.advance(task_id, 0)  # Record the first sample of the rate.
+        return task_id
 
     def get_renderables(self) -> Iterable[RenderableType]:
         """Yield a line for each row: a spinner or check mark, the label and phase, a bar if it fits, and figures."""
@@ -80,24 +89,26 @@ class ProgressDisplay(Progress):
         figures = [self._format_figures(row, task) for row, task in rows]  # The amount, rate and ETA of each row.
         reserved_figures_width = min(_FIGURES_WIDTH, width // 2)
         figures_width = max(reserved_figures_width, *map(len, figures))
-        longest_label = max((Text(row.label).cell_len for row, _ in rows if row.phase), default=0)
-        room_for_label = width - figures_width - _PHASE_GAP - _PHASE_WIDTH - _MIN_BAR_WIDTH - _SPINNER_AND_GAPS_WIDTH
-        label_width = min(longest_label, max(_MIN_LABEL_WIDTH, room_for_label))
-        check_mark = Text("+" if self.console.options.ascii_only else "✓", "green")
+        width_without_figures = width - figures_width
+        label_width = _fit_label_width([row for row, _ in rows], width_without_figures)
         for (row, _), row_figures in zip(rows, figures, strict=True):
-            label = Text(row.label, overflow="fold")
-            if row.phase:
-                label.truncate(label_width, overflow="ellipsis", pad=True)
-                label.append(f"  {row.phase:<{_PHASE_WIDTH}}")
-            cells: list[RenderableType] = [check_mark if row.is_done else self._spinner, label]
-            bar_width = width - label.cell_len - figures_width - _SPINNER_AND_GAPS_WIDTH
-            if row.total and bar_width >= _MIN_BAR_WIDTH:
-                cells.append(ProgressBar(row.total, row.completed, width=bar_width))
-            if row_figures:
-                cells.append(Text(row_figures))
-            grid = Table.grid(padding=(0, 1, 0, 0))
-            grid.add_row(*cells)
-            yield grid
+            yield self._render_row(row, row_figures, label_width, width_without_figures)
+
+    def _render_row(self, row: ProgressRow, figures: str, label_width: int, width_without_figures: int) -> Table:
+        check_mark = Text("+" if self.console.options.ascii_only else "✓", "green")
+        label = Text(row.label, overflow="fold")
+        if row.phase:  # Labels of one width align the phases.
+            label.truncate(label_width, overflow="ellipsis", pad=True)
+            label.append(f"  {row.phase:<{_PHASE_WIDTH}}")
+        cells: list[RenderableType] = [check_mark if row.is_done else self._spinner, label]
+        bar_width = width_without_figures - label.cell_len - _SPINNER_AND_GAPS_WIDTH
+        if row.total and bar_width >= _MIN_BAR_WIDTH:
+            cells.append(ProgressBar(row.total, row.completed, width=bar_width))
+        if figures:
+            cells.append(Text(figures))
+        grid = Table.grid(padding=(0, 1, 0, 0))
+        grid.add_row(*cells)
+        return grid
 
     def _format_figures(self, row: ProgressRow, task: Task) -> str:
         """Format the amount, rate and ETA: `1.2/4.0 GiB  48.0 MiB/s  ETA 1:00`."""

@@ -93,8 +93,8 @@ class TokenizeRequest(TemplateRequest):
     return_token_strs: bool = False
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        inputs = [value for value in (self.content, self.prompt, self.messages or None) if value is not None]
-        if len(inputs) != 1:
+        n_inputs = sum([self.content is not None, self.prompt is not None, bool(self.messages)])
+        if n_inputs != 1:
             raise field_error("", "exactly one of content, prompt and messages is required")
         if not self.parse_special:
             raise field_error("parse_special", "false is not supported")

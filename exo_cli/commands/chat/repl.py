@@ -67,7 +67,8 @@ def run_session(repl: Repl, first_prompt: str | None = None, typed_text: str = "
     `typed_text` is the part of `first_prompt` that may name images.
     """
     repl.host.console.info("Ctrl-C cancels a response, Ctrl-D exits, /help lists commands")
-    with repl.gate.install(), _open_input(repl) as repl.read_entry, suppress(EOFError):
+    with repl.gate.install(), _open_input(repl) as read_entry, suppress(EOFError):  # raised by Ctrl-D and /exit
+        repl.read_entry = read_entry
         if first_prompt is not None:
             repl.conversation.add_prompt(first_prompt)
             _run_step(repl, partial(_run_turn, repl, typed_text))
@@ -93,25 +94,28 @@ def _run_step(repl: Repl, step: Callable[[], object]) -> None:
 def _open_input(repl: Repl) -> Iterator[Callable[[str], str]]:
     """Yield a function that prompts for one entry: a line editor, or plain `input` if there is no capable terminal."""
     console = repl.host.console
-    terminal = console.out if console.on_terminal else console.err
+    terminal = console.out if console.on_terminal else console.err  # If stdout is redirected, edit on stderr.
     if not terminal.isatty() or os.environ.get("TERM") == "dumb":
         yield partial(_read_plain_line, repl.host)
         return
     from exo_cli.ui.line_editor import CommandCompleter, InputHistory, open_editor
 
-    descriptions = {name: command.description for name, command in SLASH_COMMANDS.items()}
-    descriptions |= {alias: descriptions[name] for alias, name in _ALIASES.items()}
-    descriptions |= {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
     history = InputHistory(repl.host.paths.state / "chat-history.json", lambda: repl.save_history)
     file_commands = [name for name, command in SLASH_COMMANDS.items() if "FILE" in command.argument]
-    completer = CommandCompleter(descriptions, file_commands)
+    completer = CommandCompleter(_describe_completions(), file_commands)
     color = should_use_color(terminal, console.color, os.environ)
     with open_editor(terminal, history, completer, color=color) as edit:
         yield partial(_read_edited_line, repl.gate, edit)
 
 
+def _describe_completions() -> dict[str, str]:
+    commands = {name: command.description for name, command in SLASH_COMMANDS.items()}
+    aliases = {alias: commands[name] for alias, name in _ALIASES.items()}
+    parameters = {f"/set parameter {name}": "" for name in (*SAMPLING_OPTIONS, "stop")}
+    return commands | aliases | parameters
+
+
 def _read_edited_line(gate: InterruptGate, edit: Callable[[str], str], prompt: str) -> str:
-    """Read an entry with the line editor, ignoring SIGINT meanwhile."""
     gate.is_open = False  # A signal while the editor starts or stops would leave it unusable.
     try:
         return edit(prompt)
@@ -158,10 +162,14 @@ def _read_message(repl: Repl, entry: str) -> str:
     body = text.removeprefix(_MULTILINE_DELIMITER)
     # Quotes that close before the end of the entry are content, such as a docstring in pasted code.
     has_inner_quotes = _MULTILINE_DELIMITER in body.removesuffix(_MULTILINE_DELIMITER)
-    if not text.startswith(_MULTILINE_DELIMITER) or has_inner_quotes:
-        is_pasted = "\n" in text  # Pasted code keeps the indentation of its first line.
-        return entry.lstrip("\n").rstrip() if is_pasted else text
-    parts = [body]
+    if text.startswith(_MULTILINE_DELIMITER) and not has_inner_quotes:
+        return _read_until_closing_quotes(repl, body)
+    is_pasted = "\n" in text  # Pasted code keeps the indentation of its first line.
+    return entry.lstrip("\n").rstrip() if is_pasted else text
+
+
+def _read_until_closing_quotes(repl: Repl, first_part: str) -> str:
+    parts = [first_part]
     with suppress(EOFError):
         while not parts[-1].rstrip().endswith(_MULTILINE_DELIMITER):
             parts.append(replace_invalid_utf8(repl.read_entry(f"...{_PROMPT}")))
@@ -177,32 +185,32 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     client = repl.client
     conversation = repl.conversation
     conversation.start_turn()
-    previous_interrupt_message = host.interrupt_message
+    default_interrupt_message = host.interrupt_message  # Placing a model changes it to "is still being placed".
     try:
         attach_named_images(host, client, conversation, typed_text)
         response = _stream_with_reconnect(host, client, conversation)
         repl.gate.is_open = False  # Ignore Ctrl-C from here on, so that a complete response is kept.
     except KeyboardInterrupt:
         conversation.unanswered_prompt = conversation.messages.pop()
-        if host.interrupt_message != previous_interrupt_message:  # report work that continues in the background
+        if host.interrupt_message != default_interrupt_message:
             host.console.info(host.interrupt_message)
-            host.interrupt_message = previous_interrupt_message
+            host.interrupt_message = default_interrupt_message
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
         with suppress(ExoError):  # the next request reports the error
             client.reconnect()
+        return False
     except ExoError as error:
         conversation.unanswered_prompt = conversation.messages.pop()
         is_context_full = error.code == "context_overflow" or error.details.get("limit") == "context"
         if is_context_full and _list_non_system_messages(conversation):
             error.hints = (Hint("/clear", "start a new conversation"), *error.hints)
         host.console.error(error, as_json=host.json_output)
-    else:
-        conversation.messages.append({"role": "assistant", "content": response})
-        conversation.unanswered_prompt = None
-        if repl.save_history:
-            save_last_chat(host, conversation, get_session_path(host))
-        return True
-    return False
+        return False
+    conversation.messages.append({"role": "assistant", "content": response})
+    conversation.unanswered_prompt = None
+    if repl.save_history:
+        save_last_chat(host, conversation, get_session_path(host))
+    return True
 
 
 def _stream_with_reconnect(host: Host, client: Client, conversation: Conversation) -> str:
@@ -230,9 +238,10 @@ def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
     old_snapshot = build_snapshot(repl.conversation)
     old_messages = _list_non_system_messages(repl.conversation)
     output = command.handler(repl, argument)
-    # A conversation is saved after each response. Save a later change of settings too, but not a /clear or /load.
+    # A conversation is saved after each response. A /clear or /load must not overwrite it.
     is_same_conversation = old_messages and old_messages == _list_non_system_messages(repl.conversation)
-    if repl.save_history and is_same_conversation and build_snapshot(repl.conversation) != old_snapshot:
+    may_save = repl.save_history and is_same_conversation
+    if may_save and build_snapshot(repl.conversation) != old_snapshot:  # Its settings have changed.
         save_last_chat(repl.host, repl.conversation, get_session_path(repl.host))
     for line in (output or "").splitlines():
         repl.host.console.info(line)
@@ -246,12 +255,17 @@ def _format_help(_repl: Repl, argument: str) -> str:
     """List the top-level commands, or the subcommands of `argument`."""
     prefix = f"/{argument.removeprefix('/')} "
     subcommands = [name for name in SLASH_COMMANDS if name.startswith(prefix)]
-    names = subcommands or [name for name in SLASH_COMMANDS if " " not in name]
-    rows = {f"{name} {SLASH_COMMANDS[name].argument}": SLASH_COMMANDS[name].description for name in names}
-    if not subcommands:
-        rows |= _KEY_HELP
+    if subcommands:
+        rows = _build_help_rows(subcommands)
+    else:
+        top_level_commands = [name for name in SLASH_COMMANDS if " " not in name]
+        rows = _build_help_rows(top_level_commands) | _KEY_HELP
     width = max(map(len, rows))
     return "\n".join(f"{usage:{width}}  {description}" for usage, description in rows.items())
+
+
+def _build_help_rows(names: list[str]) -> dict[str, str]:
+    return {f"{name} {SLASH_COMMANDS[name].argument}": SLASH_COMMANDS[name].description for name in names}
 
 
 def _list_subcommands(name: str, repl: Repl, argument: str) -> str:
@@ -288,7 +302,6 @@ def _list_system_messages(conversation: Conversation) -> list[JsonObject]:
 
 
 def _clear_history(repl: Repl, _argument: str) -> str:
-    """Drop all messages except the system prompt, and any pending attachments."""
     conversation = repl.conversation
     conversation.messages = _list_system_messages(conversation)
     conversation.unanswered_prompt = None
@@ -323,7 +336,7 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
     name = normalize_model_name(argument)
     switched = replace(conversation, model=name, requested_model=name)  # a copy, in case the switch fails
     switched.start_turn()
-    previous_interrupt_message = repl.host.interrupt_message
+    default_interrupt_message = repl.host.interrupt_message  # A placement changes it to "is still being placed".
     try:
         instances = require_model(repl.host, repl.client, switched)
     except KeyboardInterrupt:
@@ -331,7 +344,7 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
         repl.client.reconnect()  # The interrupted request may have stopped mid-frame.
         raise
     finally:
-        repl.host.interrupt_message = previous_interrupt_message
+        repl.host.interrupt_message = default_interrupt_message
     if switched.has_images and not any("vision" in instance.get("capabilities", ()) for instance in instances):
         raise UsageError(f"{argument} cannot see the images in this conversation", "/clear")
     conversation.model = switched.model
@@ -420,15 +433,16 @@ def _set_parameter(repl: Repl, argument: str) -> str:
         if key == "stop":
             conversation.stop = [word for word in shlex.split(value_text) if word]
             return f"stop set to {value_text}"
-        sampling_key, value = parse_sampling_parameter(key, value_text)
+        # Some of Ollama's special values set another parameter: `top_p 0` means `temperature 0`.
+        target_key, value = parse_sampling_parameter(key, value_text)
     except ValueError as error:
         raise UsageError(f"{key}: {str(error).lower()}", hint) from None
     if value is None:
-        conversation.sampling.pop(sampling_key, None)
-        return f"{sampling_key} reset to its default"
-    conversation.sampling[sampling_key] = value
-    shown_value = value_text if sampling_key == key else value  # Some of Ollama's special values set another parameter.
-    return f"{sampling_key} set to {shown_value}"
+        conversation.sampling.pop(target_key, None)
+        return f"{target_key} reset to its default"
+    conversation.sampling[target_key] = value
+    shown_value = value_text if target_key == key else value
+    return f"{target_key} set to {shown_value}"
 
 
 def _set_format(repl: Repl, argument: str) -> str:

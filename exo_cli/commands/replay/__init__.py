@@ -28,8 +28,9 @@ def _normalize_subject(host: Host, subject: str, *, use_presets: bool) -> str:
 
         if preset := PresetStore.in_model_directory(host.paths.models).get(name):
             name = preset.model
-    if not name.startswith("/"):  # It is not a path.
-        return name or subject
+    is_path = name.startswith("/")
+    if not is_path:
+        return name or subject  # A bare prefix, such as `node/`, leaves no name.
     from exo_cli.engine.store.inventory import model_name_from_path
     from exo_cli.engine.store.locations import find_sole_gguf
 

@@ -33,11 +33,11 @@ def rdma_links(nodes: Mapping[str, NodeFacts]) -> dict[str, dict[str, str]]:
     # Both ends must choose the same one of parallel cables, so sort by a key that is the same from either end.
     for uuid, peer_uuid, os_version in sorted(ports, key=_identify_cable):
         node_id, device = ports[uuid, peer_uuid, os_version]
-        peer_port = ports.get((peer_uuid, uuid, os_version))
-        if peer_port is None:
+        opposite_port = ports.get((peer_uuid, uuid, os_version))
+        if opposite_port is None:
             continue
-        peer_id, _ = peer_port
-        if peer_id != node_id:
+        peer_id, _ = opposite_port
+        if peer_id != node_id:  # Ignore a cable between two ports of one node.
             links[node_id].setdefault(peer_id, device)
     return links
 

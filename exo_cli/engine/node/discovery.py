@@ -123,30 +123,33 @@ class MulticastDiscovery:
         return None if self.disabled_reason else secret
 
     async def _announce(self, beacon: Beacon) -> None:
-        """Send a beacon on each usable interface, at doubling intervals or sooner when a reply is due."""
+        """Send beacons at doubling intervals, or sooner when a reply is due."""
         while True:
-            address = self._event_loop.replica.address
-            available = await trio.to_thread.run_sync(list_interfaces, self._options.interfaces)
-            # Announce a loopback address only on loopback, since it is useless to other machines.
-            self.active_interfaces = [
-                interface for interface in available if interface.is_loopback == is_loopback_address(address)
-            ]
-            endpoints = self._event_loop.replica.facts.endpoints
-            errors = dict[str, str]()
-            for interface in self.active_interfaces:
-                # Prefer this node's address on the interface, because that network can reach it.
-                announced = next((entry.address for entry in endpoints if entry.interface == interface.name), address)
-                sent_at = self._event_loop.now().at.timestamp()
-                datagram = encode_beacon(self._key, f"{self._boot_id} {announced}", sent_at)
-                await beacon.send(datagram, [interface])
-                errors |= beacon.send_errors
-            self.interface_errors = errors
-
+            await self._send_on_each_interface(beacon)
             with trio.move_on_after(self._interval_seconds * uniform(0.8, 1.2)):
                 await self._reply_due.wait()
                 await trio.sleep(uniform(0.0, MIN_BEACON_SECONDS))  # jitter, since other nodes reply too
             self._reply_due = trio.Event()
             self._interval_seconds = min(MAX_BEACON_SECONDS, 2 * self._interval_seconds)
+
+    async def _send_on_each_interface(self, beacon: Beacon) -> None:
+        """Send one round of beacons, and update `active_interfaces` and `interface_errors`."""
+        advertised = self._event_loop.replica.address
+        available = await trio.to_thread.run_sync(list_interfaces, self._options.interfaces)
+        # Announce a loopback address only on loopback, since it is useless to other machines.
+        self.active_interfaces = [
+            interface for interface in available if interface.is_loopback == is_loopback_address(advertised)
+        ]
+        endpoints = self._event_loop.replica.facts.endpoints
+        errors = dict[str, str]()
+        for interface in self.active_interfaces:
+            # Prefer this node's address on the interface, because that network can reach it.
+            address = next((entry.address for entry in endpoints if entry.interface == interface.name), advertised)
+            sent_at = self._event_loop.now().at.timestamp()
+            datagram = encode_beacon(self._key, f"{self._boot_id} {address}", sent_at)
+            await beacon.send(datagram, [interface])
+            errors |= beacon.send_errors
+        self.interface_errors = errors
 
     def handle_datagram(self, datagram: bytes) -> None:
         """Authenticate an untrusted datagram and record the address it announces."""
@@ -154,33 +157,32 @@ class MulticastDiscovery:
         try:
             text, sent_at = read_beacon(self._key, datagram)
             boot_id, _, address = text.partition(" ")
-            split_address(address)
+            split_address(address)  # Raises ValueError if it is invalid.
         except ValueError as error:
             reason = error.reason if isinstance(error, InvalidMessageError) else "beacon_malformed"
             event_loop.diagnostics.count_dropped(reason)
             return
         is_own = boot_id in {self._boot_id, self._former_boot_id} or address in event_loop.replica.facts.all_addresses
-        # A node on loopback pairs only with other nodes on loopback.
-        if is_own or is_loopback_address(address) != is_loopback_address(event_loop.replica.address):
+        if is_own:
             return
+        if is_loopback_address(address) != is_loopback_address(event_loop.replica.address):
+            return  # A node on loopback pairs only with other nodes on loopback.
         self._record_peer(address, boot_id, sent_at)
 
     def _record_peer(self, address: str, boot_id: str, sent_at: float) -> None:
-        """Record a peer's authentic beacon, and reply soon if the peer is new or has restarted.
-
-        A full table evicts its oldest peer, but not for a beacon with a stale timestamp, which may be a replay.
-        """
+        """Record a peer's authentic beacon, and reply soon if the peer is new or has restarted."""
         event_loop = self._event_loop
         skew = sent_at - event_loop.now().at.timestamp()
         is_fresh = abs(skew) <= MAX_CLOCK_SKEW_SECONDS
         if not is_fresh and address not in self._peers:
-            if len(self._peers) >= MAX_DISCOVERED_PEERS:
+            if len(self._peers) >= MAX_DISCOVERED_PEERS:  # The beacon may be a replay, so it must not evict a peer.
                 event_loop.diagnostics.count_dropped("beacon_old")
                 return
             _LOG.warning("the clock of the node at %s differs from this one by %+.1f hours", address, skew / 3600)
         known_boot_id = self._peers[address].boot_id if address in self._peers else ""
-        if known_boot_id != boot_id:
-            self._peers.pop(address, None)
+        is_new_or_restarted = known_boot_id != boot_id
+        if is_new_or_restarted:
+            self._peers.pop(address, None)  # Reinserting it makes it the last to be evicted.
             self._peers_changed.set()
             self._reply_due.set()
         self._peers[address] = _Sighting(boot_id, trio.current_time())
@@ -227,11 +229,13 @@ class KnownPeerTracker:
             on_disk = KnownPeers()
         if on_disk.addresses and on_disk.cluster_id == self._event_loop.replica.state.cluster_id:
             await self._event_loop.enqueue(PeersRestored(tuple(on_disk.addresses.values())))
+        await self._save_periodically(on_disk)
 
+    async def _save_periodically(self, on_disk: KnownPeers) -> None:
         last_error = ""
         while True:
             await self._refresh()
-            peers = self._peers
+            peers = self._peers  # Other tasks may replace the attribute during the write.
             if peers != on_disk:
                 try:
                     await trio.to_thread.run_sync(partial(write_peers, self._file, peers))
@@ -279,13 +283,14 @@ class KnownPeerTracker:
     async def _refresh(self) -> None:
         """Merge the current members into the known peers, and retire those that the log shows to have left."""
         self._peers = merge_known_peers(self._event_loop.replica, self._peers)
-        last_scanned_index = self._scanned_index
+        scan_start = self._scanned_index
         self._scanned_index = self._event_loop.replica.state.index
-        if self._lost_ids():
-            try:
-                self._peers = exclude_peers(self._peers, await self._departed_since(last_scanned_index))
-            except BadDataError:  # The log monitor reports the failed disk. Scan these records again next time.
-                self._scanned_index = min(last_scanned_index, self._scanned_index)
+        if not self._lost_ids():  # Every known peer is still a member, so the log need not be read.
+            return
+        try:
+            self._peers = exclude_peers(self._peers, await self._departed_since(scan_start))
+        except BadDataError:  # The log monitor reports the failed disk. Scan these records again next time.
+            self._scanned_index = min(scan_start, self._scanned_index)  # A concurrent call may have rewound further.
 
     async def _departed_since(self, index: int) -> set[str]:
         """Return the IDs of nodes that left permanently after `index`, as far as the log retains them."""
@@ -303,11 +308,7 @@ class KnownPeerTracker:
 
 
 def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
-    """Return the current peers, master first, followed by previously known ones up to the size limit.
-
-    If the cluster is still the same, a member's former address is retired, and an absent peer is kept unless another
-    node now uses its address.
-    """
+    """Return the current peers, master first, followed by previously known ones up to the size limit."""
     state = replica.state
     members = replica.membership.peer_addresses(state, replica.node_id)
     master_first = sorted(members, key=lambda node_id: (node_id != state.master, node_id))
@@ -315,12 +316,15 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
     names = {node_id: state.nodes[node_id].facts.name for node_id in addresses}
     retired: tuple[str, ...] = ()
     if previous.cluster_id == state.cluster_id:
-        used_addresses = {replica.address, *addresses.values()}
-        former_addresses = (address for node_id, address in previous.addresses.items() if node_id in addresses)
-        retired = tuple(address for address in (*previous.retired, *former_addresses) if address not in used_addresses)
-        for node_id, address in previous.addresses.items():
-            if node_id not in addresses and address not in used_addresses:
-                addresses[node_id] = address
+        in_use = {replica.address, *members.values()}
+        retired = tuple(address for address in previous.retired if address not in in_use)
+        for node_id, old_address in previous.addresses.items():
+            if old_address in in_use:
+                continue
+            if node_id in members:  # The member has moved to another address.
+                retired += (old_address,)
+            else:  # The peer is absent, but may rejoin.
+                addresses[node_id] = old_address
         names = previous.names | names
     addresses = dict(list(addresses.items())[:MAX_KNOWN_PEERS])
 
@@ -417,16 +421,17 @@ class Discovery:
         while True:
             expects_peers = self._options.peers or self._multicast.has_secret
             if self._is_isolated and expects_peers:
-                diagnoses = await self._probe_addresses()
-                hint = REJOIN_HINT if any(line.endswith(SECRET_MISMATCH) for line in diagnoses) else NETWORK_HINT
-                report = self._address_warning
-                if not report:
-                    report = "; ".join(["no peers found", *diagnoses, self._format_beacon_status(), hint])
+                report = await self._diagnose_isolation()
                 if not has_warned:
                     _LOG.warning("%s", repr(report)[1:-1])  # escape untrusted names and reasons
                 self._isolation_report = report
                 has_warned = True
             await trio.sleep(ISOLATION_CHECK_SECONDS)
+
+    async def _diagnose_isolation(self) -> str:
+        diagnoses = await self._probe_addresses()
+        hint = REJOIN_HINT if any(line.endswith(SECRET_MISMATCH) for line in diagnoses) else NETWORK_HINT
+        return self._address_warning or "; ".join(["no peers found", *diagnoses, self._format_beacon_status(), hint])
 
     @property
     def _is_isolated(self) -> bool:
@@ -437,38 +442,40 @@ class Discovery:
     @property
     def _address_warning(self) -> str:
         """A warning if the node's address is gone or its interface is down; otherwise empty."""
-        host = split_address(self._replica.address)[0]
+        host, _port = split_address(self._replica.address)
         if self._options.advertise:  # An address that the user chose need not be a local one.
             return ""
-        if is_loopback_address(self._replica.address):
+        if is_loopback_address(self._replica.address):  # This is normal with only local peers, or if --listen chose it.
             has_remote_peers = not all(map(is_loopback_address, self.known_peers.addresses))
             return "this machine has no network address" if has_remote_peers and not self._options.listen else ""
         if not is_local_ip(host):
-            is_listen_host = (self._options.listen or "").startswith((host, f"[{host}]"))
+            is_listen_host = (self._options.listen or "").startswith((host, f"[{host}]"))  # IPv6 is in brackets.
             remedy = "; restart the node without --listen to follow address changes" if is_listen_host else ""
             return f"this machine no longer has the address {host}{remedy}"
-        # Some interfaces are usable, but none that has this address.
-        is_down = list_interfaces() and not list_interfaces([host])
+        can_list_interfaces = bool(list_interfaces())  # Some containers forbid it.
+        is_down = can_list_interfaces and not list_interfaces([host])  # It lists only those that are up.
         return f"the network interface of {host} is down" if is_down else ""
 
     async def _probe_addresses(self) -> list[str]:
         """Probe the known peer addresses and return one diagnostic line for each."""
         master_link = self._replica.follower.link
-        results = list[str]()
         addresses = (
             *self._options.peers,
             *master_link.peer_errors,
             *self._replica.follower.lost_addresses,
             *self._multicast.peer_addresses,
         )
+        own_addresses = self._replica.facts.all_addresses
+        targets = [address for address in dict.fromkeys(addresses) if address not in own_addresses]
+        results = list[str]()
 
         async def probe(address: str) -> None:
-            reason = await trio.to_thread.run_sync(diagnose_address, address, abandon_on_cancel=True)
-            results.append(f"{address}: {reason or master_link.peer_errors.get(address, 'reachable')}")
+            network_error = await trio.to_thread.run_sync(diagnose_address, address, abandon_on_cancel=True)
+            handshake_error = master_link.peer_errors.get(address, "reachable")
+            results.append(f"{address}: {network_error or handshake_error}")
 
         async with trio.open_nursery() as nursery:
-            others = [each for each in dict.fromkeys(addresses) if each not in self._replica.facts.all_addresses]
-            for address in others[:MAX_PROBED_ADDRESSES]:
+            for address in targets[:MAX_PROBED_ADDRESSES]:
                 nursery.start_soon(probe, address)
         return sorted(results)
 

@@ -105,11 +105,11 @@ class PinnedModels:
         for file in (path, *identify_model_files(path)):
             if fault := check_readable(file):
                 return fault
-        missing = missing_files(path) if path.is_dir() else []
+        missing = missing_files(path) if path.is_dir() else []  # The loop above saw only files that exist.
         if missing and (fault := check_readable(path / missing[0])):
             return fault
         try:
-            inventory.card_from_path(path)
+            inventory.card_from_path(path)  # Called only to validate the files.
         except ExoError:  # The files are no longer a valid model, so they must be restored, not just placed again.
             return FileFault(FailureCause.FILE_MISSING, path, "is incomplete or damaged")
         return FileFault(FailureCause.FILE_CHANGED, path, "differs from the model that was placed")
@@ -162,15 +162,19 @@ class PinnedModels:
         for folder in newest_first:
             manifest = read_manifest(folder)
             if manifest and has_digest(manifest, manifest.commit) and not missing_files(folder):
-                card = inventory.card_from_folder(folder, name, "hub")
+                # As with a hub model, the card has no path. But a replica's "commit" is really its digest.
+                card = inventory.card_from_folder(folder, name, source="hub")
                 return card.model_copy(update={"commit": None, "digest": manifest.commit})
         return None
 
     def link_unchanged_files(self, folder: Path, manifest: Manifest) -> None:
         """Save space by hard-linking into `folder` the files that other replicas or the hub download already have."""
-        hub_folder = folder.with_name(folder.name.partition("@")[0])
-        hub_folders = [hub_folder] if not hub_folder.is_symlink() and read_manifest(hub_folder) else []
-        source_folders = [*self.list_replicas(manifest.repository).values(), *hub_folders]
+        hub_name, _, _ = folder.name.partition("@")  # A replica's name is NAME@local-DIGEST.
+        hub_folder = folder.with_name(hub_name)
+        has_hub_download = not hub_folder.is_symlink() and read_manifest(hub_folder)
+        source_folders = list(self.list_replicas(manifest.repository).values())
+        if has_hub_download:
+            source_folders.append(hub_folder)
         for source_folder in source_folders:
             for name in manifest.files:
                 source = source_folder / name

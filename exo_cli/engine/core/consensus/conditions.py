@@ -42,8 +42,9 @@ class ConditionTracker:
         if lag_conditions != self._lag_conditions:
             self._lag_conditions = lag_conditions
             self._update_own(state, now)
-        # This node no longer has to log its disk failure once the log has it, or names another master.
-        if state.master != self._node_id or any(map(self._is_own_disk, state.conditions)):
+        # A master cannot log a failure of its own disk right away. Forget it once it is logged, or another node leads.
+        is_disk_failure_logged = any(map(self._is_own_disk, state.conditions))
+        if is_disk_failure_logged or state.master != self._node_id:
             self._unlogged_disk_failure = None
 
     def _update_own(self, state: State, now: Now) -> None:
@@ -73,15 +74,14 @@ class ConditionTracker:
         for node_id, peer in self._membership.peers.items():
             if peer.conditions is not None and now - peer.seen_at <= LOST_SECONDS:
                 by_observer[node_id] = peer.conditions
-        # Only the master drops the logged conditions of a removed observer. A follower may never have heard that node.
-        logged = (
-            condition
-            for condition in state.conditions
-            if condition.observer_id not in by_observer
-            and (condition.observer_id in state.nodes or not self._is_master)
-        )
         current = [condition for conditions in by_observer.values() for condition in conditions]
-        current += logged
+        for logged in state.conditions:
+            if logged.observer_id in by_observer:  # The heartbeat supersedes the log.
+                continue
+            # Only the master drops those of a removed observer. A follower may never have heard that node.
+            if self._is_master and logged.observer_id not in state.nodes:
+                continue
+            current.append(logged)
         relevant = (condition for condition in current if not self._is_from_other_master(condition))
         return self.without_clients(relevant, state)
 
@@ -96,12 +96,11 @@ class ConditionTracker:
         def is_other_client(node_id: str | None) -> bool:
             return node_id != self._node_id and node_id in state.nodes and state.nodes[node_id].facts.is_client
 
-        return [
-            condition
-            for condition in conditions
-            if impact_of(condition) is not Impact.AVOID
-            or not (is_other_client(condition.node_id) or is_other_client(condition.peer_id))
-        ]
+        def is_irrelevant(condition: Condition) -> bool:
+            is_avoid = impact_of(condition) is Impact.AVOID
+            return is_avoid and (is_other_client(condition.node_id) or is_other_client(condition.peer_id))
+
+        return [condition for condition in conditions if not is_irrelevant(condition)]
 
     def is_disabled(self, node_id: str, state: State, now: float) -> bool:
         """Return whether a node has a condition for which it counts as lost."""
@@ -125,22 +124,22 @@ class ConditionTracker:
         return not any(condition.kind is ConditionKind.LOG_UNWRITABLE for condition in self._list_observed_by(node_id))
 
     def can_lead(self, node_id: str, state: State) -> bool:
-        """Return whether a node is fit to be master: it can write its log, and its large packets reach a member.
-
-        A master whose large packets reach nobody would remove its healthy followers for lagging. That disqualifies it
-        only if it is the sole such member of at least three. Of two nodes, neither is better off.
-        """
+        """Return whether a node is fit to be master: it can write its log, and its large packets reach a member."""
         members = {key for key, node in state.nodes.items() if not node.facts.is_client}
-
-        def is_cut_off(sender: str) -> bool:
-            """Return whether `sender` reports that its large packets reach no other member."""
-            conditions = self._list_observed_by(sender)
-            unreached = {condition.node_id for condition in conditions if condition.kind is ConditionKind.LINK_MTU}
-            return unreached.issuperset(members - {sender})
-
         others = members - {node_id}
-        is_only_one_cut_off = len(others) > 1 and is_cut_off(node_id) and not any(map(is_cut_off, others))
-        return self.can_write(node_id) and not is_only_one_cut_off
+        if not self.can_write(node_id):
+            return False
+        if len(others) <= 1:  # Of two nodes, neither is better off.
+            return True
+        if not self._loses_all_large_packets(node_id, members):
+            return True
+        # As master, it would remove healthy followers for lagging. It is excused if another member has the same fault.
+        return any(self._loses_all_large_packets(other, members) for other in others)
+
+    def _loses_all_large_packets(self, sender: str, members: set[str]) -> bool:
+        conditions = self._list_observed_by(sender)
+        unreached = {condition.node_id for condition in conditions if condition.kind is ConditionKind.LINK_MTU}
+        return unreached.issuperset(members - {sender})
 
     def _list_observed_by(self, node_id: str) -> tuple[Condition, ...]:
         if node_id == self._node_id:

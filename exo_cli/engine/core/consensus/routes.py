@@ -38,6 +38,14 @@ class _Peer:
     seen_at: dict[str, float] = field(default_factory=dict[str, float])
     latest: dict[str, tuple[int, int, float]] = field(default_factory=dict[str, tuple[int, int, float]])
 
+    def is_late_copy(self, topic: str, incarnation: int, sequence: int, now: float) -> bool:
+        """Return whether another link has just delivered this message or a newer one. Each link delivers a copy."""
+        last_incarnation, last_sequence, accepted_at = self.latest.get(topic, (-1, 0, now))
+        is_overtaken = incarnation == last_incarnation and sequence <= last_sequence
+        has_several_links = len(self.seen_at) > 1
+        # The time limit covers a node whose numbering restarts, as after a restore from a backup.
+        return is_overtaken and has_several_links and now - accepted_at <= MAX_LAG_SECONDS
+
 
 class RouteTable:
     """Maps advertised addresses to the links that reach their nodes. Lost nodes are kept, so that they can return."""
@@ -75,7 +83,9 @@ class RouteTable:
         peer = self._peers.get(self._owners.get(name, ""))
         own_hosts = set(map(address_host, self._own_addresses))
         aliases = (*peer.logged, *peer.announced) if peer else ()
-        addresses = dict.fromkeys((name, *(alias for alias in aliases if address_host(alias) not in own_hosts)))
+        # An alias whose host this machine also has would lead back here. `name` may be another node on this machine.
+        remote_aliases = [alias for alias in aliases if address_host(alias) not in own_hosts]
+        addresses = dict.fromkeys([name, *remote_aliases])
         return [address for address in addresses if address not in self._own_addresses]
 
     def learn(self, envelope: Envelope, own_id: str) -> None:
@@ -118,7 +128,6 @@ class RouteTable:
         return unsubscribes + [new for new in self._active if new not in previous]
 
     def _read_logged_addresses(self, state: State, own_id: str) -> None:
-        """Update each other member's addresses from the state."""
         for node_id, node in state.nodes.items():
             if node_id == own_id:
                 continue
@@ -130,23 +139,16 @@ class RouteTable:
                 peer.announced = ()
             peer.logged = addresses
             if addresses:
-                self._set_owner(addresses[0], node_id)
+                self._set_owner(addresses[0], node_id)  # The first address is the advertised one.
 
     def accept(self, envelope: Envelope, topic: str, address: str, now: float) -> bool:
-        """Record that a published message arrived from `address`. Return False if it is a late copy to drop.
-
-        Each message arrives once per link. A copy is late if another link has just delivered it, or a newer message.
-        """
+        """Record that a published message arrived from `address`. Return False if it is a late copy to drop."""
         peer = self._peer(envelope.source)
         if address not in peer.seen_at and len(peer.seen_at) >= 2 * MAX_ENDPOINTS:
             peer.seen_at.clear()  # bound the memory that former addresses take
         peer.seen_at[address] = now
         if envelope.sequence is not None:
-            last_incarnation, last_sequence, accepted_at = peer.latest.get(topic, (-1, 0, now))
-            is_overtaken = envelope.incarnation == last_incarnation and envelope.sequence <= last_sequence
-            has_several_links = len(peer.seen_at) > 1
-            # The time limit covers a node whose numbering restarts, as after a restore from a backup.
-            if is_overtaken and has_several_links and now - accepted_at <= MAX_LAG_SECONDS:
+            if peer.is_late_copy(topic, envelope.incarnation, envelope.sequence, now):
                 return False
             peer.latest[topic] = (envelope.incarnation, envelope.sequence, now)
         if isinstance(envelope.body, PeerHeartbeat):
@@ -172,15 +174,15 @@ class RouteTable:
         return rank_addresses(state, own_id, node_id, self._expand(name))
 
     def select(self, name: str, candidates: list[str], now: float, failed: Container[str] = ()) -> list[str]:
-        """Return the first candidate address that delivers the peer's heartbeats, or all candidates if none does.
-
-        Addresses in `failed` are left out. If every live link has failed, the result is empty: waiting on the silent
-        ones would only delay a retry.
-        """
+        """Return the first candidate that delivers the peer's heartbeats, or all if none does, except `failed` ones."""
         peer = self._peers.get(self._owners.get(name, ""))
         seen_times = {address: peer.seen_at[address] for address in candidates if peer and address in peer.seen_at}
         last_seen_at = max(seen_times.values(), default=float("-inf"))
-        if now - last_seen_at > SUSPECT_SECONDS:
+        are_all_silent = now - last_seen_at > SUSPECT_SECONDS
+        if are_all_silent:
             return [address for address in candidates if address not in failed]
-        live = (address for address, seen_at in seen_times.items() if last_seen_at - seen_at <= MAX_LAG_SECONDS)
-        return [address for address in live if address not in failed][:1]
+        for address, seen_at in seen_times.items():
+            is_live = last_seen_at - seen_at <= MAX_LAG_SECONDS
+            if is_live and address not in failed:
+                return [address]
+        return []  # Every live link has failed. Waiting on the silent ones would only delay a retry.

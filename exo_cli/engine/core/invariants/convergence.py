@@ -86,10 +86,11 @@ def explain_stale_runner(context: ViolationContext) -> str:
         case NodeTimedOut():
             cause = "its node was lost"
         case _:
-            cause = f"its {'instance' if context.state.instance_of_runner(context.id) is None else 'node'} was removed"
+            has_instance = context.state.instance_of_runner(context.id) is not None
+            cause = "its node was removed" if has_instance else "its instance was removed"
 
-    has_reported_since = runner.since_index > context.index
-    if has_reported_since:
+    has_reported_after_cause = runner.since_index > context.index
+    if has_reported_after_cause:
         history = f"{_describe_last_status(context, runner)}, after {cause}"
     elif isinstance(runner.status, RunnerFailed):
         history = f"{_describe_last_status(context, runner)}, {cause}"
@@ -135,7 +136,7 @@ def explain_orphan_task(context: ViolationContext) -> str:
     task = context.state.tasks[context.id]
     instance_id = task.instance_id
     prefix = f"task {context.id} is {task.task_status}"
-    if instance_id in context.state.instances:
+    if instance_id in context.state.instances:  # With its instance present, the cause must be a failed runner.
         runner_id = find_failed_runner(context.state, instance_id)
         status = _describe_last_status(context, context.state.runners[runner_id]) if runner_id else "has failed"
         return f"{prefix}, but runner {runner_id} {status}"
@@ -186,16 +187,14 @@ class ReverseIndex:
         return tuple(self.tasks_by_instance.get(instance_id, ()))
 
     def on_instance_created(self, state: State, event: InstanceCreated) -> None:
-        """Index an instance's runners, replacing any instance with the same ID."""
-        self._remove_instance(state, event.instance.instance_id)
+        self._remove_instance(state, event.instance.instance_id)  # It replaces any instance with the same ID.
         self._add_instance(event.instance)
 
     def on_instance_deleted(self, state: State, event: InstanceDeleted) -> None:
         self._remove_instance(state, event.instance_id)
 
     def on_task_created(self, state: State, event: TaskCreated) -> None:
-        """Index a task, replacing any task with the same ID."""
-        self._remove_task(state, event.task_id)
+        self._remove_task(state, event.task_id)  # It replaces any task with the same ID.
         self.tasks_by_instance.setdefault(event.task.instance_id, {})[event.task_id] = None
 
     def on_task_deleted(self, state: State, event: TaskDeleted) -> None:
@@ -272,7 +271,6 @@ def scan_violations(state: State) -> set[tuple[str, str]]:
 def _get_added_or_removed_runner(
     reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated
 ) -> Iterable[str]:
-    """Return the event's runner if the status adds it to the state or removes it, and otherwise nothing."""
     stays_in_state = event.runner_id in state.runners and type(event.runner_status) is not RunnerShutdown
     return () if stays_in_state else (event.runner_id,)
 
@@ -298,13 +296,12 @@ def _get_node_runners(reverse_index: ReverseIndex, state: State, event: Membersh
 
 
 def _get_failed_runner_tasks(reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
-    """Return the tasks of the runner's instance if the runner was or becomes failed, and otherwise nothing."""
     runner = state.runners.get(event.runner_id)
-    had_failed = runner is not None and type(runner.status) is RunnerFailed
-    if not had_failed and type(event.runner_status) is not RunnerFailed:
-        return ()
-    instance = state.instance_of_runner(event.runner_id)
-    return reverse_index.task_ids(instance.instance_id) if instance is not None else ()
+    was_failed = runner is not None and type(runner.status) is RunnerFailed
+    becomes_failed = type(event.runner_status) is RunnerFailed
+    if (was_failed or becomes_failed) and (instance := state.instance_of_runner(event.runner_id)) is not None:
+        return reverse_index.task_ids(instance.instance_id)
+    return ()
 
 
 def _get_affected_task(

@@ -34,13 +34,12 @@ class GgufMetadata:
         self._prefix = f"{metadata['general.architecture']}."
         self._values = dict[str, object]()
         for key, value in metadata.items():
-            if not key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX)):
-                continue
-            if value != 0 or value is False:  # False equals 0, but is a value.
+            is_unset = value == 0 and value is not False  # False equals 0, but is a value.
+            if key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX)) and not is_unset:
                 self._values[key.removeprefix(self._prefix)] = value
         for key in per_layer_keys:  # Reduce a value per layer to the largest.
             summary = self._values.get(key)
-            if isinstance(summary, tuple):
+            if isinstance(summary, tuple):  # The header parser keeps only this summary of an array of numbers.
                 _length, maximum = summary
                 self._values[key] = maximum or None
         # An ordered set. A flag that is off needs no reader.
@@ -51,16 +50,15 @@ class GgufMetadata:
         return self._values.get(key)
 
     def get_number(self, key: str, default: float | None = None, *, is_real: bool = False) -> Any:
-        """Return a flag or a positive number, or `default` if the key is unset. Without a default, it is required.
-
-        The number must be an integer, unless `is_real` is set or `default` is a float.
-        """
+        """Return a flag or a positive number, or `default` if the key is unset. Without a default, it is required."""
         if (value := self.get(key)) is None:
             if default is None:
                 raise UnsupportedGgufError(f"header without {self._prefix}{key}")
             return default
+        # Any key may be an int. A float needs `is_real` or a float default, and a flag needs a bool default.
         allowed_types = (int, float) if is_real else (int, type(default))
-        if not (type(value) in allowed_types and 0 <= cast("float", value) < _MAX_SIZE):
+        is_valid = type(value) in allowed_types and 0 <= cast("float", value) < _MAX_SIZE
+        if not is_valid:
             raise self.refuse(key)
         return value
 
@@ -91,9 +89,10 @@ class GgufMetadata:
 
     def check_all_read(self) -> None:
         """Raise UnsupportedGgufError for a setting that nothing has read, unless it has no effect."""
-        for key, value in _FIXED_VALUES.items():  # These are harmless only at their neutral value.
-            if key in self._unread or self._values.get(key) is False:
-                self.require(key, value)
+        for key, neutral_value in _FIXED_VALUES.items():  # These are harmless only at their neutral value.
+            is_flag_off = self._values.get(key) is False  # `_unread` omits such flags.
+            if key in self._unread or is_flag_off:
+                self.require(key, neutral_value)  # This also marks it as read.
         if unread := [key for key in self._unread if key not in _INERT_KEYS]:
             raise self.refuse(unread[0])
 

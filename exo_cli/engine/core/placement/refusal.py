@@ -19,10 +19,14 @@ from exo_cli.engine.core.topology import NodeFacts
 
 def require_fit(outcome: Plan | Rejection, command: PlaceInstance) -> Plan | Rejection:
     """Return a plan that fits or is forced, and otherwise the rejection of the command."""
-    if isinstance(outcome, Plan) and (command.force or not outcome.missing_bytes):
+    if not isinstance(outcome, Plan):
+        rejection = outcome
+    elif command.force or not outcome.missing_bytes:
         return outcome
-    rejection = reject_insufficient_memory(outcome) if isinstance(outcome, Plan) else outcome
-    return rejection if command.planned_at is None else reject_stale_plan(command, rejection)
+    else:
+        rejection = reject_insufficient_memory(outcome)
+    applies_earlier_plan = command.planned_at is not None
+    return reject_stale_plan(command, rejection) if applies_earlier_plan else rejection
 
 
 def reject_stale_plan(command: PlaceInstance, rejection: Rejection) -> Rejection:

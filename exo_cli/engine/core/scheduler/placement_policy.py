@@ -121,13 +121,17 @@ def _check_llamacpp_options(command: PlaceInstance) -> None:
     """Raise InfeasibleError if `--prefill-batch` or `--processor` does not suit the model or its engine."""
     card = command.model_card
     hint = format_place_command(copy_with(command, {"batch_tokens": None, "processor": None}))
-    if card.gguf_layout is None and (command.batch_tokens or command.processor):
+    layout = card.gguf_layout  # Only a card that is sized for llama.cpp has one.
+    if layout is None and (command.batch_tokens or command.processor):
         flag = "--prefill-batch" if command.batch_tokens else "--processor"
         raise _unsupported(f"{flag} requires a GGUF file on the llamacpp engine", hint)
-    if command.batch_tokens and card.gguf_layout and card.gguf_layout.pooling:
+    if not command.batch_tokens:
+        return
+    if layout and layout.pooling:  # It is an embedding or reranking model.
         raise _unsupported(f"--prefill-batch: {card.model_id} does not generate text", hint)
     min_tokens = engine_profile("llamacpp").gpu_batch_tokens
-    if command.batch_tokens and card.projector_bytes and command.batch_tokens < min_tokens:
+    has_image_encoder = bool(card.projector_bytes)
+    if has_image_encoder and command.batch_tokens < min_tokens:
         raise _unsupported(f"--prefill-batch: an image must fit in one batch, so use at least {min_tokens}", hint)
 
 
@@ -165,14 +169,20 @@ def _size_card_for_engine(state: State, model: ModelFormat, engine: str) -> Mode
         raise _unsupported(f"{card.model_id} is a GGUF embedding or reranking model, which needs llama.cpp", hint)
     if engine == "mlx":
         _check_mlx_support(state, model)
-    if engine == "llamacpp" and card.source != "gguf":
+    elif engine == "llamacpp":
+        _check_llamacpp_support(model)
+    return model.size_for(engine)
+
+
+def _check_llamacpp_support(model: ModelFormat) -> None:
+    card = model.card
+    if card.source != "gguf":
         reason = f"the llamacpp engine runs only GGUF files, and {card.model_id} is a safetensors model"
         raise _unsupported(reason, f"{format_place_command(PlaceInstance(model_card=card))} --engine mlx")
-    if engine == "llamacpp" and card.supports("rerank"):
+    if card.supports("rerank"):
         _check_needs_no_token_types(model)
-    if engine == "llamacpp" and card.supports("completion") and not model.is_draft_head:
+    if card.supports("completion") and not model.is_draft_head:
         _check_is_causal(model)
-    return model.size_for(engine)
 
 
 def _check_mlx_support(state: State, model: ModelFormat) -> None:
@@ -208,7 +218,7 @@ def _check_needs_no_token_types(model: ModelFormat) -> None:
 def _resolve_draft(state: State, command: PlaceInstance, draft_format: ModelFormat | None) -> PlaceInstance:
     """Return the command with its draft model sized for the engine. Raises InfeasibleError for an unusable draft."""
     draft = command.draft
-    if isinstance(draft, ModelCard):
+    if isinstance(draft, ModelCard):  # Otherwise it is unset, or names a method such as `lookup`.
         if not draft.supports("completion"):
             raise _unsupported(f"--draft: {draft.model_id} does not generate text")
         if draft_format and draft_format.is_draft_head and command.engine != "llamacpp":
@@ -230,13 +240,14 @@ def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) ->
 def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> PlaceInstance:
     """Return the command with the tensor strategy if it uses RDMA. Raises InfeasibleError for an unusable transport."""
     if command.transport == "rdma":
-        layers = command.layers if command.strategy == "tensor" else None
-        supported = copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": layers})
-        has_pipeline_options = command.strategy == "pipeline" or command.layers != layers
-        if command.engine != "mlx" or has_pipeline_options:
+        # --layers gives shares with the tensor strategy. Otherwise it gives layer counts, which imply a pipeline.
+        shares = command.layers if command.strategy == "tensor" else None
+        has_layer_counts = command.strategy != "tensor" and command.layers is not None
+        tensor_command = copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": shares})
+        if command.engine != "mlx" or command.strategy == "pipeline" or has_layer_counts:
             reason = "--transport rdma requires the mlx engine and the tensor strategy"
-            raise InfeasibleError(reason, format_place_command(supported))
-        return supported
+            raise InfeasibleError(reason, format_place_command(tensor_command))
+        return tensor_command
     if command.transport == "tls" and command.engine not in {"mlx", "llamacpp"}:
         hint = format_place_command(copy_with(command, {"engine": "mlx"}))
         raise InfeasibleError("--transport tls requires the mlx or llamacpp engine", hint)

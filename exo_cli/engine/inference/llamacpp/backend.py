@@ -92,14 +92,13 @@ class Backend(ABC):
         """
         if not (images := payload.get("images")):
             return self.client.tokenize(payload["prompt"], add_special_tokens=add_special_tokens)
-        first_text, *pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
-        tokens = self.client.tokenize(first_text, add_special_tokens=add_special_tokens)
-        image_indexes, texts = pieces[::2], pieces[1::2]
-        for index, text in zip(image_indexes, texts, strict=True):
+        texts, image_indexes = self._split_at_images(payload["prompt"])
+        tokens = self.client.tokenize(texts[0], add_special_tokens=add_special_tokens)
+        for index, following_text in zip(image_indexes, texts[1:], strict=True):
             image = images[int(index)]
             tokens.append(_identify_image(image))
             tokens += [_IMAGE_TOKEN] * (self._count_image_tokens(image) - 1)
-            tokens += self.client.tokenize(text)
+            tokens += self.client.tokenize(following_text)
         return tokens
 
     def spell_prompt(self, payload: Payload, tokens: Sequence[int]) -> list[int | str]:
@@ -136,10 +135,14 @@ class Backend(ABC):
         """Return the body for `/completion`. With images, the prompt becomes one text and a list of image data."""
         request = payload | {"chat_parser": _NO_CHAT_PARSER}
         if images := request.pop("images", None):
-            pieces = IMAGE_MARKER.split(self._join_prompt(payload["prompt"]))
-            texts, image_indexes = pieces[::2], pieces[1::2]
+            texts, image_indexes = self._split_at_images(payload["prompt"])
             request["prompt"] = self._multimodal_prompt(texts, [images[int(index)] for index in image_indexes])
         return request
+
+    def _split_at_images(self, prompt: Sequence[int | str]) -> tuple[list[str], list[str]]:
+        """Return the N + 1 texts around a prompt's N image markers, and the image index in each marker."""
+        pieces = IMAGE_MARKER.split(self._join_prompt(prompt))
+        return pieces[::2], pieces[1::2]
 
     def _multimodal_prompt(self, texts: Sequence[str], images: Sequence[str]) -> dict[str, object]:
         marker = self.client.call("/props").get("media_marker", "<__media__>")
@@ -149,11 +152,12 @@ class Backend(ABC):
     def _join_prompt(self, parts: Sequence[int | str]) -> str:
         """Decode a prompt of token IDs and texts into one text. Omit a leading BOS, which the server adds again."""
         added_tokens = self.client.tokenize("", add_special_tokens=True)
-        starts_with_bos = added_tokens[:1] == [parts[0]]
-        if starts_with_bos:
+        bos_token = added_tokens[0] if added_tokens else None
+        if parts[0] == bos_token:
             parts = parts[1:]
-        pieces = iter(self.client.token_bytes([part for part in parts if isinstance(part, int)]))
-        data = b"".join(part.encode() if isinstance(part, str) else next(pieces) for part in parts)
+        token_ids = [part for part in parts if isinstance(part, int)]
+        decoded_tokens = iter(self.client.token_bytes(token_ids))
+        data = b"".join(part.encode() if isinstance(part, str) else next(decoded_tokens) for part in parts)
         return data.decode(errors="replace")
 
     def _count_image_tokens(self, image: str) -> int:
@@ -166,8 +170,8 @@ class Backend(ABC):
         if (count := self._image_tokens.get(key)) is not None:
             return count
         n_padding = int(self.client.call("/props")["default_generation_settings"]["n_ctx"])
-        padding = self.metadata.special_tokens[-1] * n_padding
-        prompt = self._multimodal_prompt(("", padding), [image])
+        padding = self.metadata.special_tokens[-1] * n_padding  # Each copy of a special token stays one token.
+        prompt = self._multimodal_prompt(texts=("", padding), images=[image])  # The image goes between the texts.
         error = self.client.call("/completion", {"prompt": prompt, "n_predict": 1}).get("error", {})
         if "n_prompt_tokens" not in error:
             raise EngineError(f"llama.cpp cannot read the image: {error.get('message')}", "bad_request")

@@ -40,7 +40,7 @@ def rename_text_half(model: Any, stored: Weights) -> Weights:
     """Rename the tensors of a text-only checkpoint to their paths in the multimodal `model`'s language model."""
     paths = [path for path, _ in model.named_modules()]
     layer_parents = (path.partition(".layers.")[0] for path in paths if ".layers." in path)
-    backbone = min(layer_parents, key=len)
+    backbone = min(layer_parents, key=len)  # The outermost module that has layers, such as `language_model.model`.
     renames: dict[str, str | None] = {r"^model\.(?!language_model\.)": f"{backbone}."}
     language_model, _, _ = backbone.rpartition(".")
     head = f"{language_model}.lm_head"
@@ -51,7 +51,7 @@ def rename_text_half(model: Any, stored: Weights) -> Weights:
 
 def tie_head(weights: Weights, modules: dict[str, Any]) -> None:
     """Fill the model's LM head with the embedding's tensors, if it has a head module and `weights` has none for it."""
-    head = next((path for path in modules if path.rpartition(".")[2] in ("lm_head", "embed_out")), None)
+    head = next((path for path in modules if path.split(".")[-1] in ("lm_head", "embed_out")), None)
     embedding = next((path for path, module in modules.items() if type(module).__name__ == "Embedding"), None)
     if head is not None and f"{head}.weight" not in weights:
         for key in ("weight", "scales", "biases"):

@@ -22,22 +22,28 @@ _PATTERNS = {
     POSITION: r"\d*",
     "\n": r"\s*+",
 }
-_GROUPS = {"$(": "(?:", "$)": ")?"}
+_OPTIONAL_BRACKETS = {"$(": "(?:", "$)": ")?"}
+
+
+def _select_patterns(template: str) -> dict[str, str]:
+    """Return the regex of each atom that is not matched literally. Models vary the quotes of XML attributes."""
+    is_xml = template.lstrip().startswith("<")
+    return _PATTERNS | {'"': "[\"']?"} if is_xml else _PATTERNS
 
 
 def to_regex(template: str, names: Iterable[str] = ()) -> str:
     """Translate a template to a regex that captures `name`, `key` and `type`. `names` match even if unusual."""
     unusual_names = [re.escape(name) for name in names if not re.fullmatch(NAME_PATTERN, name)]
-    patterns = _PATTERNS | {NAME: "|".join([*unusual_names, _PATTERNS[NAME]])}
-    if template.lstrip().startswith("<"):
-        patterns['"'] = "[\"']?"  # Models vary the quotes of XML attributes.
+    patterns = _select_patterns(template) | {NAME: "|".join([*unusual_names, _PATTERNS[NAME]])}
     pieces = []
     for atom in _ATOM.findall(template):
         if atom in (NAME, KEY, TYPE):
             group_name = atom.removeprefix("$")
             pieces.append(f"(?P<{group_name}>{patterns[atom]})")
+        elif atom in _OPTIONAL_BRACKETS:
+            pieces.append(_OPTIONAL_BRACKETS[atom])
         else:
-            pieces.append(_GROUPS.get(atom) or patterns.get(atom) or re.escape(atom))
+            pieces.append(patterns.get(atom) or re.escape(atom))
     return "".join(pieces)
 
 
@@ -75,8 +81,12 @@ class PrefixMatcher:
 @cache
 def _compile(template: str) -> tuple[re.Pattern[str], re.Pattern[str]]:
     """Return two patterns: one for the whole template, and one that also matches any prefix of its atoms."""
-    patterns = _PATTERNS | ({'"': "[\"']?"} if template.lstrip().startswith("<") else {})
-    partial = "".join(
-        _GROUPS.get(atom) or rf"(?:{patterns.get(atom) or re.escape(atom)}|\Z)" for atom in _ATOM.findall(template)
-    )
-    return re.compile(to_regex(template)), re.compile(partial)
+    patterns = _select_patterns(template)
+    prefix_regex = ""
+    for atom in _ATOM.findall(template):
+        if atom in _OPTIONAL_BRACKETS:
+            prefix_regex += _OPTIONAL_BRACKETS[atom]
+        else:
+            atom_regex = patterns.get(atom) or re.escape(atom)
+            prefix_regex += rf"(?:{atom_regex}|\Z)"  # The text may end before any atom.
+    return re.compile(to_regex(template)), re.compile(prefix_regex)

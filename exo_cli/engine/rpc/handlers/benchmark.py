@@ -19,7 +19,7 @@ from exo_cli.engine.core.protocol.benchmark import Phase, RequestTiming, Run, Wo
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.scheduler.tuning import Profile, drafts_new_text
-from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
@@ -66,8 +66,25 @@ def _create_random_prompt(n_words: int) -> str:
     return "".join(f" {word}" for word in random.choices(_WORDS, k=n_words))
 
 
+def _list_usage_warnings(test: _Test, runs: list[Run]) -> list[str]:
+    usages = [request.usage for run in runs for request in run]
+    warnings = list[str]()
+    if test.phase != "prefill" and any(usage.tokens < test.max_tokens for usage in usages):
+        warnings.append(f"the engine reported fewer than the {test.max_tokens} tokens requested per stream")
+    if not test.allows_drafts and any(usage.draft_tokens for usage in usages):
+        warnings.append("the figures include speculative decoding: place the model with --draft none to exclude it")
+    return warnings
+
+
 def _create_short_prompt() -> str:
     return _create_random_prompt(_SHORT_PROMPT_WORDS)
+
+
+def _estimate_word_count(target_tokens: int, short_tokens: int, probe_tokens: int) -> int:
+    """Extrapolate the words for `target_tokens` from the token counts of the short prompt and the probe prompt."""
+    tokens_per_word = max(1, round((probe_tokens - short_tokens) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
+    missing_tokens = target_tokens - (probe_tokens or _PROBE_WORDS)  # Without a count, assume one token per word.
+    return max(1, _PROBE_WORDS + missing_tokens // tokens_per_word)
 
 
 class BenchmarkHandlers:
@@ -94,17 +111,11 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
     state = node.state
     if not (items := instance_items(state)):
         raise no_master_error(node) or NotFoundError("no model is placed", "exo place smollm2", code="no_instance")
-    non_text_ids = {
-        instance_id
-        for instance_id, instance in state.instances.items()
-        if "completion" not in instance_capabilities(state, instance)
-    }
-    text_items = [item for item in items if item["instance_id"] not in non_text_ids]
-    items = text_items or items  # With no text instance, the capability check below explains the error.
-    if name is None and len(items) > 1:
-        hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in items)
+    defaults = _filter_text_instances(state, items) or items  # Without any, the last check explains the error.
+    if name is None and len(defaults) > 1:
+        hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in defaults)
         raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
-    item = items[0] if name is None else resolve_instance_or_host(name, state)
+    item = defaults[0] if name is None else resolve_instance_or_host(name, state)
     instance_id = item["instance_id"]
     instance = state.instances.get(instance_id)
     if instance is None or not is_serving(state, instance):
@@ -114,6 +125,15 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
     if "completion" not in capabilities:
         raise missing_capability_error(instance.model_card, instance.engine, capabilities, "completion")
     return instance
+
+
+def _filter_text_instances(state: State, items: list[rpc.Instance]) -> list[rpc.Instance]:
+    non_text_ids = {
+        instance_id
+        for instance_id, instance in state.instances.items()
+        if "completion" not in instance_capabilities(state, instance)
+    }
+    return [item for item in items if item["instance_id"] not in non_text_ids]
 
 
 async def has_requests(node: RpcContext, instance: Instance) -> bool:
@@ -149,15 +169,13 @@ class BenchmarkSession:
         context_tokens = self._instance.context_tokens
         prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
         output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, context_tokens // 2)
-        self._check_length("--prompt-tokens", prompt_tokens, context_tokens - 1)
+        self._check_length("--prompt-tokens", prompt_tokens, limit=context_tokens - 1)  # Prefill generates one token.
         await self._emit({"type": "progress", "text": "calibrating the prompt length"})
-        # Only the runner has the tokenizer. Two probes give the tokens per word and the fixed overhead.
+        # Only the runner has the tokenizer, so send it two prompts with known word counts.
         short_tokens = await self._count_tokens(_create_random_prompt(_SHORT_PROMPT_WORDS))
         probe_tokens = await self._count_tokens(_create_random_prompt(_PROBE_WORDS))
-        self._check_length("--output-tokens", output_tokens, context_tokens - short_tokens)
-        tokens_per_word = max(1, round((probe_tokens - short_tokens) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
-        extra_tokens = prompt_tokens - (probe_tokens or _PROBE_WORDS)
-        n_words = max(1, _PROBE_WORDS + extra_tokens // tokens_per_word)
+        self._check_length("--output-tokens", output_tokens, limit=context_tokens - short_tokens)
+        n_words = _estimate_word_count(prompt_tokens, short_tokens, probe_tokens)
         return _Test("prefill", partial(_create_random_prompt, n_words), max_tokens=1), output_tokens
 
     async def measure_profile(self) -> Profile:
@@ -165,14 +183,16 @@ class BenchmarkSession:
         prefill, output_tokens = await self._prepare()
         max_tokens = min(output_tokens, _MAX_TEXT_TOKENS)
         instance = self._instance
-        decode = _Test("prose", _create_short_prompt, max_tokens)
-        if drafts_new_text(instance):
+        if drafts_new_text(instance):  # It has a draft model or head.
             decode = _Test("prose", lambda: _PROSE_PROMPT, max_tokens, allows_drafts=True)
+        else:
+            decode = _Test("prose", _create_short_prompt, max_tokens)
         edit = _Test("edit", lambda: _EDIT_PROMPT, max_tokens, allows_drafts=True)
-        samples = [(await self._run_test(test))["samples"] for test in (prefill, decode, edit)]
-        if any(None in rates for rates in samples):
+        rates_by_test = [(await self._run_test(test))["samples"] for test in (prefill, decode, edit)]
+        if any(None in rates for rates in rates_by_test):
             raise BadStateError("the engine generated too few tokens to time", f"exo bench {instance.instance_id}")
-        return Profile(*(list(filter(None, rates)) for rates in samples))
+        prefill_rates, decode_rates, edit_rates = ([rate for rate in rates if rate] for rates in rates_by_test)
+        return Profile(prefill_rates, decode_rates, edit_rates)
 
     async def run(self) -> list[rpc.Benchmark]:
         """Run the prefill test, a decode test for each concurrency level, and then the speculative decoding tests."""
@@ -182,17 +202,20 @@ class BenchmarkSession:
         tests = [prefill]
         tests += (_Test("decode", _create_short_prompt, output_tokens, streams) for streams in workload.concurrency)
         results = [await self._run_test(test) for test in tests]
-        # Only a lone stream speculates, and prompt lookup finds nothing in new prose.
-        draft = self._instance.effective_draft if 1 in workload.concurrency else "none"
-        prompts: dict[Phase, str] = {} if draft == "none" else {"edit": _EDIT_PROMPT}
-        if draft not in ("none", "lookup"):
-            prompts["prose"] = _PROSE_PROMPT
-        for phase, prompt in prompts.items():
+        for phase, prompt in self._select_speculation_prompts().items():
             if comparison := await self._compare_speculation(phase, prompt, min(output_tokens, _MAX_TEXT_TOKENS)):
                 results += comparison
             else:
                 results[-1]["warnings"].append(f"the {phase} test does not fit in the context of {context_tokens}")
         return results
+
+    def _select_speculation_prompts(self) -> dict[Phase, str]:
+        draft = self._instance.effective_draft
+        if draft == "none" or 1 not in self._workload.concurrency:  # Only a lone stream speculates.
+            return {}
+        if draft == "lookup":  # Prompt lookup finds nothing in new prose.
+            return {"edit": _EDIT_PROMPT}
+        return {"edit": _EDIT_PROMPT, "prose": _PROSE_PROMPT}
 
     async def _compare_speculation(self, phase: Phase, prompt: str, max_tokens: int) -> list[rpc.Benchmark]:
         """Time a prompt without drafts (if they can be turned off) and with them. Return [] if it does not fit."""
@@ -222,10 +245,9 @@ class BenchmarkSession:
         mode = "with drafts" if test.allows_drafts else format_count(test.streams, "stream")
         label = f"{test.phase}, {mode}"
         n_runs = self._workload.runs
-        max_tokens = test.max_tokens
         # Warm up, because engines compile kernels for each new input shape.
         await self._emit({"type": "progress", "text": f"{label}: warming up"})
-        warmup = test if test.allows_drafts else replace(test, max_tokens=min(max_tokens, _WARMUP_TOKENS))
+        warmup = test if test.allows_drafts else replace(test, max_tokens=min(test.max_tokens, _WARMUP_TOKENS))
         await self._time_run(warmup)
         had_other_requests = await has_requests(self._node, self._instance)
         runs = list[Run]()
@@ -237,11 +259,7 @@ class BenchmarkSession:
         if had_other_requests:
             self.was_shared = True
             warnings.append("the instance served other requests during the benchmark")
-        usages = [request.usage for run in runs for request in run]
-        if test.phase != "prefill" and any(usage.tokens < max_tokens for usage in usages):
-            warnings.append(f"the engine reported fewer than the {max_tokens} tokens requested per stream")
-        if not test.allows_drafts and any(usage.draft_tokens for usage in usages):
-            warnings.append("the figures include speculative decoding: place the model with --draft none to exclude it")
+        warnings += _list_usage_warnings(test, runs)
         speculates = test.allows_drafts or self._always_speculates
         return summarize_runs(self._instance, self._node_names, test.phase, runs, warnings, speculates=speculates)
 
@@ -265,6 +283,14 @@ class BenchmarkSession:
             raise errors[0]
         return timings
 
+    def _needs_erratic_sampling(self, test: _Test) -> bool:
+        """Return whether a test must avoid repeats, which starves a prompt lookup that cannot be turned off."""
+        has_unwanted_drafts = self._always_speculates and not test.allows_drafts
+        if not has_unwanted_drafts:
+            return False
+        # Tuning compares prose with and without lookup, so both must sample alike.
+        return self._instance.effective_draft == "lookup" or test.phase == "prose"
+
     async def _time_request(self, test: _Test, start: float) -> RequestTiming:
         """Send one request. Return its usage, and the seconds from `start` to its first output and to its end."""
         first_output_at: float | None = None
@@ -275,10 +301,7 @@ class BenchmarkSession:
                 first_output_at = trio.current_time()
 
         sampling = Sampling(temperature=0, repetition_penalty=1, max_tokens=test.max_tokens)
-        # If drafts cannot be turned off, sample erratically, so that prompt lookup finds no repeats to draft from.
-        # Prose does so even without lookup: tuning compares it with and without, so both must sample alike.
-        must_not_repeat = self._instance.effective_draft == "lookup" or test.phase == "prose"
-        if self._always_speculates and not test.allows_drafts and must_not_repeat:
+        if self._needs_erratic_sampling(test):
             sampling = sampling.model_copy(update=_ERRATIC_SAMPLING)
         request = ChatParams(
             messages=(ChatMessage(role="user", content=test.create_prompt()),),

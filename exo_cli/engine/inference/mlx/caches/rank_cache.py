@@ -108,7 +108,7 @@ class RankCache:
         if not length:
             self._store.drop(cache_id)
             return size_bytes
-        self._store.fork(cache_id, cache_id, length)
+        self._store.fork(cache_id, source=cache_id, length=length)  # Replace the cache with a prefix of itself.
         if checkpoint_id:
             self._store.restore_checkpoint(cache_id, checkpoint_id)
         return size_bytes - self._store.cache_bytes(cache_id)
@@ -125,7 +125,6 @@ class RankCache:
                     mx.eval(leaf.keys, leaf.values)
 
     def _release_memory(self) -> None:
-        """Return freed memory to the system."""
         self._unreleased_bytes = 0
         mx.clear_cache()
         # glibc keeps freed blocks of up to 32 MiB on its heap.
@@ -153,7 +152,8 @@ class RankCache:
         with _report_errors("loading"):
             if load_layers(self.files, self._select_layers(cache), keys):
                 leaves = list(iter_leaf_caches(cache))
-                advance_placeholders((leaves[index] for index in self._get_placeholders()), 1, length)
+                placeholders = (leaves[index] for index in self._get_placeholders())  # The files do not have these.
+                advance_placeholders(placeholders, rows=1, positions=length)
                 self._store.put(cache_id, cache)
 
     def holds(self, cache_id: int) -> bool:
@@ -183,6 +183,11 @@ def can_advance(cache: Any) -> bool:
     return hasattr(cache, "keys") or hasattr(cache, "defer") or is_recurrent(cache)
 
 
+def _is_plain_cache_with_room(cache: Any, positions: int) -> bool:
+    is_allocated = type(cache).__name__ == "KVCache" and cache.offset > 0
+    return bool(is_allocated and cache.offset + positions <= cache.keys.shape[2])
+
+
 def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> None:
     """Advance the placeholder caches of other ranks' layers by `positions`, as if those layers had run.
 
@@ -197,8 +202,8 @@ def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> No
             cache.advance(positions)
         elif isinstance(cache, QuantizedCache):
             advance_placeholders(cache.parts, rows, positions)
-        elif type(cache).__name__ == "KVCache" and 0 < cache.offset <= cache.keys.shape[2] - positions:
-            cache.offset += positions  # The buffer has room, and its contents are never read.
+        elif _is_plain_cache_with_room(cache, positions):
+            cache.offset += positions  # Nothing is written, because the contents are never read.
         else:
             dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
             if hasattr(cache, "maybe_trim_front"):  # A captured Llama 4 does not trim its chunked caches.

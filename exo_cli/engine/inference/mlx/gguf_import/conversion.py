@@ -47,6 +47,7 @@ def convert_gguf_cached(
 
 def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | None) -> Path:
     """Create the conversion's directory, delete those of older formats, and write the files that `layers` lack."""
+    # There is a name for each format version, from version 1 on, and then one for the current version's native form.
     *outdated, complete_folder, native_folder = (cache_folder / name for name in cache_names(list(converter.headers)))
     folder = native_folder if converter.is_native else complete_folder
 
@@ -57,6 +58,11 @@ def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | N
     create_once(folder, create_folder)
     for old_folder in outdated:
         shutil.rmtree(old_folder, ignore_errors=True)
+    _write_missing_files(folder, converter, layers)
+    return folder
+
+
+def _write_missing_files(folder: Path, converter: "_Converter", layers: range | None) -> None:
     weight_map = load_model_json(folder, INDEX)["weight_map"]
     needed = {file for name, file in weight_map.items() if layers is None or is_needed_by(name, layers)}
     if layers is None or 0 in layers:
@@ -67,7 +73,6 @@ def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | N
         converter.total_bytes = sum(weight.size_bytes for file in missing for weight in files[file])
         for file in missing:
             create_once(folder / file, partial(converter.write_weights, files[file]))
-    return folder
 
 
 def convert_gguf(source: Path, target: Path, on_progress: Progress = lambda *_: None) -> Path:

@@ -76,18 +76,20 @@ def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.arra
     tensor = _origins[id(array)]
     # Each index of the axes before `axis` is one row of bytes, in which each range is contiguous.
     outer, length, inner = array.shape[:axis], array.shape[axis], array.shape[axis + 1 :]
-    out = np.empty((*outer, sum(map(len, ranges)), *inner), f"u{array.itemsize}")
+    out = np.empty((*outer, sum(map(len, ranges)), *inner), f"u{array.itemsize}")  # Raw bits: numpy has no bfloat16.
     rows = out.view(np.uint8).reshape(math.prod(outer), -1)
     bytes_per_index = math.prod(inner) * array.itemsize
     try:
         header_bytes, header = tensor.read_header()
-        offset = _HEADER_LENGTH_BYTES + header_bytes + header[tensor.name]["data_offsets"][0]
+        tensor_offset = _HEADER_LENGTH_BYTES + header_bytes + header[tensor.name]["data_offsets"][0]
         column = 0
         with tensor.file.open("rb") as file:
             for part in ranges:
-                target = rows[:, column : column + len(part) * bytes_per_index]
-                _read_strided(file, offset + part.start * bytes_per_index, length * bytes_per_index, target)
-                column += target.shape[1]
+                part_offset = tensor_offset + part.start * bytes_per_index
+                part_bytes = len(part) * bytes_per_index
+                target = rows[:, column : column + part_bytes]
+                _read_strided(file, part_offset, stride_bytes=length * bytes_per_index, target=target)
+                column += part_bytes
     except (OSError, ValueError) as error:
         raise EngineError(f"{tensor.file} cannot be read: {error}", "bad_model") from error
     result = mx.array(out)
@@ -99,7 +101,8 @@ def _read_strided(file: BinaryIO, offset: int, stride_bytes: int, target: NDArra
     rows_per_read = max(1, _BLOCK_BYTES // stride_bytes)
     for first in range(0, len(target), rows_per_read):
         block = target[first : first + rows_per_read]
-        size_bytes = (len(block) - 1) * stride_bytes + block.shape[1]
+        n_rows, row_bytes = block.shape
+        size_bytes = (n_rows - 1) * stride_bytes + row_bytes  # One read covers the rows and the gaps between them.
         file.seek(offset + first * stride_bytes)
         data = file.read(size_bytes)
         if len(data) < size_bytes:

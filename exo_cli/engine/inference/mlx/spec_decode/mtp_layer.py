@@ -59,8 +59,9 @@ class MtpLayerHead(_DraftLoop):  # type: ignore[misc]  # the base class is untyp
 def load_mtp_layer(folder: ModelDirectory) -> MtpLayerHead:
     """Load the MTP head stored after the last decoder layer. Raises ValueError or LookupError for wrong weights."""
     head = MtpLayerHead(folder.config)
-    index = folder.config["num_hidden_layers"]
-    stored = _rename_weights(open_checkpoint(folder.path, range(index, index + 1), index).tensors, index)
+    n_layers = folder.config["num_hidden_layers"]
+    head_layers = range(n_layers, n_layers + 1)
+    stored = _rename_weights(open_checkpoint(folder.path, head_layers, n_layers).tensors, index=n_layers)
     if foreign := read_foreign_quantization(folder.config):
         prepare_foreign_weights(head.decoder, foreign)
     weights = head.decoder.sanitize(stored)

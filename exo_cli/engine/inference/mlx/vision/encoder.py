@@ -25,6 +25,7 @@ from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 _MAX_CACHED_LAYOUTS = 256
 _MAX_ATTENTION_SCORES = 1 << 25
 _FUSED_HEAD_DIMS = (64, 80, 128)
+_TIME_AXIS = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +70,8 @@ class VisionEncoder:
         if self.family.mrope == "chunked":
             axes = [axis for axis, size in enumerate(sections) for _ in range(size)]
         else:  # Interleaved: the axes take turns, and time replaces one whose section is used up.
-            axes = [index % 3 if index < 3 * sections[index % 3] else 0 for index in range(sum(sections))]
+            turns = (divmod(index, 3) for index in range(sum(sections)))
+            axes = [axis if turn < sections[axis] else _TIME_AXIS for turn, axis in turns]
         return mx.array([[axes]], mx.float32)
 
     def measure(self, data: str) -> ImageLayout:
@@ -77,26 +79,29 @@ class VisionEncoder:
         model, processor = self._model_and_processor
         digest = hashlib.sha256((version("mlx-vlm") + data).encode()).digest()[:16]
         if digest not in self._layouts:
-            inputs = self._preprocess(data)
-            grid = None
-            tokens = inputs["input_ids"][0].tolist()
-            if self.family.mrope:
-                merge_size = model.config.vision_config.spatial_merge_size
-                _, rows, columns = (inputs["image_grid_thw"][0] // merge_size).tolist()
-                grid = rows, columns
-            text = processor.tokenizer.decode(tokens, clean_up_tokenization_spaces=False)
-            opening, closing = self.family.delimiters
-            self._layouts[digest] = ImageLayout(
-                cache_key=-1 - int.from_bytes(digest),
-                text=text.removeprefix(opening).removesuffix(closing),
-                n_tokens=tokens.count(self.image_token_id),
-                n_tiles=inputs["pixel_values"].shape[1] if self.family.is_tiled else 1,
-                grid=grid,
-            )
+            self._layouts[digest] = self._compute_layout(model, processor, data, digest)
         self._layouts.move_to_end(digest)
         if len(self._layouts) > _MAX_CACHED_LAYOUTS:
             self._layouts.popitem(last=False)
         return self._layouts[digest]
+
+    def _compute_layout(self, model: Any, processor: Any, data: str, digest: bytes) -> ImageLayout:
+        inputs = self._preprocess(data)
+        tokens = inputs["input_ids"][0].tolist()
+        grid = None
+        if self.family.mrope:
+            merge_size = model.config.vision_config.spatial_merge_size  # patches along each side of a token
+            _frames, rows, columns = (inputs["image_grid_thw"][0] // merge_size).tolist()
+            grid = rows, columns
+        text = processor.tokenizer.decode(tokens, clean_up_tokenization_spaces=False)
+        opening, closing = self.family.delimiters
+        return ImageLayout(
+            cache_key=-1 - int.from_bytes(digest),  # Negative, so that it equals no token ID.
+            text=text.removeprefix(opening).removesuffix(closing),
+            n_tokens=tokens.count(self.image_token_id),
+            n_tiles=inputs["pixel_values"].shape[1] if self.family.is_tiled else 1,
+            grid=grid,
+        )
 
     def encode(self, data: str, layout: ImageLayout, tile: int) -> mx.array:
         """Encode one tile of an image; an untiled image has only tile 0. Return [1 + N, tokens, D].
@@ -105,7 +110,7 @@ class VisionEncoder:
         """
         model, _ = self._model_and_processor
         inputs = dict(self._preprocess(data))
-        if self.family.is_tiled:
+        if self.family.is_tiled:  # Keep this tile's pixels, with a prompt of only its share of the image tokens.
             inputs = {name: value[:, tile : tile + 1] for name, value in inputs.items() if name.startswith("pixel_")}
             inputs["input_ids"] = mx.full((1, layout.n_tokens // layout.n_tiles), self.image_token_id)
         tokens = inputs["input_ids"][0].tolist()
@@ -113,7 +118,7 @@ class VisionEncoder:
         with _blocked_attention():
             output = model.get_input_embeddings(**inputs)
         embeddings = output.inputs_embeds[0, mx.array(image_positions)]
-        if self.family.has_scaled_embeddings:
+        if self.family.has_scaled_embeddings:  # mlx-lm will scale all embeddings, but only text should be scaled.
             embeddings = embeddings.astype(mx.float32) / model.language_model.model.embed_scale
         deepstack = output.deepstack_visual_embeds
         features = mx.stack([embeddings, *(() if deepstack is None else deepstack)])
@@ -165,7 +170,7 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     if not weights:
         raise ValueError("the checkpoint has only text weights")
     config = {"text_config": {}, **copy.deepcopy(folder.config), "audio_config": None}
-    if VISION_FAMILIES[config["model_type"]].needs_flat_config:
+    if VISION_FAMILIES[config["model_type"]].needs_flat_config:  # mlx-vlm reads its text settings at the top level.
         config = config["text_config"] | config
     module, _ = utils.get_model_and_args(config)
     model_config = utils.update_module_configs(module.ModelConfig.from_dict(config), module, config, ["text", "vision"])
@@ -181,20 +186,24 @@ def _load_encoder(folder: ModelDirectory, utils: Any) -> Any:
     model.eval()
     mx.eval(model.parameters())
 
-    # Put back an empty language model. `get_input_embeddings` needs it only for text embeddings, which we discard.
-    dtype = next(
-        value.dtype for value in weights.values() if value.ndim > 1 and mx.issubdtype(value.dtype, mx.floating)
-    )
-    if not device.on_gpu():
-        dtype = mx.float32
-    hidden_size = model_config.text_config.hidden_size
+    _reduce_to_stub(language_model, model_config.text_config.hidden_size, _select_embedding_dtype(weights))
+    model.language_model = language_model
+    return model
+
+
+def _select_embedding_dtype(weights: dict[str, mx.array]) -> mx.Dtype:
+    matrix_dtypes = (value.dtype for value in weights.values() if value.ndim > 1)
+    stored_dtype = next(dtype for dtype in matrix_dtypes if mx.issubdtype(dtype, mx.floating))
+    return stored_dtype if device.on_gpu() else mx.float32
+
+
+def _reduce_to_stub(language_model: Any, hidden_size: int, dtype: mx.Dtype) -> None:
+    """Drop a language model's weights. `get_input_embeddings` needs it only for text embeddings, which we discard."""
     backbone = language_model.get("model", language_model)
     language_model.pop("lm_head", None)
     backbone.clear()
     backbone.embed_tokens = lambda tokens: mx.zeros((*tokens.shape, hidden_size), dtype)
     backbone.hidden_size_per_layer_input = 0
-    model.language_model = language_model
-    return model
 
 
 def _prepare_for_cpu(model: Any, threads: int) -> None:
@@ -223,14 +232,16 @@ def _blocked_attention() -> AbstractContextManager[None]:
         batch_size, n_heads, length, head_dim = queries.shape
         if length == 0:  # Qwen2.5-VL has empty windows at the edges.
             return queries
-        block_size = max(1, _MAX_ATTENTION_SCORES // (batch_size * n_heads * keys.shape[2]))
+        scores_per_query = batch_size * n_heads * keys.shape[2]
+        block_size = max(1, _MAX_ATTENTION_SCORES // scores_per_query)
         # A GPU's fused kernel never holds all the scores, so it needs no blocks.
         if length <= block_size or (device.on_gpu() and head_dim in _FUSED_HEAD_DIMS):
             return attention(queries, keys, values, mask=mask, **options)
         outputs = []
         for start in range(0, length, block_size):
             rows = slice(start, start + block_size)
-            block_mask = mask if mask is None or mask.shape[-2] == 1 else mask[..., rows, :]
+            has_row_per_query = mask is not None and mask.shape[-2] != 1
+            block_mask = mask[..., rows, :] if has_row_per_query else mask
             outputs.append(attention(queries[:, :, rows], keys, values, mask=block_mask, **options))
             mx.eval(outputs[-1])
         return mx.concatenate(outputs, axis=2)

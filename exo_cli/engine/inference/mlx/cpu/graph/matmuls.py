@@ -18,6 +18,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.views import Expression, Value, View
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, apply
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
+_FLOAT_BYTES = 4
 
 
 class Projection(Operation):
@@ -35,8 +36,10 @@ class Projection(Operation):
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         addresses = [array.ctypes.data for array in (*inputs, *outputs)]
         if len(inputs) == 1:  # There are no expert indices.
-            return [*matmul.plan_matmul(self.matrices, len(inputs[0]), *addresses, converts=False)]
-        return [*grouped_matmul.plan_gather_matmul(self.matrices, *inputs[1].shape, *addresses, converts=False)]
+            positions = len(inputs[0])
+            return [*matmul.plan_matmul(self.matrices, positions, *addresses, converts=False)]
+        positions, top_k = inputs[1].shape
+        return [*grouped_matmul.plan_gather_matmul(self.matrices, positions, top_k, *addresses, converts=False)]
 
 
 class _Conversion(RangeOperation):
@@ -55,9 +58,11 @@ class _Conversion(RangeOperation):
 
     def plan_ranges(self, inputs: Sequence[Array], outputs: Sequence[Array], split: Split) -> list[Array]:
         positions, columns = inputs[0].shape
-        x = inputs[0].ctypes.data
-        target = outputs[0].ctypes.data if outputs else x + 4 * matmul.padded_positions(positions) * columns
-        [tasks], _ = matmul.plan_conversion(self._matrices, positions, x, target, split.list_bounds())
+        x_address = inputs[0].ctypes.data
+        x_bytes = _FLOAT_BYTES * matmul.padded_positions(positions) * columns
+        out_address = outputs[0].ctypes.data if outputs else x_address + x_bytes
+        rounds, _ = matmul.plan_conversion(self._matrices, positions, x_address, out_address, split.list_bounds())
+        [tasks] = rounds  # It has a task for each format and range. Make one round for each format.
         return list(tasks.reshape(len(self.formats), split.n_ranges, -1))
 
 
@@ -96,12 +101,14 @@ def project(schedule: Schedule, operations: Sequence[Any], x: Value, indices: Va
     """Schedule projections of one input as a single operation, and return each one's result."""
     merged = Projection(*(matrix for operation in operations for matrix in operation.matrices))
     column_bounds = list(itertools.accumulate((matrix.rows for matrix in merged.matrices), initial=0))
+    total_width = column_bounds[-1]  # The merged output has the matrices' outputs side by side.
     x = x if x.dtype == mx.float32 else schedule.apply("AsType", mx.float32, x)
     if indices is None:
-        out = _project_dense(schedule, merged, x, column_bounds[-1])
+        out = _project_dense(schedule, merged, x, total_width)
     else:
-        out = _project_experts(schedule, merged, x, indices, column_bounds[-1])
-    return [out.narrow(len(out.shape) - 1, start, end - start) for start, end in itertools.pairwise(column_bounds)]
+        out = _project_experts(schedule, merged, x, indices, total_width)
+    last_axis = len(out.shape) - 1
+    return [out.narrow(last_axis, start, size=end - start) for start, end in itertools.pairwise(column_bounds)]
 
 
 def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: int) -> View:
@@ -111,40 +118,49 @@ def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: i
     source = schedule.evaluate(x)
     if not (source.buffer.is_temporary and source.fills_buffer):  # Only a whole temporary can be padded.
         source = schedule.copy(source)
-    padding_bytes = 4 * matmul.input_floats(positions, columns) - source.buffer.size_bytes
+    padding_bytes = _FLOAT_BYTES * matmul.input_floats(positions, columns) - source.buffer.size_bytes
     source.buffer.padding_bytes = max(source.buffer.padding_bytes, padding_bytes)  # Another matmul may need more.
     out = View.allocate((*x.shape[:-1], width), mx.float32)
-    out.buffer.padding_bytes = 4 * (matmul.padded_positions(positions) - positions) * width
+    out.buffer.padding_bytes = _FLOAT_BYTES * (matmul.padded_positions(positions) - positions) * width
     inputs = [source.reshape((positions, columns))]
     conversion = _Conversion(operation.matrices)
     if conversion.formats:
-        schedule.calls.append(Call(conversion, inputs, []))
+        schedule.calls.append(Call(conversion, inputs, outputs=[]))  # It writes into the padding after x.
     schedule.calls.append(Call(operation, inputs, [out]))
     return out
 
 
-def _project_experts(schedule: Schedule, operation: Projection, x: Value, indices: Value, width: int) -> View:
-    """Schedule a matmul with the experts at `indices`. Its scratch holds the routing, then the rounded inputs."""
-    slot_shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
-    # If x has one row per position, its `top_k` experts share that row. Otherwise each row has a single expert.
-    top_k = slot_shape[-2] if x.shape[-3:-1] == (1, 1) else 1
-    x = schedule.broadcast(x, (*slot_shape[:-2], slot_shape[-2] // top_k, *x.shape[-2:]))
-    indices = schedule.broadcast(schedule.reshape(indices, (*indices.shape, 1)), slot_shape)
+def _flatten_expert_inputs(
+    schedule: Schedule, x: Value, indices: Value, slot_shape: tuple[int, ...]
+) -> tuple[View, View]:
+    """Return contiguous x [P, I] and uint32 indices [P, top_k], with an index for each element of `slot_shape`."""
+    batch_shape, slots_per_token = slot_shape[:-2], slot_shape[-2]
+    experts_share_row = x.shape[-3:-1] == (1, 1)  # Otherwise each row of x has a single expert.
+    top_k = slots_per_token if experts_share_row else 1
+    x = schedule.broadcast(x, (*batch_shape, slots_per_token // top_k, *x.shape[-2:]))
+    indices = schedule.reshape(indices, (*indices.shape, 1))
+    indices = schedule.broadcast(indices, slot_shape)
     if indices.dtype != mx.uint32:
         indices = schedule.apply("AsType", mx.uint32, indices)
     positions = math.prod(slot_shape) // top_k
-    inputs = [
-        schedule.contiguous(x).reshape((positions, x.shape[-1])),
-        schedule.contiguous(indices).reshape((positions, top_k)),
-    ]
+    flat_x = schedule.contiguous(x).reshape((positions, x.shape[-1]))
+    return flat_x, schedule.contiguous(indices).reshape((positions, top_k))
+
+
+def _project_experts(schedule: Schedule, operation: Projection, x: Value, indices: Value, width: int) -> View:
+    """Schedule a matmul with the experts at `indices`. Its scratch holds the routing, then the rounded inputs."""
+    # A slot is one row of the output: a row of x times one expert.
+    slot_shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
+    flat_x, flat_indices = _flatten_expert_inputs(schedule, x, indices, slot_shape)
+    positions, top_k = flat_indices.shape
     scratch = View.allocate((grouped_matmul.gather_scratch_bytes(operation.matrices, positions, top_k),), mx.uint8)
     out = View.allocate((*slot_shape, width), mx.float32)
     conversion = _Conversion(operation.matrices)
     if conversion.formats:
         routing_bytes = grouped_matmul.routing_bytes(positions * top_k)
         after_routing = scratch.narrow(0, routing_bytes, scratch.shape[0] - routing_bytes)
-        schedule.calls.append(Call(conversion, inputs[:1], [after_routing]))
-    schedule.calls.append(Call(operation, inputs, [out, scratch]))
+        schedule.calls.append(Call(conversion, [flat_x], [after_routing]))
+    schedule.calls.append(Call(operation, [flat_x, flat_indices], [out, scratch]))
     return out
 
 
@@ -157,11 +173,12 @@ def project_constant(schedule: Schedule, x: Value, weights: Value) -> View | Non
         weights = weights.operands[0]
     if not isinstance(weights, View) or weights.buffer.source is None or x.dtype != mx.float32:
         return None
-    weight = weights.buffer.source
-    module = nn.Module()
-    module.weight = weight
-    is_transposed = weights.shape[-2:] == weight.shape[::-1] and weights.strides[-2:] == (1, weights.shape[-2])
-    is_float = mx.issubdtype(weight.dtype, mx.floating)
+    constant = weights.buffer.source
+    module = nn.Module()  # The kernels take their matrix from a layer, so wrap it in one.
+    module.weight = constant
+    is_transposed = weights.shape[-2:] == constant.shape[::-1] and weights.strides[-2:] == (1, weights.shape[-2])
+    is_float = mx.issubdtype(constant.dtype, mx.floating)
     if not (is_transposed and is_float and matmul.supports_module(module)):
         return None
-    return project(schedule, [Projection(WeightMatrix(module))], x)[0]
+    [out] = project(schedule, [Projection(WeightMatrix(module))], x)
+    return out
