@@ -280,17 +280,20 @@ class Host(OutputPrinter):
             for line in views.format_replacement(self.with_names(ready)):
                 self.console.info(line)
         item = {**item, **ready}
+        self._report_ready(item, ready, started_at)
+        return item
 
+    def _report_ready(self, item: rpc.Instance, wait_result: rpc.Instance, started_at: float) -> None:
+        """Print that the instance `item` is ready, and a warning for each fallback that the wait reported."""
         if self.console.can_redraw:
             model = shorten_model_name(str(item.get("model")))
             nodes = ", ".join(item.get("nodes") or ())
             elapsed = format_elapsed(time.monotonic() - started_at)
             self.console.success(self.console.names.substitute(f"{model} is ready on {nodes} ({elapsed})"))
         else:
-            self.console.info(views.format_instance_progress(_shorten_model(cast("rpc.ProgressItem", ready))))
-        for line in views.format_fallback_warnings(ready.get("fallbacks") or ()):
+            self.console.info(views.format_instance_progress(_shorten_model(cast("rpc.ProgressItem", wait_result))))
+        for line in views.format_fallback_warnings(wait_result.get("fallbacks") or ()):
             self.console.info(line)
-        return item
 
     def with_names(self, item: rpc.Instance) -> rpc.Instance:
         """Return a copy of an instance for display: `model` is shortened, and `nodes` is a string of host names."""
@@ -311,10 +314,13 @@ class Host(OutputPrinter):
         """Display a `progress`, `waiting` or `warning` event on stderr, and ignore other events."""
         if event.get("type") == "waiting":
             self._show_wait_notice(event.get("text", ""))
-        if event.get("type") == "warning":
+        elif event.get("type") == "warning":
             self.console.info(f"warning: {views.format_cell(event.get('text'))}")
-        if event.get("type") != "progress":
-            return
+        elif event.get("type") == "progress":
+            self._draw_progress(event)
+
+    def _draw_progress(self, event: rpc.ProgressEvent) -> None:
+        """Show a `progress` event as bars if the console has them, and otherwise as one line."""
         item = event.get("item") or {}
         if self.console.shows_bars:
             # A wait can have several targets. Replace the rows of the one at `position`, and redraw all rows.
@@ -374,9 +380,6 @@ def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:
     return {**item, "model": shorten_model_name(model)} if model else item
 
 
-# Shared options, accepted both before and after the command name.
-
-
 def normalize_model_name(given: str) -> str:
     """Strip the `model/` prefix, convert a hub URL to a name, and make a relative path absolute for the node.
 
@@ -431,6 +434,9 @@ def parse_keep_alive(given: str | None) -> int | None:
     return seconds
 
 
+# Shared options, accepted both before and after the command name.
+
+
 def _set_output(ctx: typer.Context, value: str | None) -> None:
     """Store the value of `--output` on the host, and validate the field path of `value=PATH`."""
     host = Host.of(ctx)
@@ -440,14 +446,15 @@ def _set_output(ctx: typer.Context, value: str | None) -> None:
             _check_fields(ctx, host, "output", [host.path])
         return
     format_name, _, field_path = value.partition("=")
-    needs_path = format_name == Format.VALUE
-    if format_name not in set(Format) or bool(field_path) != needs_path:
+    has_path = bool(field_path)
+    needs_path = format_name == Format.VALUE  # No other format takes one.
+    if format_name not in set(Format) or has_path != needs_path:
         choices = ", ".join(f"{fmt}=PATH" if fmt is Format.VALUE else fmt for fmt in Format)
         raise typer.BadParameter(f"{value!a} is not one of {choices}")
     host.output = Format(format_name)
     host.path = field_path.removeprefix(".")
     host.json_output = host.output in {Format.JSON, Format.JSONL}
-    _check_fields(ctx, host, "output", [host.path] if field_path else [])
+    _check_fields(ctx, host, "output", [host.path] if has_path else [])
 
 
 def _set_fields(ctx: typer.Context, value: str | None) -> None:
@@ -466,20 +473,25 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
 def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence[str]) -> None:
     """Raise UsageError if a field path given to `option` is unknown, or the output format excludes `--fields`."""
     if paths:
-        from exo_cli.ui.output import validate_fields
-
-        command = _command_name(ctx)
-        setting_source = option_source(ctx, option)
-        if setting_source:
-            hint = "exo config explain"
-        elif any(param.name == "fields" for param in ctx.command.params):
-            hint = f"exo {command} --fields help"
-        else:
-            hint = f"exo help {command}"
-        source_note = f" (from {setting_source})" if setting_source else ""
-        validate_fields(paths, _available_fields(ctx, deprecated=True), hint, source_note)
+        _check_paths_exist(ctx, option, paths)
     if host.fields and host.output in {Format.JSON, Format.NAME, Format.VALUE}:
         raise UsageError(f"--fields requires table or jsonl output, not -o {host.output}", "exo help output")
+
+
+def _check_paths_exist(ctx: typer.Context, option: str, paths: Sequence[str]) -> None:
+    """Raise UsageError if the command's output has no field at one of the `paths` given to `option`."""
+    from exo_cli.ui.output import validate_fields
+
+    command = _command_name(ctx)
+    setting_source = option_source(ctx, option)
+    if setting_source:  # The value does not come from the command line.
+        hint = "exo config explain"
+    elif any(param.name == "fields" for param in ctx.command.params):
+        hint = f"exo {command} --fields help"
+    else:
+        hint = f"exo help {command}"
+    source_note = f" (from {setting_source})" if setting_source else ""
+    validate_fields(paths, _available_fields(ctx, deprecated=True), hint, source_note)
 
 
 def _available_fields(ctx: typer.Context, *, deprecated: bool = False) -> tuple[str, ...]:

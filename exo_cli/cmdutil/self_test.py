@@ -75,11 +75,11 @@ _TRIAL = views.Kind(
 
 def _format_largest_error(trial: rpc.SelfTestTrial) -> str:
     """Format the trial's largest logprob error over all test modes, or `-` if none was measured."""
+    if not trial.get("errors"):
+        return "-"
     errors = [get_json_path(trial, f"errors.{mode}") for mode in get_args(rpc.SelfTestMode)]
     nonzero_errors = cast("list[float]", [error for error in errors if error])
-    if nonzero_errors:
-        return f"{max(nonzero_errors):.3f}"
-    return "0.000" if trial.get("errors") else "-"
+    return f"{max(nonzero_errors, default=0.0):.3f}"
 
 
 _TRIAL_SUMMARY = replace(
@@ -103,6 +103,7 @@ def _print_tables(host: Host, report: rpc.SelfTest) -> None:
     is_narrow = terminal_width is not None and 0 < terminal_width < table_width
     if is_narrow:
         trials = views.build_table(_TRIAL_SUMMARY, report["trials"])
+    # A plain table is printed as it is. Any other is fitted to the terminal's width.
     host.console.table(nodes, headers=host.headers, plain=not is_narrow)
     host.console.data("")
     host.console.table(trials, headers=host.headers, plain=not is_narrow)

@@ -116,11 +116,15 @@ class EmbeddingRequest(EmbeddingBody):
         if not self.token_inputs:
             return self._build_embed_rpcs(cast("str | list[str]", self.input), **options)
         options |= embedding_params(truncate=self.truncate)
+        groups = self._split_node_inputs()
+        return NodeRequest(rpc.embed, [options | embedding_params(inputs=group) for group in groups])
+
+    def _split_node_inputs(self) -> list[list[JsonObject]]:
+        """Cut the inputs that `prepare` made from token IDs into consecutive groups."""
         # `split_inputs` takes only text, so derive the group sizes from the IDs' string form.
         group_sizes = [len(group) for group in split_inputs(map(str, self.token_inputs))]
-        prepared_inputs = iter(self._node_inputs)
-        groups = [list(islice(prepared_inputs, size)) for size in group_sizes]
-        return NodeRequest(rpc.embed, [options | embedding_params(inputs=group) for group in groups])
+        remaining_inputs = iter(self._node_inputs)
+        return [list(islice(remaining_inputs, size)) for size in group_sizes]
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         vectors = result.vectors if self.encoding_format == "base64" else map(decode_vector, result.vectors)

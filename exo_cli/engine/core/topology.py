@@ -199,8 +199,9 @@ def is_significant_change(old: NodeFacts, new: NodeFacts) -> bool:
     smaller_disk, larger_disk = sorted(facts.free_disk_bytes or 0 for facts in (old, new))
     if larger_disk - smaller_disk > max(larger_disk // 16, _MIN_DISK_CHANGE_BYTES):
         return True
+    # The other facts are equal, so both lists describe the same memories in the same order.
     for (old_bytes, _), (new_bytes, total_bytes) in zip(_list_usage(old), _list_usage(new), strict=True):
-        if abs(old_bytes - new_bytes) * 16 > max(1, total_bytes):
+        if abs(old_bytes - new_bytes) > total_bytes // 16:
             return True
     return False
 

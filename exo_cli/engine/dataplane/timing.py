@@ -11,23 +11,22 @@ from exo_cli.engine.runner.protocol import Done
 
 
 def measure_request(stream: Stream, done: Done, now: float) -> RequestTiming:
-    """Divide the time since admission among queue, prefill and decode.
-
-    The engine times its own part, and the rest was spent waiting for it. If the engine reported nothing, as after a
-    crash, the stream's first token is the only boundary, and any wait before it counts as prefill.
-    """
+    """Divide the time since admission among prefill, decode and queue, which gets whatever the other two leave."""
     usage = done.usage
     elapsed = now - stream.started_at
     # If the engine reported no prompt counts, its last progress report has them.
     prompt_counts = stream.prefill if stream.prefill and not usage.prompt_tokens else usage
-    has_engine_timing = bool(usage.seconds)
-    if has_engine_timing:
+    if usage.seconds:  # The engine has timed its part, which includes the wait in its own queue.
         decode = 0.0 if usage.first_token_seconds is None else usage.seconds - usage.first_token_seconds
         prefill = usage.seconds - decode - done.queue_seconds
+    elif stream.first_token_at is not None:
+        # The engine reported nothing, as after a crash, so all time before the first token counts as prefill.
+        decode = now - stream.first_token_at
+        prefill = elapsed - decode
     else:
-        decode = 0.0 if stream.first_token_at is None else now - stream.first_token_at
-        was_queued = done.reason == "cancelled" and stream.first_token_at is None and stream.prefill is None
-        prefill = 0.0 if was_queued else elapsed - decode
+        decode = 0.0
+        was_cancelled_in_queue = done.reason == "cancelled" and stream.prefill is None
+        prefill = 0.0 if was_cancelled_in_queue else elapsed
     return RequestTiming(
         load_seconds=_round_duration(stream.load_seconds),
         queue_seconds=_round_duration(elapsed - prefill - decode),

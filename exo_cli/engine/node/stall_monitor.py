@@ -62,7 +62,8 @@ class StallMonitor:
     def _watch(self, runner: LocalRunner, pid: int) -> _WatchedRunner:
         """Create the sampler and the stall detector for a new runner process."""
         uses_gpu = bool(runner.shard.devices) or any(device.runs_mlx for device in self._replica.facts.devices)
-        computes_on_cpu = not uses_gpu and engine_name(runner.instance.engine) in ENGINES
+        is_builtin_engine = engine_name(runner.instance.engine) in ENGINES  # A plugin might compute anywhere.
+        computes_on_cpu = is_builtin_engine and not uses_gpu
         detector = StallDetector(is_split=runner.shard.world_size > 1, computes_on_cpu=computes_on_cpu)
         return _WatchedRunner(ProcessSampler(pid), detector)
 
@@ -80,13 +81,14 @@ class StallMonitor:
         if stall is None or not is_placed:
             watched.condition = None
             return
-        if watched.condition or not self._leaves_report_to_other_rank(runner, stall):
+        is_already_reporting = watched.condition is not None
+        if is_already_reporting or not self._leaves_report_to_other_rank(runner, stall):
             watched.condition = self._build_condition(runner, stall)
         if stall.should_kill and stall.seconds >= self._min_kill_seconds:
-            cause = f"{stall.evidence} for {stall.seconds:.0f} s"
             if stall.peer_rank is None:
                 handle.fail(f"stalled: {stall.evidence}")
             else:
+                cause = f"{stall.evidence} for {stall.seconds:.0f} s"
                 handle.fail(f"rank {runner.shard.rank} lost its connection to rank {stall.peer_rank}: {cause}")
 
     def _is_group_intact(self, runner: LocalRunner) -> bool:

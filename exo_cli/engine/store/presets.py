@@ -168,6 +168,7 @@ def validate_preset_name(name: str) -> str | None:
     is_tagged = re.fullmatch(r"[^:/@]+:[^:/@]+", name)
     if is_tagged and all(validate_model_name(part) is None for part in name.split(":")):
         return None
+    # Otherwise it must be a model name, but without the organization or revision that those may have.
     if error := validate_model_name(name):
         return error.replace("name or org/name[@revision]", "name or name:tag")
     if "/" in name or "@" in name:

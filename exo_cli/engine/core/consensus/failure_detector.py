@@ -49,9 +49,9 @@ class FailureDetector:
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation > incarnation:
             return None
-        if peer is None or peer.incarnation != incarnation:
+        if peer is None or peer.incarnation < incarnation:  # it is new, or has restarted
             peer = self.peers[node_id] = PeerStatus(incarnation, address, seen_at=now, alive_since=now)
-        elif now - peer.seen_at > SUSPECT_SECONDS:
+        elif now - peer.seen_at > SUSPECT_SECONDS:  # contact was interrupted
             peer.alive_since = now
         peer.address = address
         peer.seen_at = now

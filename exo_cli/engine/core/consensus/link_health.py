@@ -73,6 +73,16 @@ class _Peer:
         self.connected_at = now
         self.record_sign_of_life(now)
 
+    def record_inbound_black_hole(self, now: float) -> None:
+        """Start or extend this node's report of a black hole that the peer has found toward it."""
+        if self.find_fault(now) is not None:
+            return  # this node reports what its own probes have found instead
+        is_already_reported = now < self.inbound_black_hole_until
+        # Heartbeats carry the peer's own conditions, so a report starts only once they have stopped.
+        lacks_heartbeats = now - self.heartbeat_at > LOST_SECONDS / 2
+        if is_already_reported or lacks_heartbeats:
+            self.inbound_black_hole_until = now + LOST_SECONDS
+
     def list_faults(self, now: float) -> dict[str, LinkFault]:
         """Return the faults by address. A peer with no recent sign of life may just be down, so they are omitted.
 
@@ -92,9 +102,10 @@ class _Peer:
             for address in addresses
             if address_host(address) not in own_hosts and not address.startswith("127.")
         )
-        # A path whose fault has expired starts afresh, so that the fault does not come back when the peer does.
-        faults = self.list_faults(now)
-        kept_paths = {address: path for address, path in self.paths.items() if not path.fault or address in faults}
+        # Keep the healthy paths, and those whose fault is still reported. A path whose fault has expired starts afresh,
+        # so that the fault does not come back when the peer does.
+        reported = self.list_faults(now)
+        kept_paths = {address: path for address, path in self.paths.items() if not path.fault or address in reported}
         self.paths = {address: kept_paths.get(address) or PathDiagnosis(address) for address in remote_addresses}
 
     def find_fault(self, now: float) -> tuple[str, LinkFault] | None:
@@ -123,23 +134,26 @@ class LinkHealth:
         """Refresh the peers and their signs of life. `sought` has the seed, lost and discovered addresses to probe."""
         self._greeting = LinkProbe(address=next(iter(facts.addresses), None), name=facts.name)
         for node_id in dict.fromkeys((*state.nodes, *membership.peers)):
-            has_heartbeats = membership.is_alive(node_id, now)
-            if node_id == self._node_id or not (has_heartbeats or node_id in state.nodes):
-                continue
-            peer = self._get_peer(node_id, now)
-            if node := state.nodes.get(node_id):
-                endpoints = candidate_endpoints(state, self._node_id, node_id)
-                peer.addresses = tuple(entry.address for entry in endpoints) or node.facts.all_addresses
-                peer.name = node.facts.name
-                peer.probe_until = now + _FORGET_SECONDS
-            if has_heartbeats:
-                peer.heartbeat_at = now
-                peer.record_contact(now)
-                _update_primary_address(peer, membership.peers[node_id].address)
-            elif membership.is_indirectly_reachable(node_id, state, now):
-                peer.record_sign_of_life(now - _INDIRECT_DELAY_SECONDS)
+            is_member_or_alive = node_id in state.nodes or membership.is_alive(node_id, now)
+            if is_member_or_alive and node_id != self._node_id:
+                self._update_peer(node_id, state, membership, now)
         self._update_unknown_peers(sought, now)
         self._update_paths(state, facts, membership, now)
+
+    def _update_peer(self, node_id: str, state: State, membership: FailureDetector, now: float) -> None:
+        """Take a member's addresses and name from the state, and record any sign of life of the peer."""
+        peer = self._get_peer(node_id, now)
+        if member := state.nodes.get(node_id):
+            endpoints = candidate_endpoints(state, self._node_id, node_id)
+            peer.addresses = tuple(entry.address for entry in endpoints) or member.facts.all_addresses
+            peer.name = member.facts.name
+            peer.probe_until = now + _FORGET_SECONDS
+        if membership.is_alive(node_id, now):
+            peer.heartbeat_at = now
+            peer.record_contact(now)
+            _update_primary_address(peer, membership.peers[node_id].address)
+        elif membership.is_indirectly_reachable(node_id, state, now):
+            peer.record_sign_of_life(at=now - _INDIRECT_DELAY_SECONDS)  # another member's word may be this old
 
     def _update_paths(self, state: State, facts: NodeFacts, membership: FailureDetector, now: float) -> None:
         """Refresh each peer's paths, reprobe them if its heartbeats stopped or resumed, and schedule greetings."""
@@ -147,7 +161,7 @@ class LinkHealth:
         for peer in self._peers.values():
             peer.update_paths(own_hosts, now)
             had_heartbeats = peer.has_heartbeats
-            peer.has_heartbeats = peer.heartbeat_at == now  # `update` has just set this for each live peer
+            peer.has_heartbeats = peer.heartbeat_at == now  # `_update_peer` has just set this for each live peer
             if had_heartbeats != peer.has_heartbeats:
                 for path in peer.paths.values():
                     path.recheck()
@@ -263,12 +277,8 @@ class LinkHealth:
         peer.record_contact(now)
         peer.name = probe.name or peer.name
         _update_primary_address(peer, probe.address)
-
-        # Start or extend the report of the peer's black hole, unless this node's own probes have found a fault.
-        is_already_reported = now < peer.inbound_black_hole_until
-        lacks_heartbeats = now - peer.heartbeat_at > LOST_SECONDS / 2
-        if probe.is_black_hole and (is_already_reported or lacks_heartbeats) and peer.find_fault(now) is None:
-            peer.inbound_black_hole_until = now + LOST_SECONDS
+        if probe.is_black_hole:
+            peer.record_inbound_black_hole(now)
 
     def record_beacon(self, address: str, now: float, valid_seconds: float) -> None:
         """Note a discovery beacon, the only sign of life over a link that drops every packet in one direction."""
@@ -304,9 +314,9 @@ class LinkHealth:
             peer_name = (peer.name or address_host(first_address))[:128]
             if best_faulty_path := peer.find_fault(now):
                 address, fault = best_faulty_path
-                # If the peer's recent signs of life needed no connection, it cannot connect to this node either.
-                # Were only the peer behind a firewall, its greetings would still arrive.
-                is_mutual = peer.contact_at - peer.connected_at > 2 * GREETING_SECONDS
+                # A live peer greets this node. If it has missed two greetings, it cannot connect to this node either.
+                seconds_alive_without_connecting = peer.contact_at - peer.connected_at
+                is_mutual = seconds_alive_without_connecting > 2 * GREETING_SECONDS
                 conditions.append(
                     Condition(
                         kind=fault.kind,

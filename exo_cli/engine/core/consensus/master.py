@@ -83,6 +83,7 @@ class MasterRole:
 
     def handle_forwarded_commands(self, submit: SubmitRequest, reply_to: object, now: Now, effects: Effects) -> None:
         """Decide a follower's batch of commands. The response is sent once all have results."""
+        # A batch may repeat a command ID. That gets one result, and `decide` treats the repeat as a retry.
         unique_submissions = tuple({forwarded.command_id: forwarded for forwarded in submit.submissions}.values())
         deadline = now.seconds + SUBMIT_TIMEOUT_SECONDS
         self._proposals.register(PendingRequest(reply_to, unique_submissions, deadline, is_peer=True))
@@ -113,25 +114,14 @@ class MasterRole:
         """Validate a command and propose its events. The result is sent once the records are durable."""
         context = self._context
         command_id = submission.command_id
-        # A retry gets the result of the first attempt. Deciding it again could undo later commands.
-        if command_id in self._pending_indexes:
-            return
-        if (result := self._proposals.cached_result(command_id)) is not None:
-            self._proposals.resolve(result, effects)
-            return
-        if (outcome := context.state.outcomes.get(command_id)) is not None:
-            # A previous master committed it, but may not have replicated it.
-            self._pending_indexes[command_id] = outcome.index
-            self._set_replication_deadline(submission, now)
-            self.acknowledge_committed(now, effects)
-            return
-
+        if self._answer_if_retry(submission, now, effects):
+            return  # Deciding it again could undo later commands.
         if not context.term_started:
             self._postpone_or_reject(command_id, "the master's term has not started", effects)
             return
         command = submission.command
         decision = (  # the first rejection, or else the command's events
-            self._check_join(command, now, effects)
+            self._admit_or_reject_join(command, now, effects)
             or check_precondition(context.tentative, submission.precondition)
             or self._run_decider(command, command_id, now)
         )
@@ -139,7 +129,7 @@ class MasterRole:
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._proposals.resolve(rejected_result(command_id, decision), effects)
         elif not decision:
-            # A no-op may depend on records that are not yet durable, so its result waits for them.
+            # There are no events. A no-op may depend on records that are not yet durable, so its result waits for them.
             self._noop_subjects[command_id] = self._find_matching_instance(submission)
             self._pending_indexes[command_id] = context.log.last_index
             if context.state.is_strict:
@@ -155,11 +145,27 @@ class MasterRole:
             self._pending_indexes[command_id] = records[-1].index
             self._set_replication_deadline(submission, now)
 
+    def _answer_if_retry(self, submission: Submission, now: Now, effects: Effects) -> bool:
+        """Return whether a command was decided before. If so, it gets the result of that attempt, now or later."""
+        command_id = submission.command_id
+        if command_id in self._pending_indexes:
+            return True  # The pending result will answer both attempts.
+        if (result := self._proposals.cached_result(command_id)) is not None:
+            self._proposals.resolve(result, effects)
+            return True
+        if (outcome := self._context.state.outcomes.get(command_id)) is not None:
+            # A previous master committed it, but may not have replicated it.
+            self._pending_indexes[command_id] = outcome.index
+            self._set_replication_deadline(submission, now)
+            self.acknowledge_committed(now, effects)
+            return True
+        return False
+
     def _set_replication_deadline(self, submission: Submission, now: Now) -> None:
         if _is_client_command(submission.command):
             self._replication_deadlines[submission.command_id] = now.seconds + REPLICATION_WAIT_SECONDS
 
-    def _check_join(self, command: Command, now: Now, effects: Effects) -> Rejection | None:
+    def _admit_or_reject_join(self, command: Command, now: Now, effects: Effects) -> Rejection | None:
         """Return a rejection for a joining node that would be removed again at once, and otherwise None."""
         context = self._context
         if not isinstance(command, ReportNode) or context.protocol_version < 5:
@@ -169,6 +175,7 @@ class MasterRole:
         if context.is_disabled(command.node_id, now.seconds):
             return Rejection("unavailable", f"node {command.node_id} cannot join until it can apply the log")
         if self._is_still_silent(command.node_id):
+            # The master stopped listening when the node timed out, so listen again at its advertised address.
             effects.messages += [Subscribe(address, "gossip") for address in command.facts.addresses[:1]]
             return Rejection("unavailable", f"node {command.node_id} cannot join until its heartbeats arrive")
         self._timed_out_nodes.discard(command.node_id)
@@ -192,27 +199,23 @@ class MasterRole:
             return decide(with_reachable_nodes(state, partial(self._is_reachable, now)), command, command_id)
         may_unload = isinstance(command, PlaceInstance | MoveInstance | UnloadInstance)
         busy_instances = self._find_busy_instances() if may_unload else ()
-        if not isinstance(command, PlaceInstance | MoveInstance):
-            return decide(state, command, command_id, busy_instances)
-        # Place on the live nodes if possible, and only otherwise include those that have missed heartbeats.
-        live_state = with_reachable_nodes(
-            state, lambda node_id: node_id == context.node_id or context.membership.is_alive(node_id, now.seconds)
-        )
-        if len(live_state.nodes) < len(state.nodes):
-            decision = decide(live_state, command, command_id, busy_instances)
-            if not isinstance(decision, Rejection):
-                return decision
+        if isinstance(command, PlaceInstance | MoveInstance):
+            # Place on the live nodes if possible, and only otherwise include those that have missed heartbeats.
+            live_state = with_reachable_nodes(state, partial(self._is_alive, now))
+            if len(live_state.nodes) < len(state.nodes):
+                decision = decide(live_state, command, command_id, busy_instances)
+                if not isinstance(decision, Rejection):
+                    return decision
         return decide(state, command, command_id, busy_instances)
+
+    def _is_alive(self, now: Now, node_id: str) -> bool:
+        return node_id == self._context.node_id or self._context.membership.is_alive(node_id, now.seconds)
 
     def _is_reachable(self, now: Now, node_id: str) -> bool:
         """Return whether a node is this master, or its heartbeats reach this master or one of its followers."""
-        context = self._context
-        members = self._context.membership
-        return (
-            node_id == context.node_id
-            or members.is_alive(node_id, now.seconds)
-            or members.is_indirectly_reachable(node_id, context.state, now.seconds)
-        )
+        if self._is_alive(now, node_id):
+            return True
+        return self._context.membership.is_indirectly_reachable(node_id, self._context.state, now.seconds)
 
     def _find_matching_instance(self, submission: Submission) -> str | None:
         """Return the ID of the instance or placement that makes a `PlaceInstance` a no-op, or else None."""
@@ -241,10 +244,7 @@ class MasterRole:
         self.acknowledge_committed(now, effects)
 
     def acknowledge_committed(self, now: Now, effects: Effects) -> None:
-        """Send the results of durable commands.
-
-        Client commands wait briefly for replication. In a strict cluster, they wait until it succeeds.
-        """
+        """Send the results of durable commands, except those that still wait for replication."""
         if not self._pending_indexes:
             return  # fast path: this runs on every peer heartbeat
         head = self._context.state.index
@@ -252,30 +252,34 @@ class MasterRole:
         has_followers = len(self._progress.match_indexes(now.seconds)) != 1  # the master counts itself
         durable_ids = [command_id for command_id, index in self._pending_indexes.items() if index <= head]
         for command_id in durable_ids:
-            index = self._pending_indexes[command_id]
-            is_replicated = index <= replicated_index
-            deadline = self._replication_deadlines.get(command_id, 0.0)  # Only client commands have one.
-            requires_quorum = deadline != 0.0 and self._context.state.is_strict
-            if not is_replicated and (now.seconds < deadline or requires_quorum):
-                continue
+            is_replicated = self._pending_indexes[command_id] <= replicated_index
+            if is_replicated or not self._must_await_replication(command_id, now):
+                self._acknowledge(command_id, effects, replicated=is_replicated and has_followers)
 
-            del self._pending_indexes[command_id]
-            self._replication_deadlines.pop(command_id, None)
-            outcome = self._context.state.outcomes.get(command_id)
-            subject = outcome.subject if outcome else None  # the ID of the affected resource
-            changed = outcome.changed if outcome else "changed"
-            if command_id in self._noop_subjects:
-                subject = self._noop_subjects.pop(command_id)
-                changed = "unchanged"
-            result = CommandResult(
-                command_id=command_id,
-                status="committed",
-                index=index,
-                subject=subject,
-                changed=changed,
-                replicated=is_replicated and has_followers,
-            )
-            self._proposals.resolve(result, effects)
+    def _must_await_replication(self, command_id: str, now: Now) -> bool:
+        """Only a client command waits: until its deadline or, in a strict cluster, for as long as it takes."""
+        deadline = self._replication_deadlines.get(command_id)
+        return deadline is not None and (self._context.state.is_strict or now.seconds < deadline)
+
+    def _acknowledge(self, command_id: str, effects: Effects, *, replicated: bool) -> None:
+        """Stop tracking a pending command, and send its "committed" result."""
+        index = self._pending_indexes.pop(command_id)
+        self._replication_deadlines.pop(command_id, None)
+        outcome = self._context.state.outcomes.get(command_id)
+        subject = outcome.subject if outcome else None  # the ID of the affected resource
+        changed = outcome.changed if outcome else "changed"
+        if command_id in self._noop_subjects:
+            subject = self._noop_subjects.pop(command_id)
+            changed = "unchanged"
+        result = CommandResult(
+            command_id=command_id,
+            status="committed",
+            index=index,
+            subject=subject,
+            changed=changed,
+            replicated=replicated,
+        )
+        self._proposals.resolve(result, effects)
 
     def handle_append_failure(self, dropped: Sequence[Record], error: str, effects: Effects) -> None:
         """Postpone or reject the commands whose records could not be written."""
@@ -353,20 +357,21 @@ class MasterRole:
                 self._decide_internal_command(cleanup_commands[orphan_id], command_id, now, effects)
 
     def _log_conditions(self, now: Now, effects: Effects) -> None:
-        """Log the conditions that began or ended, then remove each follower that a condition disables.
-
-        A master that cannot write its log removes nobody, and tries to append only every `WRITE_TEST_SECONDS`.
-        """
+        """Log the conditions that began or ended, then remove each follower that a condition disables."""
         context = self._context
         can_write = context.conditions.can_write(context.node_id)
-        should_append = can_write or now.seconds >= self._next_write_test_at
-        if not context.term_started or not should_append:
+        if not context.term_started:
             return
+        if not can_write and now.seconds < self._next_write_test_at:
+            return  # A master that cannot write its log tries to append only at intervals.
         self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS
         if events := list(context.conditions.list_events(context.tentative, now.seconds)):
             context.propose(events, By(node=context.node_id), now, effects)
-        if not can_write:
-            return
+        if can_write:
+            self._remove_disabled_followers(now, effects)
+
+    def _remove_disabled_followers(self, now: Now, effects: Effects) -> None:
+        context = self._context
         for condition in context.tentative.conditions:
             is_follower = condition.node_id != context.node_id and condition.node_id in context.tentative.nodes
             if is_follower and impact_of(condition) is Impact.DISABLE and self._can_remove(condition.node_id):

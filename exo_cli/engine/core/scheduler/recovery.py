@@ -72,14 +72,16 @@ def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_r
     if not needs_recovery(state, instance):
         return None
     failures = state.failures.get(instance.instance_id)
-    if failures is None or not failures.blocks_restart:
+    if failures is None or not failures.blocks_restart:  # It is neither held nor stopped, so it outgrew a reservation.
         return _replace_if_gpu_overflows(state, instance, replan)
     runner = state.runners.get(failures.runner_id)
     shard = instance.shard_for_runner(failures.runner_id)
     if runner is None or shard is None or not isinstance(runner.status, RunnerFailed):
-        return None
+        return None  # The state no longer has the failed runner.
     handler = _FailureHandler(state, instance, shard, runner.status, failures, replan)
-    return handler.decide() if failures.is_held else handler.reconsider(is_retry_due=is_retry_due)
+    if failures.is_held:  # The failure is new. Otherwise it has already stopped the instance.
+        return handler.decide()
+    return handler.reconsider(is_retry_due=is_retry_due)
 
 
 class _FailureHandler:
@@ -107,20 +109,12 @@ class _FailureHandler:
         self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
 
     def decide(self) -> Recovery:
-        """Decide about a new failure: replace the instance, else stop it after its last try, else restart it.
-
-        A shortage of memory calls for a smaller plan, and repeated failures for other nodes. A replacement that needs a
-        large download is made only if the instance would otherwise stop.
-        """
+        """Decide about a new failure: replace the instance, else stop it after its last try, else restart it."""
         is_oom_at_load = bool(self._exhausted_pools) and self._status.phase not in SERVING
         max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_oom_at_load else FAILURES_MAX
         is_last_try = bool(self._status.is_permanent) or self._failures.n_own >= max_failures
-        limits = tuple[MemoryLimit, ...]()
-        plan = None
-        if self._is_replaceable and self._exhausted_pools and not self._may_be_collateral_oom_kill():
-            limits, plan = self._plan_smaller()
-        elif self._is_replaceable and (is_last_try or self._failures.n_own >= FAILURES_BEFORE_MOVE):
-            plan = self._plan_elsewhere()
+        limits, plan = self._plan_replacement(is_last_try=is_last_try)
+        # A large download is worthwhile only if the instance would otherwise stop.
         if plan is not None and (is_last_try or plan.download_bytes <= LARGE_DOWNLOAD_BYTES):
             return self._conclude(RecoveryAction.REPLACE, limits, plan)
         if is_last_try:
@@ -153,6 +147,16 @@ class _FailureHandler:
             return False
         return not find_overcommitments(without_instances(self._state, [self._instance]), self._instance)
 
+    def _plan_replacement(self, *, is_last_try: bool) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
+        """Return any new memory limits and plan: a smaller one after a shortage, else one elsewhere if that is due."""
+        if not self._is_replaceable:
+            return (), None
+        if self._exhausted_pools and not self._may_be_collateral_oom_kill():
+            return self._plan_smaller()
+        if is_last_try or self._failures.n_own >= FAILURES_BEFORE_MOVE:
+            return (), self._plan_elsewhere()
+        return (), None
+
     def _plan_elsewhere(self) -> Plan | None:
         """Plan without the nodes on which the placement has failed, except those that only ran out of memory."""
         avoided = _list_failed_nodes(self._instance)
@@ -167,15 +171,11 @@ class _FailureHandler:
         """Return new memory limits for the exhausted pools, and the plan within them, if any.
 
         Try ever larger fractions of the instance's reservation until a plan keeps a useful context. If none does,
-        return the result for the largest. Each earlier shortage makes the first fraction smaller, or leaves it the
-        same.
+        return the result for the largest.
         """
         instance = self._instance
-        n_shortages = sum(failed.cause in MEMORY_CAUSES for failed in instance.failed_plans)
-        first_fraction = _FIRST_FRACTIONS[min(n_shortages, len(_FIRST_FRACTIONS) - 1)]
-        larger_fractions = [fraction for fraction in _LARGER_FRACTIONS if fraction > first_fraction]
         min_tokens = min(instance.context_tokens, AGENT_CONTEXT_TOKENS) // _MAX_CONTEXT_CUT
-        for fraction in (first_fraction, *larger_fractions):
+        for fraction in _list_fractions(instance):
             limits = tuple(_derive_limit(self._state, instance, pool, fraction) for pool in self._exhausted_pools)
             plan = _plan_within(self._state, instance, limits, self._replan)
             if plan is not None and plan.context_tokens >= min_tokens:
@@ -183,20 +183,24 @@ class _FailureHandler:
         return limits, plan
 
 
-def _is_replaceable(state: State, instance: Instance) -> bool:
-    """Return whether recovery may replace an instance with another plan.
+def _list_fractions(instance: Instance) -> list[float]:
+    """Return the fractions of its reservation to try, in rising order. Repeated shortages lower the first."""
+    n_earlier_shortages = sum(failed.cause in MEMORY_CAUSES for failed in instance.failed_plans)
+    first = _FIRST_FRACTIONS[min(n_earlier_shortages, len(_FIRST_FRACTIONS) - 1)]
+    return [first, *(fraction for fraction in _LARGER_FRACTIONS if fraction > first)]
 
-    `--force` has accepted the risk of running out of memory, and a self-test must not pass on another device. A tuning
-    trial that fails says nothing about the options that worked.
-    """
+
+def _is_replaceable(state: State, instance: Instance) -> bool:
+    """Return whether recovery may replace an instance with another plan."""
     if instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
-        return False
-    if instance.placement is not None and instance.placement.is_trial:
-        return False
-    has_all_nodes = state.nodes.keys() >= {*instance.node_ids}
-    if instance.placement is None or instance.placement.force or not has_all_nodes:
-        return False
-    return len(instance.failed_plans) < MAX_FAILED_PLANS and find_replacement(state, instance.instance_id) is None
+        return False  # A self-test must not pass on another device.
+    if instance.placement is None or instance.placement.is_trial:
+        return False  # A tuning trial that fails says nothing about the options that worked.
+    if instance.placement.force:
+        return False  # `--force` has accepted the risk of running out of memory.
+    has_all_nodes = all(node_id in state.nodes for node_id in instance.node_ids)
+    has_tries_left = len(instance.failed_plans) < MAX_FAILED_PLANS
+    return has_all_nodes and has_tries_left and find_replacement(state, instance.instance_id) is None
 
 
 def _list_failed_nodes(instance: Instance) -> set[str]:
@@ -206,8 +210,7 @@ def _list_failed_nodes(instance: Instance) -> set[str]:
 def _list_exhausted_pools(state: State, instance: Instance, shard: Shard, status: RunnerFailed) -> list[_Pool]:
     """Return the (shard, pool name) pairs that may have run out of memory; none for a failure with another cause.
 
-    For a GPU failure, these are the GPUs that the error message names, or else all of the shard's. Pools in which the
-    instance has reserved nothing are left out.
+    Pools in which the instance has reserved nothing are left out.
     """
     if status.cause not in MEMORY_CAUSES:
         return []
@@ -216,10 +219,10 @@ def _list_exhausted_pools(state: State, instance: Instance, shard: Shard, status
     is_remote_failure = "allocate RPC" in message  # In a llama.cpp split, rank 0 allocates for the other ranks too.
     suspects = instance.shards[1:] if is_remote_failure else (shard,)
     for suspect in suspects:
-        devices = suspect.devices if status.cause is FailureCause.DEVICE_MEMORY else ()
-        named_devices = [device for device in devices if f"allocate {device.llamacpp_name} buffer" in message]
-        if devices:
-            pools += [(suspect, device.device_id) for device in named_devices or devices]
+        if status.cause is FailureCause.DEVICE_MEMORY and suspect.devices:
+            # Blame the GPUs that the error message names, or else all of the shard's.
+            named_gpus = [gpu for gpu in suspect.devices if f"allocate {gpu.llamacpp_name} buffer" in message]
+            pools += [(suspect, gpu.device_id) for gpu in named_gpus or suspect.devices]
         else:
             pools.append((suspect, RAM))
     ledger = Ledger(state)
@@ -278,7 +281,9 @@ def _replace_if_gpu_overflows(state: State, instance: Instance, replan: Replanne
             actual_bytes = device.memory_bytes + excess_bytes
             available_bytes = budget.get(device.device_id, 0)
             if device.memory_bytes <= available_bytes < actual_bytes:  # The reservation fits, but the buffers do not.
-                fraction = max(0.0, device.memory_bytes - excess_bytes) / actual_bytes
+                # Reserve less by the excess, to leave room for it in the next plan.
+                target_bytes = max(0.0, device.memory_bytes - excess_bytes)
+                fraction = target_bytes / actual_bytes  # The ledger counts the excess as reserved too.
                 limit = _derive_limit(state, instance, (shard, device.device_id), fraction)
                 limits.append(limit.model_copy(update={"model_id": instance.model_card.model_id}))
     if not limits:

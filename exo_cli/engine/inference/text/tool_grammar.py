@@ -7,8 +7,8 @@ tools. A string that its format does not escape has no constraint at all.
 
 import json
 import re
-from collections.abc import Iterator, Sequence
-from typing import Literal, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
 
 from exo_cli.engine.core.models.tool_syntax import INDEX, JSON_ARGUMENTS, KEY, NAME, POSITION, TYPE
 from exo_cli.engine.core.tasks import ChatParams
@@ -102,8 +102,10 @@ class GuidedCalls:
     @property
     def preview(self) -> str | None:
         """The open call's text for streaming, or None if no call is open or a quoted value may still be rewritten."""
-        if self.state != "open" or any(member.kind == "quoted" for member in self._members if self._checker):
+        if self.state != "open":
             return None
+        if self._checker and any(member.kind == "quoted" for member in self._members):
+            return None  # The step in progress may end with `_unquote_value`.
         return self.marker + self.text
 
     def allows(self, text: str) -> bool:
@@ -125,7 +127,11 @@ class GuidedCalls:
         self.text += text
         if self.constraint and self._checker and not self._checker.accept(text):
             self._reject(self.constraint.parts)
-        while self.state == "open" or (self.state == "between" and self._skip_separator()):
+        while True:
+            if self.state == "between":
+                self._skip_separator()  # This may open the next call.
+            if self.state != "open":
+                return
             if self._open_free_value:  # Wait for the end of an unconstrained value.
                 key, start = self._open_free_value
                 found = self._parser.reader.find_value(self.text, start, key, is_streaming=True)
@@ -187,12 +193,9 @@ class GuidedCalls:
             self._finish_member()
 
     def _finish_member(self) -> None:
-        """Move past the argument that the step matched, or only up to its value if that is unconstrained.
-
-        A quoted value is rewritten without its JSON quotes. If no argument matches, the call is abandoned.
-        """
+        """Move past the argument that the step matched, or only up to its value if that is free. Else abandon."""
         for member in self._members:
-            head_pattern = r"\s*".join(map(re.escape, member.head.split(GAP)))
+            head_pattern = r"\s*".join(map(re.escape, member.head.split(GAP)))  # A `GAP` is optional whitespace.
             head = re.compile(head_pattern).match(self.text, self._position)
             if not head:
                 continue
@@ -202,14 +205,19 @@ class GuidedCalls:
                 return
             if found := self._parser.reader.find_value(self.text, head.end(), member.key):
                 value, self._position = found
-                decoded = json.loads(value) if member.kind == "quoted" else None
-                if isinstance(decoded, str):
-                    padded = f"{self._syntax.padding}{decoded}{self._syntax.padding}"
-                    unquoted_call = self.text[: head.end()] + padded + self._format_value_end(member.key)
-                    self.text = unquoted_call + self.text[self._position :]
-                    self._position = len(unquoted_call)
+                if member.kind == "quoted":
+                    self._unquote_value(member.key, value, start=head.end())
                 return
         self.abandon()
+
+    def _unquote_value(self, key: str, json_value: str, start: int) -> None:
+        """Rewrite the value from `start` to `_position` as raw text if it is a JSON string, and move past it."""
+        decoded = json.loads(json_value)
+        if isinstance(decoded, str):
+            padded = f"{self._syntax.padding}{decoded}{self._syntax.padding}"
+            unquoted_call = self.text[:start] + padded + self._format_value_end(key)
+            self.text = unquoted_call + self.text[self._position :]
+            self._position = len(unquoted_call)
 
     def _finish_call(self, end: int) -> Iterator[ToolCall]:
         """Parse and yield the call in `text[:end]`, and reset for the next. Abandon a call that does not parse."""
@@ -227,42 +235,47 @@ class GuidedCalls:
         self._members = []
         yield from calls
 
-    def _skip_separator(self) -> bool:
-        """Skip the punctuation after a call, and set `state` by what follows. Return whether another call opens."""
+    def _skip_separator(self) -> None:
+        """Skip the punctuation after a call, and set `state` by what follows, unless it takes more text to tell."""
         filler = self._filler.match(self.text)
         while isinstance(filler, re.Match):
             self.text = self.text[filler.end() :]
             filler = self._filler.match(self.text)
         end = self._end.match(self.text)
         opener = self._parser.opener.match(self.text)
+        may_match_later = Partial.MATCH in (filler, end, opener) and len(self.text) <= _MAX_SEPARATOR_CHARACTERS
         if isinstance(end, re.Match):
             self.state = "ended"
             self.text = self.text[end.end() :]
         elif isinstance(opener, re.Match):
             self.state = "open"
             self.marker = self._parser.start
-        elif Partial.MATCH not in (filler, end, opener) or len(self.text) > _MAX_SEPARATOR_CHARACTERS:
+        elif not may_match_later:
             self.state = "left"  # Neither the end marker nor another call follows.
-        return self.state == "open"
 
     def _build_header_grammar(self) -> tuple[Part, ...]:
-        """Return the grammar for the header of a call to any offered tool, up to the start of its arguments."""
+        """Return the grammar for a call up to the start of its arguments, with any whitespace or `[` before it."""
+        any_header = self._build_header_choice()
+        if self._format.allows_list:
+            return Choice((GAP, f"{GAP}[{GAP}")), any_header
+        name_follows_marker = self._format.header_template.startswith(NAME) and self._syntax == JSON_ARGUMENTS
+        return (any_header,) if name_follows_marker else (GAP, any_header)
+
+    def _build_header_choice(self) -> OneOf:
+        """Return the offered tools' headers, in two branches: by whether the call may close without any argument."""
         parser = self._parser
         call_numbers = {INDEX: str(parser.n_earlier_calls + parser.n_calls), POSITION: str(parser.n_calls + 1)}
         headers_by_may_close: dict[bool, list[str]] = {False: [], True: []}
         for tool in parser.tools.values():
             header = to_literal(self._format.header_template, {NAME: parser.escape(tool.name), **call_numbers})
-            may_close = not tool.parameters.get("required")  # The call may end without any argument.
+            may_close = not tool.parameters.get("required")
             headers_by_may_close[may_close].append(header)
         branches = tuple(
-            (Choice(tuple(literals)), self._build_continuation(is_first=True, has_more=True, may_close=may_close))
-            for may_close, literals in headers_by_may_close.items()
-            if literals
+            (Choice(tuple(headers)), self._build_continuation(is_first=True, has_more=True, may_close=may_close))
+            for may_close, headers in headers_by_may_close.items()
+            if headers
         )
-        if self._format.allows_list:
-            return Choice((GAP, f"{GAP}[{GAP}")), OneOf(branches)
-        name_follows_marker = self._format.header_template.startswith(NAME) and self._syntax == JSON_ARGUMENTS
-        return (OneOf(branches),) if name_follows_marker else (GAP, OneOf(branches))
+        return OneOf(branches)
 
     def _build_continuation(self, *, is_first: bool, has_more: bool, may_close: bool) -> Choice:
         """Return the texts that may come next: an argument's start if `has_more`, the call's end if `may_close`."""
@@ -284,74 +297,77 @@ class GuidedCalls:
     def _build_argument_grammar(self, tool: Tool) -> tuple[Part, ...] | None:
         """Return the grammar for the next argument or the call's end, or None if the format cannot express it."""
         schema = build_argument_schema(tool)
-        self._properties = properties = split_properties(schema)
-        if properties is None:  # The schema cannot be split by key, so constrain all arguments as one JSON object.
-            if self._syntax != JSON_ARGUMENTS:
-                return None
-            has_lost_schema = schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
-            self._parser.issues["unconstrained"] += int(has_lost_schema)
-            return GAP, Choice(schema=schema)
+        self._properties = split_properties(schema)
+        if self._properties is not None:
+            return (self._build_member_choice(self._properties, is_strict=bool(tool.strict)),)
+        # The schema cannot be split by key, so constrain all arguments as one object, which only JSON formats can do.
+        if self._syntax != JSON_ARGUMENTS:
+            return None
+        has_lost_schema = schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
+        self._parser.issues["unconstrained"] += int(has_lost_schema)
+        return GAP, Choice(schema=schema)
 
+    def _build_member_choice(self, properties: Properties, *, is_strict: bool) -> OneOf:
+        """Set `_members` to the arguments not yet written. Return a branch for each, and one for the end if allowed."""
         remaining_keys = [key for key in properties.schemas if key not in self._seen_keys]
         missing_required = properties.required - self._seen_keys
         self._members = [
             member
             for key in remaining_keys
-            for member in self._list_members(key, properties.schemas[key], is_strict=bool(tool.strict))
+            for member in self._list_members(key, properties.schemas[key], is_strict=is_strict)
         ]
         branches: list[tuple[Part, ...]] = []
         if not missing_required:
             branches.append((self._format_call_end(is_first=not self._seen_keys),))
         for member in self._members:
             branch = (member.head, *member.value)
-            if member.kind != "free":
-                may_close = missing_required <= {member.key}
+            if member.kind != "free":  # The step ends before a free value, but includes what follows any other.
+                may_close = missing_required <= {member.key}  # No other required argument is missing.
                 has_more = any(other.key != member.key for other in self._members)
                 continuation = self._build_continuation(is_first=False, has_more=has_more, may_close=may_close)
                 branch = (*branch, continuation)
             branches.append(branch)
-        return (OneOf(tuple(branches)),)
+        return OneOf(tuple(branches))
 
     def _list_members(self, key: str, schema: Schema, *, is_strict: bool) -> Iterator[_Member]:
         """Yield the ways in which the format can write the argument `key`: as JSON, between tags, or as a literal."""
-        syntax = self._syntax
-
-        def format_head(label: str = "") -> str:
-            argument = to_literal(syntax.argument, {KEY: self._parser.escape(key), TYPE: label})
-            return self._format_separator(is_first=not self._seen_keys) + argument
-
-        if syntax == JSON_ARGUMENTS:
-            yield _Member(key, format_head(), (GAP, Choice(schema=_dump(schema))))
-        elif syntax.value_end:  # Between tags, a string is raw text and any other value is JSON.
-            string_label, *other_labels = syntax.type_labels or ("",)
-            string = self._constrain_tagged_string(_Member(key, format_head(string_label)), schema, is_strict=is_strict)
-            if string:
-                yield string
-            # A free or quoted string already covers the other types, unless the tag must name the type.
-            if other_labels or string is None or string.kind == "constrained":
-                for label in other_labels or ("",):
-                    other = self._constrain_tagged_json(_Member(key, format_head(label)), schema, is_strict=is_strict)
-                    if other:
-                        yield other
+        if self._syntax == JSON_ARGUMENTS:
+            yield self._start_member(key)._replace(value=(GAP, Choice(schema=_dump(schema))))
+        elif self._syntax.value_end:
+            yield from self._list_tagged_members(key, schema, is_strict=is_strict)
         else:
-            yield self._constrain_literal(_Member(key, format_head()), schema, is_strict=is_strict)
+            yield self._constrain_literal(self._start_member(key), schema, is_strict=is_strict)
+
+    def _start_member(self, key: str, type_label: str = "") -> _Member:
+        """Return a member that has its head, but no grammar for its value yet."""
+        argument = to_literal(self._syntax.argument, {KEY: self._parser.escape(key), TYPE: type_label})
+        return _Member(key, head=self._format_separator(is_first=not self._seen_keys) + argument)
+
+    def _list_tagged_members(self, key: str, schema: Schema, *, is_strict: bool) -> Iterator[_Member]:
+        """Yield the ways to write an argument between tags, where a string is raw text and any other value is JSON."""
+        string_label, *other_labels = self._syntax.type_labels or ("",)
+        as_string = self._constrain_tagged_string(self._start_member(key, string_label), schema, is_strict=is_strict)
+        if as_string:
+            yield as_string
+            if as_string.kind in {"free", "quoted"} and not other_labels:
+                return  # Such a string also covers the other types, since the tag does not name the type.
+        for label in other_labels or ("",):
+            if as_json := self._constrain_tagged_json(self._start_member(key, label), schema, is_strict=is_strict):
+                yield as_json
 
     def _constrain_tagged_string(self, member: _Member, schema: Schema, *, is_strict: bool) -> _Member | None:
         """Return `member` with the grammar of a string between tags, or None if the schema allows no string."""
         types = list_allowed_types(schema, schema)
         closer = self._format_value_end(member.key)
         string_schemas = [subschema for json_type, subschema in types if json_type == "string"]
-        if types and not string_schemas:
+        if types and not string_schemas:  # A schema that names no type allows a string.
             return None
         is_enum = string_schemas and all(subschema.keys() & {"const", "enum"} for subschema in string_schemas)
         if is_enum:
-            values = list[str]()
-            for subschema in string_schemas:
-                options = [subschema["const"]] if "const" in subschema else subschema["enum"]
-                values += [option for option in options if isinstance(option, str)]
+            values = [value for subschema in string_schemas for value in _list_enum_strings(subschema)]
             if not values:
                 return None
-            paddings = dict.fromkeys((self._syntax.padding, ""))
+            paddings = dict.fromkeys((self._syntax.padding, ""))  # The model may omit the format's padding.
             literals = tuple(f"{padding}{value}{padding}{closer}" for value in values for padding in paddings)
             return member._replace(value=(Choice(literals),))
         if is_strict and any(subschema.keys() & _STRING_KEYWORDS for subschema in (schema, *string_schemas)):
@@ -368,9 +384,9 @@ class GuidedCalls:
         if not other_types:
             return None
         # Lists and objects are not JSON if the format writes them as nested elements or as Python prints them.
-        has_json_containers = KEY not in self._syntax.value_end and not self._syntax.has_python_values
-        may_not_be_json = bool(other_types & _CONTAINERS) and not has_json_containers
-        if may_not_be_json and not allows_string and not is_strict:
+        has_own_container_syntax = KEY in self._syntax.value_end or self._syntax.has_python_values
+        must_be_json = is_strict or allows_string
+        if other_types & _CONTAINERS and has_own_container_syntax and not must_be_json:
             return member._replace(kind="free")
         closer = GAP + self._format_value_end(member.key)
         if other_types == {"null"}:
@@ -386,12 +402,18 @@ class GuidedCalls:
         types = list_allowed_types(schema, schema)
         type_names = {json_type for json_type, _ in types}
         has_constraints = any(subschema.keys() & _STRING_KEYWORDS for _, subschema in types) or "allOf" in schema
-        if type_names == {"string"} and not (is_strict and has_constraints):  # Force only the opening quote.
+        needs_json_string = is_strict and has_constraints  # Only the JSON grammar can enforce them.
+        if type_names == {"string"} and not needs_json_string:  # Force only the opening quote.
             return member._replace(value=(GAP, Choice(self._syntax.quotes)), kind="free")
         is_number_or_constant = type_names and type_names.isdisjoint({"string", *_CONTAINERS})
-        if is_strict or is_number_or_constant:
+        if is_strict or is_number_or_constant:  # Force JSON, but also allow Python's `True`, `False` and `None`.
             return member._replace(value=(GAP, Choice(_list_python_constants(schema), _dump(schema))))
         return member._replace(kind="free")
+
+
+def _list_enum_strings(schema: Mapping[str, Any]) -> list[str]:
+    options = [schema["const"]] if "const" in schema else schema["enum"]
+    return [option for option in options if isinstance(option, str)]
 
 
 def _list_python_constants(schema: Schema) -> tuple[str, ...]:

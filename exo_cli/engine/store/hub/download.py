@@ -4,7 +4,7 @@ import hashlib
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -106,9 +106,10 @@ class FileDownload:
         for local_source in (verifiable_copy, None):  # The second attempt uses only the hub.
             with closing(PartialFile(self._manifest, self._file, self._folder)) as target:
                 failure = self._download_remainder(target, local_source)
-                if target.offset == target.size and not is_checksum(self._hash):
+                is_complete = target.offset == target.size
+                if is_complete and not is_checksum(self._hash):
                     self._record_checksum()
-                if target.finish():
+                if target.finish():  # This moves a good file into place, and deletes a bad one.
                     return
             self._progress.update(self._file, 0)
         message = f"{self._manifest.repository}: {self._file} {failure or 'failed checksum verification'} (2 attempts)"
@@ -238,23 +239,28 @@ def download_model(
         }
         _check_disk_space(name, folder, manifest.total_bytes - sum(downloaded.values()))
         progress = ProgressTracker(manifest.total_bytes, downloaded, on_progress)
-
-        urls = {file: hub.file_url(name, manifest.commit, file) for file in missing}
-        if missing and manifest.gguf_file:  # GGUF files may be in subdirectories, which the manifest omits.
-            reference = f"{manifest.repository}@{manifest.commit}"
-            urls |= list_files(hub, reference, projector=manifest.projector_file in missing).urls
+        urls = _find_urls(hub, name, manifest, missing)
 
         def download_file(file: str) -> None:
             size = manifest.files[file]
             local_copies = (copy / file for copy in copies if size > 0 and file_size(copy / file) == size)
-            FileDownload(hub, full_manifest, file, urls[file], folder, progress).run(next(local_copies, None))
+            FileDownload(hub, full_manifest, file, urls[file], folder, progress).run(copy=next(local_copies, None))
 
         # The small files come first, so that a model that cannot load is refused before its weights are downloaded.
-        weights = sorted(filter(is_weight_file, missing), key=manifest.files.__getitem__)
-        download_concurrently(download_file, [file for file in missing if file not in weights])
+        weights = sorted(filter(is_weight_file, missing), key=lambda file: manifest.files[file])  # By size.
+        small_files = [file for file in missing if file not in weights]
+        download_concurrently(download_file, small_files)
         if weights and not manifest.gguf_file:
             check_config_and_tokenizer(manifest.repository, folder, trusts_code=selection.code)
         download_concurrently(download_file, weights)
+
+
+def _find_urls(hub: HubEndpoint, name: str, manifest: Manifest, files: Collection[str]) -> dict[str, str]:
+    urls = {file: hub.file_url(name, manifest.commit, file) for file in files}
+    if files and manifest.gguf_file:  # GGUF files may be in subdirectories, which the manifest omits.
+        reference = f"{manifest.repository}@{manifest.commit}"
+        urls |= list_files(hub, reference, projector=manifest.projector_file in files).urls
+    return urls
 
 
 def _check_disk_space(name: str, folder: Path, needed_bytes: int) -> None:

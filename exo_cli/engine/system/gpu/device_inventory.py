@@ -61,10 +61,7 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     if options.client:
         return DeviceInventory()
     build = choose_build(options.llama_server, root)
-    # A broken program is an error only if the user has named it. Otherwise subprocesses fall back on the wheel.
-    if build and build.program and build.fault and resolve_setting(options.llama_server) != AUTO:
-        raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
-    environment = {LLAMA_SERVER_ENV: build.setting if build and not build.fault else WHEEL}
+    environment = {LLAMA_SERVER_ENV: _choose_subprocess_setting(build, options.llama_server)}
     llama_devices = build.devices if build else ()
     gpus = [gpu for gpu in merge_devices(list_gpus(root), llama_devices) if not gpu.is_hidden]
     if not options.devices:
@@ -81,6 +78,17 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
         environment |= {CPU_ONLY_ENV: "1", EMULATE_GPU_ENV: ""}
     cap_by_device_id = {gpu.device_id: cap for gpu, cap in cap_by_gpu.items() if cap is not None}
     return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, cap_by_device_id, environment)
+
+
+def _choose_subprocess_setting(build: LlamaBuild | None, user_setting: str | None) -> str:
+    """Return the `--llama-server` value for subprocesses: that of `build` if it runs, and otherwise the wheel."""
+    if build is None:
+        return WHEEL
+    if not build.fault:
+        return build.setting
+    if build.program and resolve_setting(user_setting) != AUTO:  # The user has named the broken program.
+        raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
+    return WHEEL
 
 
 def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int | None]:
@@ -133,7 +141,7 @@ def _merge_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
     """
     merged = replace(gpu, aliases=(*gpu.aliases, device.name))
     is_from_nvidia_smi = bool(gpu.uuid)
-    if gpu.cuda_index is None and not is_from_nvidia_smi:
+    if gpu.cuda_index is None and not is_from_nvidia_smi:  # Without nvidia-smi, the index comes from a name like CUDA0.
         merged = replace(merged, cuda_index=_parse_cuda_index(device))
     is_first_device = gpu.llamacpp_name is None
     if not is_first_device:

@@ -61,18 +61,15 @@ class MemoryMonitor:
         self._last_query = _NvidiaSample(clock())
 
     def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
-        """Return the host's free RAM, together with the RAM that this node's runners use.
-
-        That use is the sum of their RSS. GPU runners may also hold RAM that RSS omits. They are then charged the drop
-        in free RAM below the baseline that RSS does not explain, up to the most that they may hold.
-        """
+        """Return the host's free RAM, together with the RAM that this node's runners use."""
         rss_per_runner = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
         runner_bytes = sum(rss_per_runner)
         max_outside_rss = sum(map(self._max_bytes_outside_rss, runners, rss_per_runner))
         if max_outside_rss:
+            # GPU runners may hold RAM that RSS omits. Charge them the drop in free RAM that RSS does not explain.
             unexplained_bytes = max(0, self._baseline_free_ram - free_bytes - runner_bytes)
             runner_bytes += min(max_outside_rss, unexplained_bytes)
-        else:
+        else:  # RSS is all that the runners use, so the RAM that would be free without them is known.
             self._baseline_free_ram = free_bytes + runner_bytes
         return Host(host_id=self._host_id, free_bytes=free_bytes, runner_bytes=runner_bytes)
 
@@ -98,6 +95,7 @@ class MemoryMonitor:
         """
         gpus = self.inventory.gpus
         mlx_gpu = find_mlx_gpu(gpus) if has_mlx_gpu else None
+        # These are the discrete GPUs that MLX or llama.cpp can drive. One is busy while a runner may use it.
         usable_cards = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
         previous_busy_ids = self._busy_gpu_ids
         self._busy_gpu_ids = {gpu.device_id for gpu in usable_cards if any(runner.uses(gpu) for runner in runners)}
@@ -131,17 +129,15 @@ class MemoryMonitor:
         return tuple(devices)
 
     def _query_nvidia(self, cards: Sequence[Gpu], previous_busy_ids: set[str]) -> None:
-        """Store nvidia-smi's figures in `_last_query` if a runner uses one of `cards`. Otherwise clear the figures.
-
-        Unused cards are queried only every `IDLE_QUERY_SECONDS`, because a query keeps them awake. That query is
-        skipped while all are suspended, and right after a GPU was busy, when its memory may not be freed yet.
-        """
+        """Store nvidia-smi's figures in `_last_query` if one of `cards` is busy or a query is due. Else clear them."""
         now = self._clock()
-        self._last_query = _NvidiaSample(self._last_query.queried_at)
+        last_queried_at = self._last_query.queried_at
+        self._last_query = _NvidiaSample(last_queried_at)  # Drop the stale figures.
         is_busy = any(card.device_id in self._busy_gpu_ids for card in cards)
+        # A query keeps idle cards awake, so ask rarely, and never while all are suspended.
         is_awake = any(not is_suspended(card.pci_address, self._root) for card in cards)
-        seconds_since_query = now - self._last_query.queried_at
-        is_idle_query_due = is_awake and not previous_busy_ids and seconds_since_query >= IDLE_QUERY_SECONDS
+        is_settled = not previous_busy_ids  # A GPU that was just busy may not have freed its memory yet.
+        is_idle_query_due = is_awake and is_settled and now - last_queried_at >= IDLE_QUERY_SECONDS
         if is_busy or is_idle_query_due:
             free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
             process_bytes = read_process_bytes(self._root) if is_busy else {}

@@ -48,9 +48,10 @@ def _on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
         note = "incidents in the gap may be missing"
         history.add_incident(Incident("log_gap", "other", now, node_id="", cause=cause, cleared=now, note=note))
     for node_id, host in history.hosts.items():
-        if host.is_expected and node_id not in signal.node_ids:
+        if host.is_expected and node_id not in signal.node_ids:  # It was a member, and not just a client.
             nodes.on_node_lost(history, Signal("node_lost", node_id, detail="absent from the snapshot"), now)
-    for instance_id in sorted(history.instances.keys() - set(signal.instance_ids)):
+    absent_instance_ids = history.instances.keys() - set(signal.instance_ids)
+    for instance_id in sorted(absent_instance_ids):
         deletion = Signal("instance_deleted", instance_id=instance_id, detail=DeleteReason.UNKNOWN.value)
         instances.on_instance_deleted(history, deletion._replace(placement_ids=signal.placement_ids), now)
     for _, outage in history.list_open_outages():

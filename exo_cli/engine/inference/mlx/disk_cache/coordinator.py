@@ -26,7 +26,8 @@ class DiskCoordinator:
         if self._has_state and has_crossed_interval:
             self.save(cache_id, tokens[:end])
         elif has_completed_block:
-            keys = self._keys(tokens[:end]).blocks(end - end % BLOCK_TOKENS)
+            whole_blocks_end = end - end % BLOCK_TOKENS
+            keys = self._keys(tokens[:end]).blocks(whole_blocks_end)
             n_saved_blocks = start // BLOCK_TOKENS
             self._model_runner.broadcast("save", cache_id, keys, n_saved_blocks)
 
@@ -36,14 +37,15 @@ class DiskCoordinator:
         lengths = [len(tokens)]
         if not self._has_state and 0 < prompt_length <= len(tokens):
             lengths.insert(0, prompt_length - 1)  # The last token of a prompt always runs again, for its logits.
+        n_saved_blocks = 0  # No block is assumed to be on disk.
         for length in lengths:
             if length >= MIN_PREFIX_TOKENS:
-                self._model_runner.broadcast("save", cache_id, keys.prefix(length), 0)
+                self._model_runner.broadcast("save", cache_id, keys.prefix(length), n_saved_blocks)
 
     def find_longest(self, tokens: list[int], min_length: int) -> int:
         """Return the length of the longest prefix of at least `min_length` tokens that all ranks hold, or 0."""
         keys = self._keys(tokens)
-        # Rank 0's files give the candidate lengths.
+        # A length is a candidate if rank 0 has a file that ends there, and whose key matches these tokens.
         available = set(self._model_runner.rank_cache.find())
         ends = {key_positions(key).stop for key in available}
         lengths = [end for end in ends if min_length <= end <= len(tokens) and keys.last(end) in available]

@@ -84,11 +84,11 @@ class EmbeddingModel:
 
     def _load_modules(self, folder: Path) -> None:
         """Set the pooling, projections and normalization from the list of sentence-transformers modules."""
-        has_projections = bool(self.network.dense)
+        has_projections = bool(self.network.dense)  # An MLX conversion has loaded them with its other weights.
         for module in json.loads((folder / MODULES_FILE).read_bytes()):
             class_name = str(module["type"]).rpartition(".")[2]
             path = folder / module["path"]
-            is_inside_model = folder in (path, path.parent) and path.name != ".."
+            is_inside_model = folder in (path, path.parent) and path.name != ".."  # The folder itself, or a child.
             if not is_inside_model:
                 raise ValueError(f"{MODULES_FILE} has the invalid path {module['path']!a}")
             if class_name == "Pooling":

@@ -18,12 +18,12 @@ def _fix_layers(model: Any, fields: Config) -> None:
         attention.use_qk_norm = attention.use_qk_norm and attention.use_rope
         if attention.use_qk_norm and fields.get(TEXT_HALF_KEY):
             # A text-only checkpoint runs in mlx-lm's multimodal model, whose QK norm has a fixed epsilon.
+            # Turn that norm off, and apply one with the config's epsilon right after RoPE.
             attention.use_qk_norm = False
             override_forward(attention.rope, _rotate_and_normalize, norm_eps=fields["rms_norm_eps"])
 
 
 def _rotate_and_normalize(rope: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> mx.array:
-    """Apply RoPE, and then the QK norm with the config's epsilon."""
     return mx.fast.rms_norm(inner(*args, **kwargs), None, rope.norm_eps)
 
 

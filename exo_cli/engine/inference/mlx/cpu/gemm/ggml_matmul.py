@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet, Tile
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, CompiledKernel
 from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BlockFormat
 from exo_cli.engine.inference.mlx.cpu.gemm.ggml_panels import (
@@ -100,20 +100,21 @@ class _GgmlEmitter:
         """
         emitter = self._emitter
         positions = self._positions
-        n_unpacked = positions - positions % self._unpacked_tile_size
-        n_unpacked = n_unpacked.replace(positions.less_than(_MIN_UNPACKED_POSITIONS), 0)
+        n_in_full_tiles = positions - positions % self._unpacked_tile_size
+        is_too_few_to_unpack = positions.less_than(_MIN_UNPACKED_POSITIONS)
+        n_unpacked = n_in_full_tiles.replace(is_too_few_to_unpack, 0)
         packed_tile_sizes = [size for size in _PACKED_TILE_SIZES if size <= self._unpacked_tile_size]
-        with emitter.loop(self._rows, PANEL_ROWS) as first_row, self._open_output(first_row) as output:
+        with emitter.loop(self._rows, PANEL_ROWS) as first_row, self._open_output(first_row) as (out, stride):
             panel = first_row // PANEL_ROWS
-            start = n_unpacked
             with emitter.when(emitter.integer(0).less_than(n_unpacked)):
                 self._unpack_panel(panel)
                 with emitter.loop(n_unpacked, self._unpacked_tile_size) as first:
-                    self._emit_tile(self._loop_unpacked, panel, first, self._unpacked_tile_size, *output)
+                    self._emit_tile(self._loop_unpacked, panel, first, self._unpacked_tile_size, out, stride)
+            start = n_unpacked
             for size in packed_tile_sizes:
-                end = positions - (positions - start) % size
+                end = positions - (positions - start) % size  # After the last full tile of this size.
                 with emitter.loop_between(start, end, size) as first:
-                    self._emit_tile(self._loop_packed, panel, first, size, *output)
+                    self._emit_tile(self._loop_packed, panel, first, size, out, stride)
                 start = end
 
     @contextmanager
@@ -126,11 +127,12 @@ class _GgmlEmitter:
         out = self._out + first_row
         n_rows = self._rows - first_row
         is_padded = n_rows.less_than(PANEL_ROWS)
-        staging = emitter.scratch + self._n_runs * self._unpacked_run_words
+        staging = emitter.scratch + self._n_runs * self._unpacked_run_words  # Behind the unpacked panel.
         target = Pointer(emitter.builder, emitter.builder.select(is_padded.ir, staging.ir, out.ir))
-        yield target, self._out_stride.replace(is_padded, PANEL_ROWS)
+        stride = self._out_stride.replace(is_padded, PANEL_ROWS)
+        yield target, stride
         with emitter.when(is_padded), emitter.loop(self._positions) as position:
-            (out + position * self._out_stride).copy_from(staging + position * PANEL_ROWS, n_rows * 4)
+            (out + position * self._out_stride).copy_from(staging + position * PANEL_ROWS, size_bytes=n_rows * 4)
 
     def _unpack_panel(self, panel: Value) -> None:
         """Unpack each run of a panel into scratch as [N, PANEL_ROWS]: its values, then each group's scale and bias."""
@@ -170,9 +172,11 @@ class _GgmlEmitter:
         # A pass is one execution of this loop, for some of a tile's rows. Each prefetches where the last one stopped.
         passes_per_tile = PANEL_ROWS // (len(rows) * self._isa.lanes)
         rows_per_pass = PANEL_ROWS // passes_per_tile
-        n_earlier_passes = first // self._unpacked_tile_size * passes_per_tile + rows[0] // rows_per_pass
-        prefetch_start = self._weights + (panel + 1) * panel_bytes
-        prefetch_start += (n_earlier_passes * self._n_runs * _CACHE_LINE_BYTES).at_most(panel_bytes)
+        n_earlier_tiles = first // self._unpacked_tile_size
+        n_earlier_passes = n_earlier_tiles * passes_per_tile + rows[0] // rows_per_pass
+        next_panel = self._weights + (panel + 1) * panel_bytes
+        prefetched_bytes = n_earlier_passes * self._n_runs * _CACHE_LINE_BYTES
+        prefetch_start = next_panel + prefetched_bytes.at_most(panel_bytes)
         with self._emitter.loop(self._n_runs) as index:
             (prefetch_start + index * _CACHE_LINE_BYTES).prefetch(_PREFETCH_LEVEL)
             yield index, self._locate_unpacked_run(index, rows)
@@ -187,30 +191,37 @@ class _GgmlEmitter:
         n_vectors = min(PANEL_ROWS // lanes, max_vectors)
         with emitter.loop(PANEL_ROWS, n_vectors * lanes) as first_row:
             rows = [first_row + vector * lanes for vector in range(n_vectors)]
-            accumulators = [[emitter.accumulator(lanes) for _ in range(size)] for _ in rows]
+            accumulators = [[emitter.accumulator(lanes) for _ in range(size)] for _ in rows]  # [vector][position]
             with loop_over_runs(panel, rows, first) as (run_index, run):
                 x = [self._x + ((first + i) * self._n_runs + run_index) * INPUT_WORDS for i in range(size)]
-                sums = [[accumulator.value for accumulator in row] for row in accumulators]
-                for group in range(self._groups_per_run):
-                    self._add_group(sums, run, x, group)
-                for variables, values in zip(accumulators, sums, strict=True):
-                    for accumulator, value in zip(variables, values, strict=True):
-                        accumulator.value = value
-            for row, variables in zip(rows, accumulators, strict=True):
-                for position, accumulator in enumerate(variables):
+                self._add_run(accumulators, run, x)
+            for row, row_accumulators in zip(rows, accumulators, strict=True):
+                for position, accumulator in enumerate(row_accumulators):
                     (out + (first + position) * stride + row).store(accumulator.value)
+
+    def _add_run(self, accumulators: Sequence[Sequence[Variable]], run: _Run, x: Sequence[Pointer]) -> None:
+        """Read the accumulators, add each group's products with the activations x, and write the sums back."""
+        sums = [[accumulator.value for accumulator in row] for row in accumulators]
+        for group in range(self._groups_per_run):
+            self._add_group(sums, run, x, group)
+        for row_accumulators, row_sums in zip(accumulators, sums, strict=True):
+            for accumulator, total in zip(row_accumulators, row_sums, strict=True):
+                accumulator.value = total
 
     def _add_group(self, sums: Tile, run: _Run, x: Sequence[Pointer], group: int) -> None:
         """Add `scale * (values . x - zero_point * sum(x)) + bias * sum(x)` of one group of a run."""
         isa = self._isa
         dots = self._multiply_group(len(sums), run, x, group)
+        # x stores its sum over the whole run and over each half. A group is one or the other.
         sum_word = SUM_WORD if self._groups_per_run == 1 else HALF_SUM_WORDS + group
+        # `dots` may already have had a part of the zero point subtracted, by the instruction set.
         zero_point = self._format.zero_point - isa.zero_point(self._format.max_value)
         # The stored sums of x are premultiplied by `SUM_FACTORS`, which this divides out.
         zero_point_factor = -zero_point / SUM_FACTORS[self._format.group_size]
         scalings = [run.load_scaling(vector, group) for vector in range(len(sums))]
         for position, pointer in enumerate(x):
-            x_scale, x_sum = ((pointer + word).load().broadcast(isa.lanes) for word in (SCALE_WORD, sum_word))
+            x_scale = (pointer + SCALE_WORD).load().broadcast(isa.lanes)
+            x_sum = (pointer + sum_word).load().broadcast(isa.lanes)
             for totals, row_dots, (scale, bias) in zip(sums, dots, scalings, strict=True):
                 dot = row_dots[position].convert("sitofp", FLOAT)
                 total = totals[position]
@@ -221,7 +232,7 @@ class _GgmlEmitter:
 
     def _multiply_group(self, n_vectors: int, run: _Run, x: Sequence[Pointer], group: int) -> Tile:
         """Return the int32 dot products [vector of rows][position] of one group's weights with the activations x."""
-        n_words = self._format.group_size // 4
+        n_words = self._format.group_size // 4  # A word holds four 8-bit values.
         first_word = group * n_words
         zero = self._emitter.constant([0] * self._isa.lanes, INT)
         zeros = [[zero] * len(x)] * n_vectors

@@ -75,8 +75,8 @@ class Schedule:
         """
         size = 1 + sum(operand.size for operand in operands if isinstance(operand, Expression))
         is_too_large = size > _MAX_EXPRESSION_SIZE
-        may_have_too_many_inputs = 2 * size >= MAX_ARRAYS - 1  # This spares small expressions the count.
-        if is_too_large or (may_have_too_many_inputs and len(list_views(operands)) >= MAX_ARRAYS):
+        max_inputs = 2 * size + 1  # A function has up to three operands. This bound spares small expressions the count.
+        if is_too_large or (max_inputs >= MAX_ARRAYS and len(list_views(operands)) >= MAX_ARRAYS):
             size = 1
             operands = tuple(map(self.evaluate, operands))
         return Expression(name, dtype, operands[0].shape, operands, size)
@@ -95,10 +95,11 @@ class Schedule:
 
     def broadcast(self, value: Value, shape: Shape) -> Value:
         """Broadcast a value. If it grows, any expression but a literal or cast is evaluated first, to run only once."""
-        is_cast = isinstance(value, Expression) and value.name == "AsType" and value.size == 1
-        is_costly = isinstance(value, Expression) and value.size > 0 and not is_cast
-        if is_costly and math.prod(shape) > math.prod(value.shape):
-            value = self.evaluate(value)
+        if isinstance(value, Expression) and math.prod(shape) > math.prod(value.shape):
+            n_functions = value.size  # A literal has none.
+            is_cheap = n_functions == 0 or (n_functions == 1 and value.name == "AsType")
+            if not is_cheap:
+                value = self.evaluate(value)
         return map_views(value, shape, lambda view: view.broadcast(shape))
 
     def transpose(self, value: Value, axes: Sequence[int]) -> Value:

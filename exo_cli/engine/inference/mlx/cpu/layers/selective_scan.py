@@ -46,18 +46,12 @@ def _process_sequence(
 ) -> tuple[mx.array, tuple[mx.array, mx.array]]:
     """Run a Mamba-1 layer with the scan kernel. Return its output, and its new convolution history and state."""
     x, gate = mx.split(self.in_proj(x), 2, axis=-1)
+    # The causal convolution also reads the last `n_past` positions, which are zeros at the start of a sequence.
     n_past = self.conv_kernel_size - 1
-    dt_rank = self.time_step_rank
-    state_size = self.ssm_state_size
     x = mx.pad(x, [(0, 0), (n_past, 0), (0, 0)]) if history is None else mx.concatenate([history, x], axis=1)
     history = x[:, -n_past:]
     x = nn.silu(self.conv1d(x))
-    dt_b_c: Any = mx.split(self.x_proj(x), [dt_rank, dt_rank + state_size], axis=-1)
-    if _NORMS[0] in self:  # The layer has learned norms for dt, B and C.
-        dt_b_c = [self[name](part) for name, part in zip(_NORMS, dt_b_c, strict=True)]
-    elif self.use_bcdt_rms:
-        dt_b_c = [mx.fast.rms_norm(part, None, self.args.mixer_rms_eps) for part in dt_b_c]
-    dt, keys, queries = dt_b_c
+    dt, keys, queries = _project_scan_inputs(self, x)
     state = mx.zeros((x.shape[0], *self._rates.shape)) if state is None else state
     inputs = [x, nn.softplus(self.dt_proj(dt)), keys, queries, self._rates, state]
     outputs = [(x.shape, mx.float32), (state.shape, mx.float32)]
@@ -65,6 +59,17 @@ def _process_sequence(
     swiglu = import_model_module("activations").swiglu
     out = self.out_proj(swiglu(gate, y + self.D * x))
     return out, (history, state)
+
+
+def _project_scan_inputs(layer: Any, x: mx.array) -> Any:
+    """Return the time step dt, the keys and the queries (the paper's B and C), normalized if the layer does so."""
+    dt_rank = layer.time_step_rank
+    parts: Any = mx.split(layer.x_proj(x), [dt_rank, dt_rank + layer.ssm_state_size], axis=-1)
+    if _NORMS[0] in layer:  # It has a learned norm for each part.
+        return [layer[name](part) for name, part in zip(_NORMS, parts, strict=True)]
+    if layer.use_bcdt_rms:
+        return [mx.fast.rms_norm(part, None, layer.args.mixer_rms_eps) for part in parts]
+    return parts
 
 
 class _SelectiveScan(Operation):
@@ -77,9 +82,11 @@ class _SelectiveScan(Operation):
     in_place = MappingProxyType({1: 5})  # The new state may overwrite the old one.
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        batch_size, length, channels = inputs[0].shape
-        state_size = inputs[2].shape[2]
+        x, _dt, keys, *_ = inputs
+        batch_size, length, channels = x.shape
+        state_size = keys.shape[2]
         self._table = describe_arrays(*inputs, *outputs)
+        # There is one task per batch row and range of channels. `row`, `first` and `count` have an entry for each.
         row, first = index_grid(range(batch_size), range(0, channels, _TASK_CHANNELS))
         kernel = _compile_scan(state_size, vector_lanes(state_size, channels))
         count = np.minimum(_TASK_CHANNELS, channels - first)
@@ -102,17 +109,19 @@ def _compile_scan(state_size: int, lanes: int) -> CompiledKernel:
             source, target = (array.at(row, first + index) + column for array in (state, new_state))
             target.store(source.load(lanes))
         with emitter.loop(length) as step, emitter.loop(count, lanes) as offset:
+            # Take `lanes` channels at once, each with a vector of partial sums, so that their outputs fill a vector.
             totals = [emitter.accumulator(lanes) for _ in range(lanes)]
             with emitter.loop(state_size, lanes) as column:
                 key, query = ((array.at(row, step) + column).load(lanes) for array in (keys, queries))
                 for lane, total in enumerate(totals):
                     channel = first + offset + lane
-                    value, interval = ((array.at(row, step) + channel).load() for array in (x, dt))
-                    decay = ((rates.at(channel) + column).load(lanes) * interval).at_least(_MIN_EXPONENT).exp2()
-                    target = new_state.at(row, channel) + column
-                    new = key.multiply_add(value * interval, target.load(lanes) * decay)
-                    target.store(new)
-                    total.value = new.multiply_add(query, total.value)
+                    x_value, dt_value = ((array.at(row, step) + channel).load() for array in (x, dt))
+                    rate = (rates.at(channel) + column).load(lanes)
+                    decay = (rate * dt_value).at_least(_MIN_EXPONENT).exp2()
+                    state_address = new_state.at(row, channel) + column
+                    updated = key.multiply_add(x_value * dt_value, state_address.load(lanes) * decay)
+                    state_address.store(updated)
+                    total.value = updated.multiply_add(query, total.value)
             (out.at(row, step) + first + offset).store(sum_each([total.value for total in totals]))
 
     return kernel
