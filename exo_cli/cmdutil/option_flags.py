@@ -33,13 +33,15 @@ def with_option_flags(scope: type) -> Callable[[_CommandT], _CommandT]:
 
 def _build_parameter(key: str, option: Option) -> inspect.Parameter:
     """Build the typer parameter of a placement option. Lists and durations arrive as text, to be parsed later."""
-    is_parsed_later = option.value_type is tuple or option.metavar == "TIME"
-    value_type: Any = str if is_parsed_later else option.value_type
+    is_list = option.value_type is tuple
+    is_duration = option.metavar == "TIME"
+    value_type: Any = str if is_list or is_duration else option.value_type
     if option.choices:
         value_type = Literal[option.choices]
     can_be_negated = option.value_type is bool and option.default is not False  # Off by default needs no --no-... form.
+    declaration = f"{option.flag}/{option.flag_for(False)}" if can_be_negated else option.flag  # --x/--no-x, or --x
     typer_option = typer.Option(
-        f"{option.flag}/{option.flag_for(False)}" if can_be_negated else option.flag,
+        declaration,
         help=option.help,
         metavar=option.metavar,
         min=option.minimum,
@@ -47,7 +49,7 @@ def _build_parameter(key: str, option: Option) -> inspect.Parameter:
         show_default=option.default_help or True,
         rich_help_panel=f"{option.group} options",
     )
-    default = None if option.value_type is tuple else option.default
+    default = None if is_list else option.default
     return inspect.Parameter(
         key, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type, typer_option]
     )

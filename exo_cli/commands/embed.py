@@ -104,8 +104,10 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
         raise UsageError("a TEXT argument is empty", "exo embed --help")
     if texts:
         return enumerate(map(replace_invalid_utf8, texts), 1)
-    lines = iter_lines("-" if file is None else file, "--file" if file else "", _MAX_LINE_BYTES)
-    is_interactive = file is None and host.console.stdin_is_tty
+    path = "-" if file is None else file
+    option_for_errors = "--file" if file else ""
+    lines = iter_lines(path, option_for_errors, _MAX_LINE_BYTES)
+    is_interactive = file is None and host.console.stdin_is_tty  # Only an explicit `-` waits for typed input.
     first = None if is_interactive else next(lines, None)
     if first is None:
         raise UsageError("no input: pass an argument or pipe lines to stdin", 'exo embed "Hello world"')
@@ -154,12 +156,16 @@ def _embed_lines(
     # Only the first task places the model, so that deleting the instance ends the command.
     yield from run_task([next(lines)], is_first=True)
 
-    # Wrapping a task in a prefetcher starts it on its own thread.
-    tasks = (_Prefetcher(run_task(batch), 1) for batch in _batch_lines(lines))
-    # Two tasks run outside the queue: the one that this loop awaits, and the one that is blocked on entering it.
-    queue_size = max_in_flight - 2
-    for task in _Prefetcher(tasks, queue_size):
-        yield from task
+    yield from _run_concurrently((run_task(batch) for batch in _batch_lines(lines)), max_in_flight)
+
+
+def _run_concurrently(tasks: Iterable[Iterator[T]], max_in_flight: int) -> Iterator[T]:
+    """Run up to `max_in_flight` generators at once, each on its own thread, and yield their items in order."""
+    started_tasks = (_Prefetcher(task, size=1) for task in tasks)  # Creating a prefetcher starts its thread.
+    # One more prefetcher starts tasks ahead of this loop, until its queue is full. Two tasks run outside that queue:
+    # the one that this loop awaits, and the one that is waiting to enter it.
+    for started_task in _Prefetcher(started_tasks, size=max_in_flight - 2):
+        yield from started_task
 
 
 def _batch_lines(lines: Iterable[Line]) -> Iterator[list[Line]]:

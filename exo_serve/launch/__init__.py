@@ -103,7 +103,8 @@ def _run_session(host: Host, request: ModelRequest) -> int:
     if program is None:
         raise NotFoundError(f"{agent.name} is not installed, or not on PATH", agent.install_command)
     # A dry run with a dummy backend reports invalid settings before a model is downloaded and loaded.
-    agent.configure(Backend("", request.model, request.wanted_tokens), arguments, Path())
+    dummy_backend = Backend(url="", model=request.model, context_tokens=request.wanted_tokens)
+    agent.configure(dummy_backend, arguments, Path())
     require_server_packages("exo launch")
     from exo_serve.launch.session import SessionContext, run_agent
 
@@ -113,10 +114,12 @@ def _run_session(host: Host, request: ModelRequest) -> int:
             request = _ask_for_model(host, client, request)
         model, instances = find_instances(client, request)
         instance = prepare_instance(host, client, replace(request, model=model), instances)
+        # The agent is given the preset's name or the instance's model ID, and the server maps that back to `model`.
         is_preset = model == instance.get("preset") or model in instance.get("presets", ())
         alias = model if is_preset else instance["model"]
         context_tokens = instance["context_tokens"]
-        backend = _describe_backend(host, alias, context_tokens, _fetch_model_info(client, model, instance))
+        info = _fetch_model_info(client, model, instance)
+        backend = _describe_backend(host, alias, context_tokens, info)
         # The server places the model again with these options if it is evicted during the session.
         placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(instance)}
         server = SessionContext(host.async_client(), aliases={alias: model}, model=alias, placement=placement)
@@ -157,11 +160,10 @@ def _mention_saved_prefixes(host: Host, client: Client) -> None:
         host.console.hint(Hint(f"exo node {verb} --save-prefixes 20GB", explanation))
 
 
-def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) -> None:
-    """Print a shell script that runs the agent against the local node's HTTP server, or else `exo serve`.
-
-    Nothing is started. If the server or the model is not running, tell the user which commands would start them.
-    """
+def _query_node(
+    host: Host, request: ModelRequest
+) -> tuple[ModelRequest, rpc.Instance | None, rpc.ModelInfo, rpc.Server | None]:
+    """Return the request with its model resolved and, if available, its instance, its info and the local server."""
     instance = None
     info = rpc.ModelInfo()
     server = None
@@ -176,12 +178,20 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
     except UnavailableError:
         if not request.model:  # With a model name, the script can be written without a node.
             raise
+    return request, instance, info, server
 
-    url = f"http://{DEFAULT_LISTEN}"
-    missing_commands = list[list[str]]()
+
+def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) -> None:
+    """Print a shell script that runs the agent against the local node's HTTP server, or else `exo serve`.
+
+    Nothing is started. If the server or the model is not running, tell the user which commands would start them.
+    """
+    request, instance, info, server = _query_node(host, request)
+    place_command = serve_command = ""
     if server is None:
+        url = f"http://{DEFAULT_LISTEN}"
         key_option = ("--api-key-file", str(api_key_file)) if api_key_file else ()
-        missing_commands.append(["exo", "serve", *key_option])
+        serve_command = shlex.join(["exo", "serve", *key_option])
     else:
         url = _get_local_url(server)
         api_key_file = api_key_file or _get_key_file(host, server)
@@ -190,7 +200,7 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
         request.check_context(model_max_tokens)
         context_tokens = min(request.wanted_tokens, model_max_tokens or request.wanted_tokens)
         kv_option = ("--kv-bits", str(request.kv_bits)) if request.kv_bits else ()
-        missing_commands.insert(0, ["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
+        place_command = shlex.join(["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
     else:
         context_tokens = instance["context_tokens"]
 
@@ -201,9 +211,8 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
 
         backend = replace(backend, api_key=read_keys(api_key_file)[0])
     lines = format_script(request.agent, backend, request.arguments)
-    if missing_commands:
-        command_line = " && ".join(shlex.join(command) for command in missing_commands)
-        host.console.info(f"these settings need: {command_line}")
+    if missing_commands := " && ".join(filter(None, (place_command, serve_command))):
+        host.console.info(f"these settings need: {missing_commands}")
     for line in lines:
         host.console.data(line)
 

@@ -57,10 +57,11 @@ class MemoryLog:
         for position in range(first_index - self.first_index, len(self._lines)):
             if limit_bytes <= 0:
                 break
-            line = decode_line(self._lines[position])
-            assert isinstance(line, Record), "only records are stored"
-            records.append(line)
-            limit_bytes -= len(self._lines[position])
+            line = self._lines[position]
+            record = decode_line(line)
+            assert isinstance(record, Record), "only records are stored"
+            records.append(record)
+            limit_bytes -= len(line)
         return records
 
     def term_at(self, index: int) -> int | None:
@@ -75,11 +76,12 @@ class MemoryLog:
     def rotate(self, header: SegmentHeader) -> None:
         """Start a new segment from a snapshot taken at the last record, retaining one previous segment."""
         assert header.base_index == self.last_index, "segments must be contiguous"
-        previous = self.header
-        n_dropped = previous.base_index + 1 - self.first_index
-        del self._lines[:n_dropped]
-        self.first_index = previous.base_index + 1
-        self._base_term = previous.base_term
+        # Drop the records before the segment that now ends. A segment's first record follows its `base_index`.
+        retained = self.header
+        new_first_index = retained.base_index + 1
+        del self._lines[: new_first_index - self.first_index]
+        self.first_index = new_first_index
+        self._base_term = retained.base_term
         self.header = header
         self._segment_bytes = 0
 
@@ -98,9 +100,10 @@ class MemoryLog:
         has_gap = self.last_index != header.base_index
         if has_gap:  # The records end before the snapshot, so the log starts again there.
             self._reset(header)
-        self.header = header
-        self.last_term = header.base_term
-        self._segment_bytes = 0
+        else:
+            self.header = header
+            self.last_term = header.base_term
+            self._segment_bytes = 0
 
     def close(self, closing: SegmentFooter | None = None) -> None:
         """Store the closing line and reject further writes."""

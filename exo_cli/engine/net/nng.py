@@ -54,14 +54,16 @@ class NngSocket:
         """Drop all established and pending connections, then listen or dial again with a new secret."""
         listeners = self._socket.listeners
         dialers = self._socket.dialers
-        addresses = [endpoint.url.partition("://")[2] for endpoint in (*listeners, *dialers)]
+        is_server = bool(listeners)  # A socket either listens or dials, never both.
+        old_urls = [endpoint.url for endpoint in (*listeners, *dialers)]
         for listener in listeners:
             close_endpoint(listener, BLOCKING_GRACE_SECONDS)
         for dialer in dialers:
             close_endpoint(dialer, GRACE_SECONDS)
-        self._socket.tls_config = psk_tls_config(secret, is_server=bool(listeners))
-        for address in addresses:
-            if listeners:
+        self._socket.tls_config = psk_tls_config(secret, is_server=is_server)
+        for url in old_urls:
+            _, _, address = url.partition("://")  # The scheme is plain tcp if there was no secret before.
+            if is_server:
                 _rebind(self._socket, f"tls+tcp://{address}")
             else:
                 self._socket.dial(f"tls+tcp://{address}", block=False)
@@ -100,7 +102,7 @@ def count_rejections(sock: pynng.Socket) -> Counter[str]:
     with _stats_snapshot() as root:
         endpoint_stats = [pynng.lib.nng_stat_find_listener(root, listener.listener) for listener in sock.listeners]
         endpoint_stats += [pynng.lib.nng_stat_find_dialer(root, dialer.dialer) for dialer in sock.dialers]
-        for stats in filter(None, endpoint_stats):
+        for stats in filter(None, endpoint_stats):  # nng returns NULL for an endpoint that is not in the snapshot
             for name, stat in _iter_child_stats(stats):
                 if name in _REJECTION_STATS:
                     counts[_REJECTION_STATS[name]] += pynng.lib.nng_stat_value(stat)
@@ -122,8 +124,7 @@ def close_idle_pipes(sock: pynng.Socket, previous_counts: dict[int, int]) -> dic
 
 
 def _count_received_by_pipe(sock: pynng.Socket) -> dict[int, int]:
-    """Return the number of messages that each of a socket's pipes has received, by pipe ID."""
-    counts: dict[int, int] = {}
+    counts: dict[int, int] = {}  # Messages by pipe ID.
     with _stats_snapshot() as root:
         # The value of a "pipe" statistic is the pipe's ID.
         pipe_stats = {pynng.lib.nng_stat_value(stat): stat for name, stat in _iter_child_stats(root) if name == b"pipe"}
@@ -345,19 +346,23 @@ class Subscriber:
             self._redial(address)
 
     def reconnect_idle(self) -> None:
-        """Reconnect to publishers that have sent nothing since the previous call.
+        """Reconnect to publishers that have sent nothing since the previous call, whether connected or not."""
+        self._redial_stalled_attempts()
+        self._received_counts = close_idle_pipes(self._socket, self._received_counts)  # nng then redials them
 
-        A connection attempt that is still pending restarts too: nng never times out a TLS handshake, and the kernel
-        backs off for up to a minute between SYNs.
+    def _redial_stalled_attempts(self) -> None:
+        """Restart each dialer that is unconnected now, and also was at the previous call.
+
+        nng never times out a TLS handshake, and the kernel backs off for up to a minute between SYNs.
         """
         dialer_ids = {dialer.id for dialer in self._dialers.values()}
-        unconnected_ids = dialer_ids - {_get_dialer_id(pipe) for pipe in self._socket.pipes}
-        stalled_ids = unconnected_ids & self._unconnected_dialers  # Unconnected in the previous call too.
-        self._unconnected_dialers = unconnected_ids
+        connected_ids = {_get_dialer_id(pipe) for pipe in self._socket.pipes}
+        previously_unconnected_ids = self._unconnected_dialers
+        self._unconnected_dialers = dialer_ids - connected_ids
+        stalled_ids = self._unconnected_dialers & previously_unconnected_ids
         stalled_addresses = [address for address, dialer in self._dialers.items() if dialer.id in stalled_ids]
         for address in stalled_addresses:
             self._redial(address)
-        self._received_counts = close_idle_pipes(self._socket, self._received_counts)
 
     def _redial(self, address: str) -> None:
         self.unsubscribe(address)

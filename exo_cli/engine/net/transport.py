@@ -63,11 +63,10 @@ class SubscriptionReader:
     """
 
     def __init__(self, sources: Sequence[Subscriber], wait_readable: WaitReadable) -> None:
-        """Register all sources with one selector, so a single wait on the selector's descriptor covers them all."""
         self._sources = sources
         self._buffer: list[TopicMessage] = []
         self._wait_readable = wait_readable
-        self._selector = selectors.DefaultSelector()
+        self._selector = selectors.DefaultSelector()  # A single wait on its descriptor covers all sources.
         for source in sources:
             self._selector.register(source.descriptor, selectors.EVENT_READ)
         fileno = getattr(self._selector, "fileno", None)  # only epoll and kqueue selectors have one
@@ -179,11 +178,12 @@ class PeerConnection:
     async def request(self, payload: bytes, timeout_seconds: float) -> bytes:
         """Wait for a connection, send the request and return the response, all within the timeout."""
         deadline = trio.current_time() + timeout_seconds
-        self._unanswered_since = min(self._unanswered_since, trio.current_time())
+        self._unanswered_since = min(self._unanswered_since, trio.current_time())  # for `is_stalled`
         self._in_flight += 1
         try:
-            while True:
-                await self._wait_connected(min(deadline, trio.current_time() + DIAL_TIMEOUT_SECONDS))
+            while True:  # Repeats only if the connection drops before the request is sent.
+                dial_deadline = min(deadline, trio.current_time() + DIAL_TIMEOUT_SECONDS)
+                await self._wait_connected(dial_deadline)
                 with trio.fail_at(deadline), self._socket.open_context() as context:
                     if await self._try_send(context, payload):
                         response = await context.receive()
@@ -258,6 +258,7 @@ class NngTransport:
     ) -> None:
         """Bind all three ports, releasing them on failure. `address` is the advertised address."""
         self.address = address
+        # A node that binds a wildcard IP also answers on loopback, and `subscribe` must not dial itself there.
         self._loopback_alias = _self_dial_address(host, port) if is_unspecified(host) else None
         self.warning: str | None = None
         self._limits = limits
@@ -417,14 +418,13 @@ class NngTransport:
             response = await peer.request(payload, timeout_seconds)
         except trio.TooSlowError:
             # The connection may be half-open, which TCP takes minutes to notice. Later requests get a new one.
-            if peer.is_stalled and self._peers.get(key) is peer:
+            is_already_replaced = self._peers.get(key) is not peer
+            if peer.is_stalled and not is_already_replaced:
                 self._draining_peers.add(self._peers.pop(key))
             raise
         finally:
             self._close_if_idle(key)
-            if peer in self._draining_peers and not peer.is_in_use:
-                self._draining_peers.remove(peer)
-                peer.close()
+            self._close_if_drained(peer)
         if response == FAILED_RESPONSE:
             raise trio.BrokenResourceError(f"{address} failed to handle the request")
         return response
@@ -444,6 +444,11 @@ class NngTransport:
         peer = self._peers.get(key)
         if peer is not None and peer.is_idle:
             self._peers.pop(key).close()
+
+    def _close_if_drained(self, peer: PeerConnection) -> None:
+        if peer in self._draining_peers and not peer.is_in_use:
+            self._draining_peers.remove(peer)
+            peer.close()
 
     def publish(self, topic: str, payload: bytes) -> None:
         """Send a message to the subscribers of `topic`. Oversized messages are logged and dropped."""
@@ -478,8 +483,8 @@ class NngTransport:
         for subscriber in self._subscribers.values():
             subscriber.reconnect()
         for peer in (*self._peers.values(), *self._draining_peers):
-            peer.disconnect()
-        # A connection that is in use is closed when its last request ends.
+            peer.disconnect()  # This fails the requests that were already sent.
+        # Set the connections in use aside, for `request` to close when they have drained. Close the others now.
         for key, peer in tuple(self._peers.items()):
             if peer.is_in_use:
                 del self._peers[key]

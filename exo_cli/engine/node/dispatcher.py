@@ -59,7 +59,7 @@ class RequestDispatcher:
 
     async def _handle(self, payload: bytes, dispatch: Callable[[Envelope], Awaitable[Message]]) -> bytes:
         """Decode, check and dispatch one request, and return the encoded response or rejection."""
-        version = PROTOCOL_VERSION
+        version = PROTOCOL_VERSION  # The reply's version if the request cannot be decoded.
         try:
             envelope = decode_envelope(payload)
             version = envelope.v
@@ -69,12 +69,14 @@ class RequestDispatcher:
                 check_generation(envelope.body.params)
             # A remote RPC client belongs to no cluster and, unlike a peer, may use an older protocol.
             is_client = not envelope.cluster and isinstance(envelope.body, ControlRequest | PollRequest)
-            is_compatible = is_client or version == PROTOCOL_VERSION
-            response = await dispatch(envelope) if is_compatible else self._reject_older_peer(envelope)
+            if is_client or version == PROTOCOL_VERSION:
+                response = await dispatch(envelope)
+            else:
+                response = self._reject_older_peer(envelope)
         except UsageError as error:
             response = ErrorResponse(code=error.code, reason=error.message[:2000], exit_code=error.exit_code)
         except InvalidMessageError as error:
-            if error.sender:
+            if error.sender:  # The node ID and version of a peer whose protocol this node does not speak.
                 self._event_loop.network.record_refusal(*error.sender)
             response = self._reject(error.reason, str(error)[:2000])
         # Reply in the sender's protocol version, or an older node could not decode and show the rejection.
@@ -113,14 +115,16 @@ class RequestDispatcher:
         """
         body = envelope.body
         cluster_id = self._event_loop.replica.state.cluster_id
-        if isinstance(body, PollRequest) and len(body.after) == 1:  # An RPC stream is always polled alone.
+        # A poll's `after` maps each stream to the last frame received. An RPC stream is always polled alone.
+        if isinstance(body, PollRequest) and len(body.after) == 1:
             [stream_id] = body.after
             if self._relay.has_stream(stream_id):
                 frames = await self._relay.poll(stream_id, body.after[stream_id], body.wait_seconds)
                 return PollResponse(control={stream_id: frames})
         if isinstance(body, PollRequest) and envelope.cluster == "":
-            return PollResponse(unknown=tuple(body.after))
+            return PollResponse(unknown=tuple(body.after))  # A client may poll only the relay's streams.
         if isinstance(body, LinkProbe) and envelope.cluster in {"", cluster_id}:
+            # A joining node's probe is rejected below, but it still shows that the node is alive.
             self._link_health.record_contact(envelope.source, body, trio.current_time())
 
         if envelope.cluster != cluster_id:

@@ -127,10 +127,7 @@ class LinkProber:
             self._event_loop.diagnostics.journal.record(LINK_CONDITIONS_ENTRY, **fields)
 
     def _poll_edges(self, nursery: trio.Nursery, now: float) -> None:
-        """Start the due link measurements, and send changed edges and refusals to the master, one report at a time.
-
-        Wake `measure_all` once every probe has a result and no edge is left to report.
-        """
+        """Start the due link measurements, and send changed edges and refusals to the master, one report at a time."""
         state = self._replica.state
         tracker = self._tracker
         for link in tracker.take_due(state, now):
@@ -138,13 +135,13 @@ class LinkProber:
         tracker.set_faults(self.health.faults(now))
         if self._is_reporting:
             return
-        report = tracker.pending_report(state)
-        refusals = set(self._event_loop.network.refusals.values())
-        if report or refusals != self._logged_refusals:
+        edge_report = tracker.pending_report(state)
+        have_refusals_changed = set(self._event_loop.network.refusals.values()) != self._logged_refusals
+        if edge_report or have_refusals_changed:
             self._is_reporting = True
-            nursery.start_soon(self._send_reports, report)  # in the background: a bad link may block it
-        if not report and tracker.is_settled and self.health.is_settled:
-            self._settled.set()
+            nursery.start_soon(self._send_reports, edge_report)  # in the background: a bad link may block it
+        if not edge_report and tracker.is_settled and self.health.is_settled:
+            self._settled.set()  # Every probe has a result and every edge is logged, so `measure_all` may return.
 
     async def _send_reports(self, report: Command | None) -> None:
         await self._report_refusals()
@@ -162,11 +159,13 @@ class LinkProber:
             return True
         if not replica.is_member or master is None:
             return False
-        # The master's heartbeats list the members that it cannot reach. One from before the join proves nothing.
-        is_after_join = master.head >= state.nodes[replica.node_id].since_index
-        has_current_list = is_after_join and master.unreachable_peers is not None
-        reaches_master = replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
-        return has_current_list and reaches_master and self.health.has_delivered(state.master)
+        # The evidence is the master's latest heartbeat, which has its log head and the members that it cannot reach.
+        if master.head < state.nodes[replica.node_id].since_index:
+            return False  # That heartbeat predates this node's join, so it could not list this node.
+        if master.unreachable_peers is None:
+            return False  # No heartbeat has arrived yet.
+        is_heard_by_master = replica.membership.is_reachable_from(state.master, replica.node_id, trio.current_time())
+        return is_heard_by_master and self.health.has_delivered(state.master)
 
     async def _report(self, command: Command) -> CommandResult:
         by = By(node=self._replica.node_id)
@@ -246,9 +245,11 @@ class LinkProber:
 
     async def _measure(self, link: TrackedLink) -> Measurement | ProbeStatus:
         """Measure a link's latency and bandwidth. Return OK if the peer answers, but the bandwidth test cannot run."""
+        # Check that the peer accepts a connection and answers a ping before taking the lock, so that a stalled peer
+        # does not delay the others.
         first_handshake = await self._connect(link)
-        host = split_address(link.address)[0]
-        await self._request(link, LinkProbe())  # outside the lock, so that a stalled peer does not delay the others
+        host, _ = split_address(link.address)
+        await self._request(link, LinkProbe())
         async with self._bandwidth_lock:
             try:
                 offer = await self._request(link, LinkProbe(bandwidth_host=host))
@@ -257,11 +258,12 @@ class LinkProber:
                 bytes_per_second = await measure_bandwidth(host, offer)
             except _TRANSPORT_ERRORS:
                 return ProbeStatus.OK  # the peer answered the ping, so the link must not stay broken
-            handshake = min(first_handshake, await self._connect(link, _RTT_SAMPLES))
+            later_handshake = await self._connect(link, count=_RTT_SAMPLES)
+        fastest = min(first_handshake, later_handshake)  # Its duration is the link's latency.
         endpoints = self._replica.facts.endpoints
-        interface = next((entry.interface for entry in endpoints if entry.host == handshake.local_host), None)
+        interface = next((entry.interface for entry in endpoints if entry.host == fastest.local_host), None)
         blocked_port = None if bytes_per_second else offer.port  # no rate means that the test's port is unreachable
-        return Measurement(round(handshake.seconds, 6), bytes_per_second, interface, blocked_port)
+        return Measurement(round(fastest.seconds, 6), bytes_per_second, interface, blocked_port)
 
     async def _connect(self, link: TrackedLink, count: int = 1) -> _Handshake:
         return await trio.to_thread.run_sync(_time_handshakes, link.address, count, abandon_on_cancel=True)

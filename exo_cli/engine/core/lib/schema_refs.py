@@ -18,26 +18,32 @@ def max_ref_depth(schema: object) -> int:
 
     A compiler expands each target at most once on a path, and each reference adds the depth at which it occurs.
     """
-    max_depths: dict[tuple[int, str], int] = {}
-    for use in _iter_refs(schema, {}):
+    max_depths: dict[tuple[int, str], int] = {}  # The deepest use of each reference, by base URI and reference.
+    for use in _iter_refs(schema, refs_by_id={}):
         key = (use.base_id, use.ref)
         max_depths[key] = max(use.depth, max_depths.get(key, 0))
 
     # If any target is unknown, assume the worst: that all references form one chain.
     single_chain_depth = sum(max_depths.values())
     targets = {ref: resolve_ref(schema, ref) for _, ref in max_depths} | {"#": schema}
-    has_nested_base = any(base_id != id(schema) for base_id, _ in max_depths)
+    has_nested_base = any(base_id != id(schema) for base_id, _ in max_depths)  # `resolve_ref` ignores any `$id`.
     if None in targets.values() or has_nested_base:
         return single_chain_depth
 
-    # Otherwise find the heaviest path from the root ("#"), where a target has an edge to each reference inside it.
+    # Otherwise, the depth is that of the heaviest chain of references from the root ("#"), which weighs nothing.
+    weights = {"#": 0} | {ref: depth for (_, ref), depth in max_depths.items()}
+    edges = _build_ref_graph(schema, targets)
+    return min(single_chain_depth, _longest_path_bound(edges, weights, root="#"))
+
+
+def _build_ref_graph(schema: object, targets: Mapping[str, object]) -> dict[str, list[str]]:
+    """Map each reference in `targets` to the references that occur inside its target."""
     edges: dict[str, list[str]] = {ref: [] for ref in targets}
     refs_by_id = {id(target): ref for ref, target in targets.items()}
     for use in _iter_refs(schema, refs_by_id):
         for source in use.enclosing_refs:
             edges[source].append(use.ref)
-    weights = {"#": 0} | {ref: depth for (_, ref), depth in max_depths.items()}
-    return min(single_chain_depth, _longest_path_bound(edges, weights, "#"))
+    return edges
 
 
 def _iter_refs(schema: object, refs_by_id: Mapping[int, str]) -> Iterator[_RefUse]:
@@ -82,15 +88,13 @@ def _longest_path_bound(edges: Mapping[str, list[str]], weights: Mapping[str, in
     stack = [(root, iter(edges[root]))]
     while stack:
         node, children = stack[-1]
-        for child in children:
-            if child not in visited:
-                visited.add(child)
-                stack.append((child, iter(edges[child])))
-                break
-            is_back_edge = child != node and child not in heights
-            if is_back_edge:
-                path_starts.add(child)
-        else:  # All children are visited, so the node's height is known.
-            heights[node] = weights[node] + max((heights.get(child, 0) for child in edges[node]), default=0)
+        child = next(children, None)
+        if child is None:  # All children are visited, so the node's height is known. A back edge adds nothing to it.
+            heights[node] = weights[node] + max((heights.get(target, 0) for target in edges[node]), default=0)
             stack.pop()
+        elif child not in visited:
+            visited.add(child)
+            stack.append((child, iter(edges[child])))
+        elif child != node and child not in heights:  # Visited but unfinished: a back edge to an ancestor.
+            path_starts.add(child)
     return sum(heights[node] for node in path_starts)

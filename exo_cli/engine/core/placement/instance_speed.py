@@ -59,10 +59,10 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
     if has_lost_node or reads_disk:
         return None
     n_prefilled = timing.prompt_tokens - timing.cached_tokens
-    n_steps = usage.tokens - usage.accepted_draft_tokens - 1
+    n_steps = usage.tokens - usage.accepted_draft_tokens - 1  # Accepted drafts and the first token take no decode step.
     can_time_prefill = n_prefilled >= _MIN_PREFILL_TOKENS and timing.prefill_seconds >= _MIN_SECONDS
-    can_time_decode = n_steps >= _MIN_DECODE_STEPS and timing.decode_seconds >= _MIN_SECONDS
-    can_time_decode = can_time_decode and usage.draft_tokens <= _MAX_DRAFTS_PER_STEP * n_steps
+    has_few_drafts = usage.draft_tokens <= _MAX_DRAFTS_PER_STEP * n_steps
+    can_time_decode = n_steps >= _MIN_DECODE_STEPS and timing.decode_seconds >= _MIN_SECONDS and has_few_drafts
     if not can_time_prefill and not can_time_decode:
         return None
 
@@ -77,7 +77,8 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
         token_seconds = model.prefill_seconds(ranks, context_tokens=mean_context)
         prefill_slowdown = _compute_slowdown(timing.prefill_seconds, n_prefilled * token_seconds)
     if can_time_decode:
-        step_seconds = model.step_seconds(ranks, n_positions=1 + usage.draft_tokens / n_steps)
+        drafts_per_step = usage.draft_tokens / n_steps  # A step verifies these along with its own token.
+        step_seconds = model.step_seconds(ranks, n_positions=1 + drafts_per_step)
         mean_context = timing.prompt_tokens + usage.tokens // 2
         step_seconds += model.attention_seconds(ranks, context_tokens=mean_context)
         decode_slowdown = _compute_slowdown(timing.decode_seconds, n_steps * step_seconds)

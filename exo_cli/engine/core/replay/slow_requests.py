@@ -126,17 +126,16 @@ class RequestAnalyzer:
         request = LoggedRequest(task, model, node_ids, at)
         if task.task_id == self.id_prefix:  # An exact match replaces all prefix matches.
             self.matches.clear()
-            self._spans.period = None
+            self._spans.period = None  # Keep all spans again, not only those that overlap an earlier match.
         if self._matches_prefix(task.task_id) and len(self.matches) < _MAX_MATCHES:
-            candidate_ids = [prediction.instance_id for prediction in task.routing.predictions] if task.routing else []
             request = replace(
                 request,
-                candidate_node_ids=tuple((key, find_model_and_nodes(state, key)[1]) for key in candidate_ids),
+                candidate_node_ids=_list_candidate_nodes(state, task),
                 neighbor_ids=_find_neighbors(state, request.node_ids),
                 saves_prefixes=_saves_prefixes(state, request.node_ids),
             )
             self.matches[task.task_id] = request
-        if task.migration and task.migration.task_id in self.matches:
+        if task.migration and task.migration.task_id in self.matches:  # It resumes a matching request.
             self._successor_id = task.task_id
         self._running[task.task_id] = request
         self._spans.begin(request.to_span())
@@ -152,6 +151,7 @@ class RequestAnalyzer:
         admitted_at = min(request.admitted_at, _subtract(at, seconds))
         request = replace(request, admitted_at=admitted_at, end=end, ended_at=at)
         self._spans.add(request.to_span())
+        # An instance is cold from its load until a request generates tokens on it.
         if end.tokens and request.task.instance_id in self._cold_instance_ids:
             self._cold_instance_ids.remove(request.task.instance_id)
             request = replace(request, is_first_since_load=True)
@@ -160,7 +160,7 @@ class RequestAnalyzer:
             self._spans.period = (request.started_at, at)  # From now on, only spans that overlap it are kept.
         elif end.task_status is TaskStatus.COMPLETE and timing and _is_typical(request.task, end):
             samples = self._samples[request.model, request.task.type]
-            is_before_match = self._spans.period is None
+            is_before_match = self._spans.period is None  # The branch above sets it when a matching request ends.
             if is_before_match or len(samples) < BASELINE_REQUESTS:  # Later samples must not evict earlier ones.
                 samples.append(_Sample(timing, count_decode_steps(request.task, end)))
 
@@ -173,10 +173,10 @@ class RequestAnalyzer:
         spans = self._spans.find_overlaps(request.neighbor_ids, start, stop)
         for span, seconds in sorted(spans, key=_rank_overlap):
             if span.kind == "request":
-                if span.subject in (task.task_id, resumed_id):
+                if span.subject in (task.task_id, resumed_id):  # The request itself, or its earlier attempt.
                     continue
                 n_requests += 1
-            if n_requests <= _MAX_LISTED_REQUESTS:
+            if n_requests <= _MAX_LISTED_REQUESTS:  # Requests sort last, so this limit drops no other kind of span.
                 at = format_rfc3339(span.start)
                 overlaps.append({"kind": span.kind, "what": span.what, "at": at, "seconds": round(seconds, 3)})
         return overlaps, n_requests
@@ -213,6 +213,16 @@ def _rank_overlap(overlap: tuple[Span, float]) -> tuple[bool, float]:
     return span.kind == "request", -seconds
 
 
+def _list_candidate_nodes(state: State, task: GenerationTask) -> tuple[tuple[str, tuple[str, ...]], ...]:
+    """Return (instance ID, node IDs) for each instance that the router considered for a task."""
+    predictions = task.routing.predictions if task.routing else ()
+    candidates = []
+    for prediction in predictions:
+        _, node_ids = find_model_and_nodes(state, prediction.instance_id)
+        candidates.append((prediction.instance_id, node_ids))
+    return tuple(candidates)
+
+
 def _find_neighbors(state: State, node_ids: Sequence[str]) -> frozenset[str]:
     hosts = {node_id: node.facts.host.host_id for node_id, node in state.nodes.items() if node.facts.host}
     own_hosts = {hosts.get(node_id) for node_id in node_ids}
@@ -243,7 +253,7 @@ def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Seq
     if migration := task.migration:
         detail = f"resumed {migration.task_id} after {format_count(migration.tokens, 'token')}"
         detail += f" ({migration.cause.replace('_', ' ')})"
-        add_phase("pause", migration.pause_seconds, sample_seconds=[0.0], detail=detail)
+        add_phase("pause", migration.pause_seconds, sample_seconds=[0.0], detail=detail)  # It is usual not to pause.
     if (timing := end.timing) is None:
         return phases
     own_sample = _Sample(timing, count_decode_steps(task, end))
@@ -251,22 +261,32 @@ def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Seq
     add_phase("load", timing.load_seconds, [other.load_seconds for other in timings], "waiting for a ready instance")
     add_phase("queue", timing.queue_seconds, [other.queue_seconds for other in timings], "waiting for the engine")
 
-    # The time per token depends on the prompt's length, so only the most similar prompts are compared.
-    by_similarity = sorted(samples, key=lambda sample: abs(math.log(sample.n_prefilled / own_sample.n_prefilled)))
-    similar = by_similarity[:_SIMILAR_PROMPTS]
-    n_tokens_without_miss = own_sample.n_prefilled - (timing.cache_miss.lost_tokens if timing.cache_miss else 0)
-    scaled = [sample.timing.prefill_seconds * n_tokens_without_miss / sample.n_prefilled for sample in similar]
-    add_phase("prefill", timing.prefill_seconds, scaled, _describe_prompt(request, timing))
-
+    scaled_prefills = _scale_prefills(own_sample, samples)
+    add_phase("prefill", timing.prefill_seconds, scaled_prefills, _describe_prompt(request, timing))
     step_seconds = [sample.timing.decode_seconds / sample.n_steps for sample in samples if sample.n_steps]
+    scaled_decodes = [seconds * own_sample.n_steps for seconds in step_seconds]
+    add_phase("decode", timing.decode_seconds, scaled_decodes, _describe_decode(end, own_sample, step_seconds))
+    return phases
+
+
+def _scale_prefills(own: _Sample, samples: Sequence[_Sample]) -> list[float]:
+    """Return how long the prefill of `own` would have taken without a cache miss, at each similar sample's rate."""
+    # The time per token depends on the prompt's length, so take the samples whose ratio of lengths is closest to 1.
+    by_similarity = sorted(samples, key=lambda sample: abs(math.log(sample.n_prefilled / own.n_prefilled)))
+    similar = by_similarity[:_SIMILAR_PROMPTS]
+    n_lost_tokens = own.timing.cache_miss.lost_tokens if own.timing.cache_miss else 0
+    n_tokens_without_miss = own.n_prefilled - n_lost_tokens
+    return [sample.timing.prefill_seconds * n_tokens_without_miss / sample.n_prefilled for sample in similar]
+
+
+def _describe_decode(end: TaskStatusUpdated, own: _Sample, sample_step_seconds: Sequence[float]) -> str:
     detail = format_count(end.tokens or 0, "token")
-    if own_sample.n_steps and timing.decode_seconds:
-        detail += f" at {own_sample.n_steps / timing.decode_seconds:.1f}/s"
-        usual_step_seconds = median(step_seconds) if step_seconds else 0
+    if own.n_steps and own.timing.decode_seconds:
+        detail += f" at {own.n_steps / own.timing.decode_seconds:.1f}/s"
+        usual_step_seconds = median(sample_step_seconds) if sample_step_seconds else 0
         if usual_step_seconds:
             detail += f" (usually {1 / usual_step_seconds:.1f}/s)"
-    add_phase("decode", timing.decode_seconds, [seconds * own_sample.n_steps for seconds in step_seconds], detail)
-    return phases
+    return detail
 
 
 def _describe_prompt(request: LoggedRequest, timing: RequestTiming) -> str:
@@ -297,9 +317,12 @@ def _compare_totals(phases: Sequence[Phase]) -> str:
     total = sum(phase["seconds"] for phase in phases)
     usual = sum(map(usual_seconds, phases))
     longest = max(phases, key=lambda phase: phase["seconds"])["phase"]
-    if all(phase["usual_seconds"] is None for phase in phases if phase["phase"] != "pause"):
+    # A pause has a usual time (zero) even without samples, so it does not count as a baseline.
+    has_baseline = any(phase["usual_seconds"] is not None for phase in phases if phase["phase"] != "pause")
+    if not has_baseline:
         return f"took {format_latency(total)}, mostly {longest}; the log has no other request of this model to compare"
-    if total <= max(_SLOW_RATIO * usual, usual + _SLOW_SECONDS):
+    slow_threshold = max(_SLOW_RATIO * usual, usual + _SLOW_SECONDS)
+    if total <= slow_threshold:
         return f"took {format_latency(total)}, mostly {longest}; {format_latency(usual)} is usual for its size"
     most_delayed = max(phases, key=lambda phase: phase["seconds"] - usual_seconds(phase))
     excess = format_latency(most_delayed["seconds"] - usual_seconds(most_delayed))

@@ -56,7 +56,6 @@ class LogStatistics:
             self._count_entity_event(entity, event_type, entry, size, minute)
 
     def count_type(self, event_type: str, size: int) -> None:
-        """Count an event by type and size only."""
         self.events += 1
         self.types[event_type] += 1
         self.type_bytes[event_type] += size

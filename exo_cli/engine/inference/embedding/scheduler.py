@@ -73,17 +73,15 @@ class EmbeddingScheduler:
                 yield task_id, self._build_result(self._requests.pop(task_id))
 
     def _select_batch(self) -> list[tuple[str, int]]:
-        """Return the (task ID, input index) pairs of the next batch.
-
-        The oldest request and the one with the fewest pending inputs take turns to lead. The lead's longest input
-        sets the width, and the inputs of any request that need the least padding fill the batch.
-        """
+        """Return the next batch as (task ID, input index) pairs. A lead request's longest input sets its width."""
         pending = {task_id: request.pending() for task_id, request in self._requests.items()}
         self._is_oldest_turn = not self._is_oldest_turn
-        oldest = next(iter(pending))
-        lead_id = oldest if self._is_oldest_turn else min(pending, key=lambda task_id: len(pending[task_id]))
+        if self._is_oldest_turn:
+            lead_id = next(iter(pending))  # Requests are stored in order of arrival.
+        else:
+            lead_id = min(pending, key=lambda task_id: len(pending[task_id]))
         width = max(length for length, _ in pending[lead_id])
-        # Sort by padding. On a tie, the lead request's inputs come first.
+        # Sort (padding, is not the lead's, task ID, index), so that the lead's inputs win a tie in padding.
         candidates = sorted(
             (width - length, task_id != lead_id, task_id, index)
             for task_id, inputs in pending.items()

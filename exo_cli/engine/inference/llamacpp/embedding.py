@@ -41,7 +41,6 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         return self._backend
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Create the input encoder and the scheduler, run one batch to learn the vector size, and check health."""
         card = self._config.instance.model_card
         is_reranker = card.supports("rerank")
         has_cache = bool(card.gguf_layout and card.gguf_layout.has_cache)
@@ -50,7 +49,7 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
         try:
             self._encoder = _ServerInputEncoder(self._server, max_tokens, is_reranker=is_reranker)
             inputs = self._encoder.encode(build_minimal_embedding(is_reranker=is_reranker))
-            self._dimensions = self._forward(inputs).shape[1]
+            self._dimensions = self._forward(inputs).shape[1]  # Run one batch to learn the vector size.
         except ConnectionError as error:
             raise self._server.explain(error) from error
         if cancelled():
@@ -108,16 +107,17 @@ class _ServerInputEncoder(InputEncoder):
         """Probe the server for the tokens that it adds to an input. `_room` is what remains for the text."""
         self._client = client = backend.client
         # Find the special tokens around a text by tokenizing one with and without them.
-        text_ids = client.tokenize("a")
-        ids = client.tokenize("a", add_special_tokens=True)
-        start = ids.index(text_ids[0])
-        first_ids = ids[:start]
-        last_ids = ids[start + len(text_ids) :]
+        bare_ids = client.tokenize("a")
+        wrapped_ids = client.tokenize("a", add_special_tokens=True)
+        text_start = wrapped_ids.index(bare_ids[0])
+        first_ids = wrapped_ids[:text_start]
+        last_ids = wrapped_ids[text_start + len(bare_ids) :]
         super().__init__(max_tokens, backend.metadata.vocab_size, first_ids, last_ids)
-        self._n_added_tokens = len(ids) - len(text_ids)
-        if is_reranker:
+        if is_reranker:  # Its input is a pair, so rank one and subtract the tokens of both texts.
             usage = _call(client, "/rerank", {"query": "a", "documents": ["a"]})["usage"]
-            self._n_added_tokens = usage["prompt_tokens"] - 2 * len(text_ids)
+            self._n_added_tokens: int = usage["prompt_tokens"] - 2 * len(bare_ids)
+        else:
+            self._n_added_tokens = len(wrapped_ids) - len(bare_ids)
         self._room = self._max_tokens - self._n_added_tokens
         if self._n_added_tokens > _MAX_SEPARATOR_TOKENS:  # The model has a reranking template.
             self._room -= _TEMPLATE_MARGIN_TOKENS
@@ -134,7 +134,8 @@ class _ServerInputEncoder(InputEncoder):
         n_document = self._count_tokens(document)
         is_truncated = n_query + n_document > self._room
         if is_truncated:
-            query = self._cut(query, max(self._room // 2, self._room - n_document))
+            max_query_tokens = max(self._room // 2, self._room - n_document)  # Half, or more if the document is short.
+            query = self._cut(query, max_query_tokens)
             n_query = self._count_tokens(query)
             document = self._cut(document, self._room - n_query)
             n_document = self._count_tokens(document)
@@ -154,7 +155,7 @@ class _ServerInputEncoder(InputEncoder):
         """Truncate `text` to at most `max_tokens` tokens, by a binary search over its length."""
         if self._count_tokens(text) <= max_tokens:
             return text
-        lengths = range(1, len(text))
+        lengths = range(1, len(text))  # From 1, so the number of lengths that fit is also the longest that fits.
         end = bisect_right(lengths, max_tokens, key=lambda length: self._count_tokens(text[:length]))
         return text[:end]
 

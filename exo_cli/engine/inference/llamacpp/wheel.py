@@ -80,16 +80,19 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     params.use_jinja = False
     params.no_extra_bufts = bool(plan.mapped_bytes)
     modes = xllamacpp.llama_load_mode
-    params.load_mode = modes.LLAMA_LOAD_MODE_MMAP if plan.mapped_bytes else modes.LLAMA_LOAD_MODE_AUTO
     if not settings.maps_file:
         params.load_mode = modes.LLAMA_LOAD_MODE_NONE
+    elif plan.mapped_bytes:  # Some weights have no RAM reserved, and must be paged in from disk.
+        params.load_mode = modes.LLAMA_LOAD_MODE_MMAP
+    else:
+        params.load_mode = modes.LLAMA_LOAD_MODE_AUTO
     if settings.tensor_override:
         params.tensor_buft_overrides = settings.tensor_override
     if plan.expert_cache_bytes:
         params.moe_cache_size = plan.expert_cache_bytes
     if settings.projector_path:
         params.mmproj.path = str(settings.projector_path)
-        params.mmproj_use_gpu = settings.gpu_layers != {}
+        params.mmproj_use_gpu = not settings.is_cpu_only
         if settings.first_device:
             params.mmproj_device = settings.first_device
     if settings.pooling:
@@ -103,10 +106,7 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
 
 
 def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]) -> None:
-    """Put the layers on the planned GPUs. Raises EngineError if the wheel lacks one, or has them in another order.
-
-    The bindings have no device list, so none or one is selected as the main GPU, and several by their shares.
-    """
+    """Put the layers on the planned GPUs. Raises EngineError if the wheel lacks one, or has them in another order."""
     from xllamacpp import llama_split_mode
 
     devices = list_wheel_devices() if gpu_layers else []
@@ -120,14 +120,20 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
         reason = f"the xllamacpp wheel cannot use {planned}: its devices are {available}"
         raise EngineError(f"{reason}; start the node with --llama-server llama-server", "no_backend")
     params.n_gpu_layers = sum(gpu_layers.values())
+    # The bindings take no device list. Several GPUs are selected by their shares, and a single one as the main GPU.
     if len(gpu_layers) > 1:
         params.tensor_split = [float(gpu_layers.get(name, 0)) for name in names]
+        return
+    params.split_mode = llama_split_mode.LLAMA_SPLIT_MODE_NONE
+    if gpu_layers:
+        [only_gpu] = gpu_layers
+        params.main_gpu = names.index(only_gpu)
     else:
-        params.split_mode = llama_split_mode.LLAMA_SPLIT_MODE_NONE
-        params.main_gpu = names.index(next(iter(gpu_layers))) if gpu_layers else -1  # -1 selects the CPU.
+        params.main_gpu = -1  # the CPU
 
 
 def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSettings) -> None:
+    """Turn on prompt lookup (n-gram drafts), and the draft model or head if there is one."""
     from xllamacpp import common_speculative_type
 
     lookup = params.speculative.ngram_simple
@@ -140,8 +146,9 @@ def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSet
         draft.n_max = count_draft_tokens(settings.draft_head)
         draft.p_min = settings.min_draft_probability
         draft.cpuparams.n_threads = draft.cpuparams_batch.n_threads = settings.threads
-        draft.n_gpu_layers = 0 if settings.gpu_layers == {} else constants.ALL_LAYERS
-        if len(settings.gpu_layers or ()) > 1:  # Otherwise the main GPU applies to the draft model too.
+        draft.n_gpu_layers = 0 if settings.is_cpu_only else constants.ALL_LAYERS
+        n_planned_gpus = len(settings.gpu_layers or ())
+        if n_planned_gpus > 1:  # With a single GPU, the draft model follows `main_gpu`.
             draft.devices = settings.first_device
         name = f"COMMON_SPECULATIVE_TYPE_{settings.draft_type.upper().replace('-', '_')}"
         types.append(getattr(common_speculative_type, name))

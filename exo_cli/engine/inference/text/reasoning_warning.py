@@ -40,24 +40,32 @@ def _find_template_cause(params: ChatParams, markers: ReasoningMarkers, render: 
         "when tools are offered": bare_request.model_copy(update={"tools": params.tools}),
     }
 
-    def obeys_think_option(request: ChatParams) -> bool:
-        return render(request) != render(request.model_copy(update={"think": False}))
-
     def is_reasoning_off(request: ChatParams) -> bool:
-        text = render(request).rstrip()
-        if text.endswith((markers.start, markers.end)) and not markers.message_start:
-            return text.endswith(markers.end)  # The prompt itself opens or closes the reasoning.
-        if obeys_think_option(bare_request):
-            return not obeys_think_option(request)
-        # Without such an option, a template may ask for reasoning in its default system prompt.
-        return markers.start in render(bare_request) and markers.start not in text
+        return _is_reasoning_off(request, bare_request, markers, render)
 
     with suppress(EngineError):
         if not is_reasoning_off(params):
             return ""
-        if not is_reasoning_off(bare_request):
+        if not is_reasoning_off(bare_request):  # A bare question would reason, so an addition to it is the cause.
             for condition, request in variants.items():
                 if is_reasoning_off(request):
                     return f"the chat template turns it off {condition}"
         return "the chat template turns it off for this request"
-    return ""
+    return ""  # The template failed to render one of the requests.
+
+
+def _is_reasoning_off(
+    request: ChatParams, bare_request: ChatParams, markers: ReasoningMarkers, render: Callable[[ChatParams], str]
+) -> bool:
+    """Return whether the prompt of `request` turns reasoning off, compared with that of a bare question."""
+
+    def obeys_think_option(params: ChatParams) -> bool:
+        return render(params) != render(params.model_copy(update={"think": False}))
+
+    text = render(request).rstrip()
+    if text.endswith((markers.start, markers.end)) and not markers.message_start:
+        return text.endswith(markers.end)  # The prompt itself opens or closes the reasoning.
+    if obeys_think_option(bare_request):
+        return not obeys_think_option(request)  # If `think=False` changes nothing here, reasoning is already off.
+    # Without such an option, a template may ask for reasoning in its default system prompt.
+    return markers.start in render(bare_request) and markers.start not in text

@@ -66,12 +66,17 @@ def _iter_allowed_types(schema: Any, root_schema: Any, visited: set[int]) -> Ite
         if isinstance(subschemas, list):
             for item in subschemas:
                 yield from _iter_allowed_types(item, root_schema, visited)
-    path = schema.get("$ref")
-    if isinstance(path, str) and path.startswith("#/"):
-        target = root_schema
-        for segment in path.removeprefix("#/").split("/"):
-            target = target.get(segment) if isinstance(target, dict) else None
-        yield from _iter_allowed_types(target, root_schema, visited)
+    ref = schema.get("$ref")
+    if isinstance(ref, str) and ref.startswith("#/"):
+        yield from _iter_allowed_types(_resolve_local_ref(ref, root_schema), root_schema, visited)
+
+
+def _resolve_local_ref(ref: str, root_schema: Any) -> Any:
+    """Return the target of a reference such as `#/$defs/item`, or None if it is missing."""
+    target = root_schema
+    for key in ref.removeprefix("#/").split("/"):
+        target = target.get(key) if isinstance(target, dict) else None
+    return target
 
 
 def _infer_types(schema: Mapping[str, Any]) -> list[str]:
@@ -91,12 +96,14 @@ def _convert_type(value: Any, json_type: str) -> Any:
             return value.text
         return value if value is None else encode_json(value)
     if isinstance(value, str):
+        json_text = value.lower() if json_type == "boolean" else value  # Accept "True" as well as "true".
         try:
-            value = DECODER.decode(value.lower() if json_type == "boolean" else value)
+            value = DECODER.decode(json_text)
         except (ValueError, RecursionError):
             return value
     if json_type == "integer" and isinstance(value, float) and value.is_integer():  # 5.0 or 1e3
-        with suppress(InvalidOperation):  # Decimal avoids rounding, but rejects a huge exponent.
+        # The float may be rounded, so check the number as it was written.
+        with suppress(InvalidOperation):  # Decimal rejects a huge exponent.
             exact = Decimal(encode_json(value))
             return int(exact) if exact == exact.to_integral_value() else value
     return value
@@ -115,15 +122,17 @@ def decode_typed_value(text: str, json_types: set[str], prefers_json: bool = Fal
     If both a string and another type are allowed, the value is a string unless `prefers_json` is set.
     """
     is_null = text in ("null", "None") and "null" in json_types
-    may_be_other_type = "string" not in json_types or (prefers_json and len(json_types) > 1)
-    if is_null or may_be_other_type:
+    prefers_other_type = prefers_json and len(json_types) > 1
+    if "string" in json_types and not (is_null or prefers_other_type):
+        return text
+    with suppress(ValueError):
+        value = DECODER.decode(text)
+        is_nan_or_infinite = isinstance(value, float) and not math.isfinite(value)  # JSON has neither.
+        return text if is_nan_or_infinite else value
+    # Some templates print values with Python's `str`. Try that syntax only if the schema names a type.
+    if json_types:
         with suppress(ValueError):
-            value = DECODER.decode(text)
-            # JSON has no NaN or infinity.
-            return text if isinstance(value, float) and not math.isfinite(value) else value
-        if json_types:  # Some templates print values with Python's `str`.
-            with suppress(ValueError):
-                return DECODER.decode(to_json(text, PYTHON_QUOTES))
-            with suppress(ValueError, SyntaxError):
-                return ast.literal_eval(text.strip())
+            return DECODER.decode(to_json(text, PYTHON_QUOTES))
+        with suppress(ValueError, SyntaxError):
+            return ast.literal_eval(text.strip())
     return text

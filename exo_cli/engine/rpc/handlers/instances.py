@@ -100,22 +100,24 @@ def _cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
 
 def _describe_instance(state: State, instance: Instance, *, has_secret: bool) -> rpc.Instance:
     """Return an instance's item with its estimated speed, its memory figures and any warnings."""
+    # The cast lets untyped fields into a TypedDict.
     item: rpc.Instance = {**instance_item(state, instance), **cast("rpc.Empty", explain_speed(state, instance))}
     if reason := _explain_unsaved_prefixes(state, instance):
         item["prefix_warning"] = f"prefixes of {instance.served_card.model_id} are not saved: {reason}"
     if warnings := list(list_gpu_warnings(state, instance)):
         item["gpu_warnings"] = warnings
-    limits = describe_memory_limits(state, instance.model_card.model_id, instance.node_ids)
+    oom_warnings = describe_memory_limits(state, instance.model_card.model_id, instance.node_ids)
     impairments = [describe_condition(condition) for condition in list_impairments(state, instance.node_ids)]
-    if problems := [*impairments, *limits]:
-        item["health_warnings"] = problems
+    if health_warnings := [*impairments, *oom_warnings]:
+        item["health_warnings"] = health_warnings
     mapped_bytes = sum(shard.offload.mapped_bytes for shard in instance.shards if shard.offload)
     if mapped_bytes:
         size = format_bytes(mapped_bytes)
         item["mmap_warning"] = f"{size} of experts do not fit in memory; reading them from disk is much slower"
     if offload := instance.shards[0].offload:
         item["max_concurrent_requests"] = offload.n_slots
-    if any(shard.offload and shard.devices for shard in instance.shards):
+    offloads_to_gpu = any(shard.offload and shard.devices for shard in instance.shards)
+    if offloads_to_gpu:
         item["memory"] = cast("list[rpc.NodeFit]", explain_instance(state, instance).json_fields["memory"])
     if len(instance.shards) > 1:
         item["encrypted"] = has_secret and instance.prefers_tls
@@ -125,14 +127,17 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
 def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
     """Return why a chat model's prefix cache is not saved although one of its nodes has `--save-prefixes`, or None."""
     hosts = [state.nodes[node_id].facts for node_id in instance.node_ids if node_id in state.nodes]
-    without_option = [facts.name for facts in hosts if not facts.saves_prefixes]
-    if len(without_option) == len(hosts) or "completion" not in instance_capabilities(state, instance):
+    is_requested = any(facts.saves_prefixes for facts in hosts)
+    if not is_requested or "completion" not in instance_capabilities(state, instance):
         return None
-    if instance.engine == "llamacpp":  # Rank 0 saves the layers of all ranks.
+    if instance.engine == "mlx":
+        required_hosts = hosts
+    elif instance.engine == "llamacpp":  # Rank 0 saves the layers of all ranks.
         rank0_node = state.nodes.get(instance.node_ids[0])
-        without_option = [rank0_node.facts.name] if rank0_node and not rank0_node.facts.saves_prefixes else []
-    elif instance.engine != "mlx":
+        required_hosts = [rank0_node.facts] if rank0_node else []
+    else:
         return "--save-prefixes needs the mlx or llamacpp engine"
+    without_option = [facts.name for facts in required_hosts if not facts.saves_prefixes]
     if not without_option:
         return None
     return f"--save-prefixes is not set on {', '.join(without_option)}"
@@ -154,7 +159,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
             raise _explain_refusal(state, resolved.request, rejection_to_error(plan))
         instance = plan.to_instance("dry-run")
         fit = explain_plan(plan)
-    variants = list_variants(state, resolved.request)
+    variants = list_variants(state, resolved.request)  # One for each engine and format that the request allows.
     item: rpc.Instance = {
         **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
         "status": "planned",
@@ -171,7 +176,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
             }
             for shard in instance.shards
         ],
-        **cast("rpc.Empty", fit.json_fields),
+        **cast("rpc.Empty", fit.json_fields),  # The cast lets untyped fields into a TypedDict.
         "request": _build_exact_params(instance, command, resolved.name),
     }
     if not existing:
@@ -182,19 +187,17 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
 
 
 def _build_exact_params(instance: Instance, command: PlaceInstance, name: str) -> JsonObject:
-    """Return the `place` params that reproduce a planned instance exactly."""
+    """Return the `place` params that reproduce a planned instance exactly. Later entries override earlier ones."""
+    instance_options = option_values(instance, InstanceOptions)
+    scalar_options = {key: value for key, value in instance_options.items() if isinstance(value, int | str)}
     return {
         "model": name,
         "new": False,
         "force": False,
         "evict": False,
-        # A reused instance may have options that the command leaves open.
-        **{
-            key: value
-            for key, value in option_values(instance, InstanceOptions).items()
-            if isinstance(value, int | str)
-        },
+        **scalar_options,  # A reused instance may have options that the command leaves open.
         **place_params(command),
+        # Pin everything that the planner chose.
         "strategy": instance.strategy,
         "nodes": list(instance.node_ids),
         "min_nodes": len(instance.shards),
@@ -265,7 +268,7 @@ class InstanceHandlers:
         result = await self._node.submit(Submission.model_validate({**fields, "command": command}))
         if result.status == "refused" and result.refusal is not None:
             raise rejection_to_error(result.refusal)
-        if result.status == "unknown":
+        if result.status == "unknown":  # No master answered. If there is none at all, say that instead.
             if (error := no_master_error(self._node)) is not None:
                 raise error
             master_address = master_link_item(self._node).get("master_address") or "address unknown"
@@ -286,7 +289,7 @@ class InstanceHandlers:
         resolved = await PlacementResolver(self._node).resolve(params)
         existing = find_existing_instance(self._node.state, resolved.command)
         is_path = resolved.name.startswith("/")
-        if existing and is_path:
+        if existing and is_path:  # Two different paths can yield the same model name.
             await trio.to_thread.run_sync(check_same_files, resolved.command.model_card, existing)
         if params.get("dry_run") and params.get("all"):
             return await self._list_candidates(resolved)
@@ -297,14 +300,23 @@ class InstanceHandlers:
         try:
             item = await self._create(resolved)
         except InfeasibleError as error:
-            # The master would not evict instances that it knows to be busy (`in_use`), which this node's log may not
-            # show yet. Another engine or format may fit beside them, so try again without eviction.
-            if "in_use" in error.details and not can_wait(params):
-                plan = await plan_in_thread(self._node, plan_request, resolved.request.amend(evict=False))
-                if plan is not None:
-                    return await self.place({**params, "evict": False, "command_id": None}, None)
+            if await self._should_retry_without_eviction(error, resolved, params):
+                # The retry is a different command, so it must not reuse the idempotency key.
+                return await self.place({**params, "evict": False, "command_id": None}, _emit=None)
             raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
+
+    async def _should_retry_without_eviction(
+        self, error: InfeasibleError, resolved: ResolvedPlacement, params: rpc.PlaceParams
+    ) -> bool:
+        """Return whether the master refused to evict busy instances, and another engine or format fits beside them."""
+        is_blocked_by_busy_instances = "in_use" in error.details  # This node's log may not show them as busy yet.
+        if not is_blocked_by_busy_instances:
+            return False
+        if can_wait(params):  # The request queues until they are idle, so it need not settle for less.
+            return False
+        plan = await plan_in_thread(self._node, plan_request, resolved.request.amend(evict=False))
+        return plan is not None
 
     async def _list_candidates(self, resolved: ResolvedPlacement) -> rpc.Placement:
         revision = self._node.state.index
@@ -317,13 +329,10 @@ class InstanceHandlers:
     async def _create(self, resolved: ResolvedPlacement) -> rpc.Instance:
         """Submit a placement, and describe the instance that it creates or reuses."""
         node = self._node
-        requested = resolved.command
         params = resolved.params
         preset = resolved.preset
-        needs_digests = _cards_without_digest(requested) and self._may_have_peers()  # Peers fetch files by digest.
-        if needs_digests and not find_existing_instance(node.state, requested):
-            requested = await self._add_digests(requested, client_retries=bool(params.get("retry_hashing")))
-        command = await plan_in_thread(node, select_context, requested)
+        requested = await self._add_digests_if_needed(resolved.command, params)
+        command = await plan_in_thread(node, select_context, requested)  # This fills in the default context length.
         # The response needs these three as they are before the placement changes the state.
         missing_bytes = await plan_in_thread(node, _predict_shortfall, command)
         instance_ids_before = list(node.state.instances)
@@ -360,23 +369,23 @@ class InstanceHandlers:
         )
         return {**item, "keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
 
-    def _may_have_peers(self) -> bool:
-        return len(self._node.state.nodes) > 1 or self._node.secret is not None
-
-    async def _add_digests(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
-        """Return the command with the digests of its local models.
-
-        If hashing is still under way, raise its error for a client that retries; otherwise return the command as it is.
-        """
+    async def _add_digests_if_needed(self, command: PlaceInstance, params: rpc.PlaceParams) -> PlaceInstance:
+        """Return the command with the digests of its local models, by which peers fetch their files."""
+        unhashed_cards = _cards_without_digest(command)
+        if not unhashed_cards:
+            return command
+        may_have_peers = len(self._node.state.nodes) > 1 or self._node.secret is not None
+        if not may_have_peers:
+            return command
+        if find_existing_instance(self._node.state, command):  # Nothing new will be placed.
+            return command
         try:
-            hashed_cards = {
-                key: await self._node.store.pin(card) for key, card in _cards_without_digest(command).items()
-            }
+            hashed_cards = {key: await self._node.store.pin(card) for key, card in unhashed_cards.items()}
             return command.model_copy(update=hashed_cards)
-        except UnavailableError:
-            if not client_retries:
-                return command
-            # Do not make the user wait for the digest of a model that does not fit.
+        except UnavailableError:  # Hashing is still under way.
+            if not params.get("retry_hashing"):
+                return command  # This client would not ask again, so go on without digests.
+            # The error makes the client wait and ask again, which is pointless if the model does not fit.
             _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
             if isinstance(plan, Rejection):
                 raise rejection_to_error(plan) from None
@@ -471,10 +480,10 @@ class InstanceHandlers:
         items = [item for item in runner_items(self._node.state) if item["model"] is not None]  # Skip orphaned runners.
         item: rpc.Instance | rpc.Runner
         try:
-            item = resolve_item(
-                query, items, ("runner_id", "instance_id"), "runner", "exo runners", identity="instance_id"
-            )
-        except NotFoundError:
+            keys = ("runner_id", "instance_id")
+            # With this `identity`, several runners of one instance count as a single match.
+            item = resolve_item(query, items, keys, kind="runner", hint="exo runners", identity="instance_id")
+        except NotFoundError:  # The query may instead name a model or a node.
             item = resolve_instance_or_host(query, self._node.state)
         result = await self.submit(RestartInstance(instance_id=item["instance_id"]), params)
         return self._respond(item, result)

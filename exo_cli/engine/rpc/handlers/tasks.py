@@ -65,6 +65,7 @@ class TaskHandlers:
     def _task_item(self, task: GenerationTask, stream: Stream, now: float) -> rpc.Task:
         instance = self._node.state.instances.get(task.instance_id)
         decode_seconds = now - stream.first_token_at if stream.first_token_at is not None else 0.0
+        decoded_tokens = stream.tokens - 1  # The first token comes from prefill.
         item: rpc.Task = {
             "task_id": task.task_id,
             "kind": task.type,
@@ -72,7 +73,7 @@ class TaskHandlers:
             "model": instance.served_card.model_id if instance else None,
             "instance_id": task.instance_id,
             "tokens": stream.tokens,
-            "tokens_per_second": round((stream.tokens - 1) / decode_seconds, 1) if decode_seconds > 0 else None,
+            "tokens_per_second": round(decoded_tokens / decode_seconds, 1) if decode_seconds > 0 else None,
             "age_seconds": round(now - stream.started_at, 1),
             "client": task.client,
         }

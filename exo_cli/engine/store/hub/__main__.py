@@ -41,11 +41,7 @@ INTERACTIVE_RETRY_POLICY = RetryPolicy(
 
 
 def handle_files(name: str, selection: FileSelection, folder: Path, copies: list[Path]) -> dict[str, object]:
-    """Run the `files` operation: download the selected model files into `folder`.
-
-    Raises:
-        ExoError: a file cannot be downloaded or written.
-    """
+    """Download the selected model files into `folder`. Raises ExoError if one cannot be downloaded or written."""
     hub = default_hub(RetryPolicy(), _emit_log)
     try:
         download_model(hub, name, folder, copies, lambda *counts: _emit({"progress": counts}), selection)

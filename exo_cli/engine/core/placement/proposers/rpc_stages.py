@@ -61,11 +61,12 @@ class StagePlanner:
         sizes = [layer.dense_bytes + layer.expert_bytes for layer in problem.card.gguf_layout.layers]
         self._min_layer_bytes = max(1, min(sizes))
         self._weight_sums = [*accumulate(sizes, initial=0)]
-        # The memo outlives this planner. Its keys only have to be unique.
-        memo = {} if problem.scope.memo is None else problem.scope.memo
-        plan_for_command = cache(partial(plan_stage, problem.command))
-        self._plan_stage: Callable[..., Offload] = memo.setdefault(plan_stage, plan_for_command)
         self._get_largest_start = cache(self._find_largest_start)
+        # All planners of one command share two cached functions through the memo: the first planner stores them, and
+        # later ones reuse them. `plan_stage` and `_Room` serve only as unique keys.
+        memo = {} if problem.scope.memo is None else problem.scope.memo
+        cached_plan_stage = cache(partial(plan_stage, problem.command))
+        self._plan_stage: Callable[..., Offload] = memo.setdefault(plan_stage, cached_plan_stage)
         self._get_rooms = memo.setdefault(_Room, cache(self._list_rooms))
 
     def fit(self, layout: Layout, context_tokens: int, settings: Settings) -> Plan:
@@ -87,20 +88,25 @@ class StagePlanner:
         A larger batch copies them less often, but its buffers displace experts from the GPU. The largest batch wins
         that displaces no layer, leaves room for the prompt cache, and keeps RAM reads within `_MAX_RAM_READ_GROWTH`.
         """
-        if len(plan.shards) > 1 or self._problem.command.batch_tokens or not self._streams_experts(plan.shards[0]):
+        if self._problem.command.batch_tokens:  # The user chose the batch size.
             return plan
-        for batch_tokens in EXPERT_BATCH_TOKENS:
-            # A prompt that stays cached saves more than a faster prefill does.
-            settings_with_cache = Settings(n_contexts=1, n_slots=1, gpu_batch_tokens=batch_tokens)
-            plan_with_cache, is_within_budget = self._fit(layout, plan.context_tokens, settings_with_cache)
-            if not is_within_budget or plan_with_cache.missing_bytes or plan_with_cache.mapped_bytes:
-                continue
+        if len(plan.shards) > 1 or not self._streams_experts(plan.shards[0]):
+            return plan
+        for batch_tokens in EXPERT_BATCH_TOKENS:  # The largest comes first.
+            if not self._fits_with_prompt_cache(layout, plan.context_tokens, batch_tokens):
+                continue  # A prompt that stays cached saves more than a faster prefill does.
             larger = self.fit(layout, plan.context_tokens, settings._replace(gpu_batch_tokens=batch_tokens))
             keeps_layers = _count_gpu_layers(larger.shards[0]) >= _count_gpu_layers(plan.shards[0])
-            max_ram_fraction = _MAX_RAM_READ_GROWTH * (1 - plan.gpu_fraction)
-            if keeps_layers and 1 - larger.gpu_fraction <= max_ram_fraction:
+            old_ram_fraction = 1 - plan.gpu_fraction
+            new_ram_fraction = 1 - larger.gpu_fraction
+            if keeps_layers and new_ram_fraction <= _MAX_RAM_READ_GROWTH * old_ram_fraction:
                 return larger
         return plan
+
+    def _fits_with_prompt_cache(self, layout: Layout, context_tokens: int, batch_tokens: int) -> bool:
+        settings = Settings(n_contexts=1, n_slots=1, has_prompt_cache=True, gpu_batch_tokens=batch_tokens)
+        plan, is_within_budget = self._fit(layout, context_tokens, settings)
+        return is_within_budget and not plan.missing_bytes and not plan.mapped_bytes
 
     def _streams_experts(self, shard: PlannedShard) -> bool:
         """Return whether prefill copies experts from RAM to a discrete GPU."""
@@ -116,7 +122,8 @@ class StagePlanner:
         shards = list[PlannedShard]()
         is_within_budget = True
         for node_id, layers in zip(layout.node_ids, layout.layers, strict=True):
-            budget = problem.ledger.budget(node_id, (shard.claim for shard in shards))
+            earlier_claims = (shard.claim for shard in shards)  # Earlier ranks may use the same machine's memory.
+            budget = problem.ledger.budget(node_id, earlier_claims)
             stage = Stage(layers, is_first=not shards, group_has_gpu=has_gpu) if len(layout.layers) > 1 else None
             offload = self._plan_stage(context_tokens, settings, self._to_machine_budget(node_id, budget), stage)
             shards.append(_to_shard(node_id, layers, offload))
@@ -171,10 +178,7 @@ class StagePlanner:
         return counts
 
     def _list_rooms(self, role: _Role) -> list[_Room] | None:
-        """Return how many layers a rank can take beyond its first, and at what cost: on GPUs, then in RAM.
-
-        Return None if the rank cannot hold even one layer.
-        """
+        """Return a rank's room for layers beyond its first, on GPUs and then in RAM, or None if not even one fits."""
 
         def plan_layers(count: int) -> Offload:
             stage = Stage(self._select_layers(role, count), role.is_first, role.group_has_gpu)
@@ -184,20 +188,9 @@ class StagePlanner:
             shard = _to_shard(role.node_id, self._select_layers(role, count), plan_layers(count))
             return self._problem.speed.stage_seconds(shard, has_head=role.is_first)
 
-        # Bisect for how many layers fit at all, and wholly on the GPUs. Each neighbor rank needs one layer.
-        n_other_ranks = 1 if role.is_first or role.is_last else 2
-        gpu_bytes = sum(usable_bytes for _, usable_bytes in role.budget.devices)
-        counts = range(1, self._n_layers + 1 - n_other_ranks)
-        counts = counts[: (role.budget.ram_bytes + gpu_bytes) // self._min_layer_bytes]
-        max_layers = bisect_left(counts, True, key=lambda count: plan_layers(count).excess_bytes > 0)
+        max_layers, max_gpu_layers, max_fast_layers = self._find_layer_limits(role, plan_layers)
         if max_layers == 0:
             return None
-        gpu_counts = counts[: min(max_layers, gpu_bytes // self._min_layer_bytes)]
-        max_gpu_layers = bisect_left(gpu_counts, True, key=lambda count: not plan_layers(count).holds_on_gpus(count))
-        # The last few layers may fit only if the GPU is dropped to free its buffers. That slows all, so they go last.
-        max_fast_layers = max_layers
-        if plan_layers(1).devices and not plan_layers(max_layers).devices:
-            max_fast_layers = bisect_left(counts[:max_layers], True, key=lambda count: not plan_layers(count).devices)
 
         # Between these layer counts, the time grows linearly.
         breakpoints = sorted({1, max(1, max_gpu_layers), max_fast_layers})
@@ -205,9 +198,27 @@ class StagePlanner:
         for low, high in pairwise(breakpoints):
             layer_seconds = (estimate_seconds(high) - estimate_seconds(low)) / (high - low)
             rooms.append(_Room(layer_seconds, n_layers=high - low))
-        if max_fast_layers != max_layers:
+        if max_fast_layers != max_layers:  # These layers push the rank off its GPU, which slows all, so they go last.
             rooms.append(_Room(math.inf, n_layers=max_layers - max_fast_layers))
         return rooms
+
+    def _find_layer_limits(self, role: _Role, plan_layers: Callable[[int], Offload]) -> tuple[int, int, int]:
+        """Return the most layers that a rank can hold: at all, wholly on its GPUs, and without giving up its GPUs."""
+        n_neighbors = 1 if role.is_first or role.is_last else 2  # Each needs a layer of its own.
+        gpu_bytes = sum(usable_bytes for _, usable_bytes in role.budget.devices)
+        total_bytes = role.budget.ram_bytes + gpu_bytes
+        counts = range(1, self._n_layers + 1 - n_neighbors)[: total_bytes // self._min_layer_bytes]
+        # The counts start at 1, so the index of the first one that fails is the largest count that passes.
+        max_layers = bisect_left(counts, True, key=lambda count: plan_layers(count).excess_bytes > 0)
+        if max_layers == 0:
+            return 0, 0, 0
+        gpu_counts = counts[: min(max_layers, gpu_bytes // self._min_layer_bytes)]
+        max_gpu_layers = bisect_left(gpu_counts, True, key=lambda count: not plan_layers(count).holds_on_gpus(count))
+        # The last few layers may fit only if the GPU is dropped to free its buffers.
+        max_fast_layers = max_layers
+        if plan_layers(1).devices and not plan_layers(max_layers).devices:
+            max_fast_layers = bisect_left(counts[:max_layers], True, key=lambda count: not plan_layers(count).devices)
+        return max_layers, max_gpu_layers, max_fast_layers
 
     def _select_layers(self, role: _Role, count: int) -> range:
         """Return the `count` layers that a rank would hold. For a middle rank, assume the heaviest possible range."""

@@ -35,15 +35,10 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
             history.host_names.setdefault(node_id, name)
     fault = _find_latest(history, condition)
     if fault is None or not _continues(history, fault, condition, now):
-        start = _find_onset(condition, master=signal.peer_id, now=now)
-        fault = Incident("condition", _classify(condition), start, condition.node_id, cause="", logged=now)
-        if condition.kind in LINK_KINDS:
-            fault.peer_id = condition.peer_id or ""
-        if fault.root_cause == "runner":
-            fault.runner_id = condition.subject
-        fault.latency_seconds = CONDITION_DETECTION_SECONDS + (now.seconds_since(start) or 0.0)
+        fault = _build_fault(condition, master=signal.peer_id, now=now)
         history.add_incident(fault)
 
+    # Whether the fault is new or reopened, it is now ongoing and described by the latest condition.
     fault.condition = condition
     fault.cleared = None
     fault.awaited_ids = []
@@ -52,6 +47,18 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
     for instance_id, instance in history.instances.items():
         if bears_on(fault, instance):
             fault.exposed[instance_id] = instance.model_id
+
+
+def _build_fault(condition: Condition, master: str, now: Position) -> Incident:
+    start = _find_onset(condition, master, now)
+    fault = Incident("condition", _classify(condition), start, condition.node_id, cause="", logged=now)
+    if condition.kind in LINK_KINDS:
+        fault.peer_id = condition.peer_id or ""
+    if fault.root_cause == "runner":
+        fault.runner_id = condition.subject
+    logging_delay_seconds = now.seconds_since(start) or 0.0
+    fault.latency_seconds = CONDITION_DETECTION_SECONDS + logging_delay_seconds
+    return fault
 
 
 def on_cleared(history: FaultHistory, signal: Signal, now: Position) -> None:

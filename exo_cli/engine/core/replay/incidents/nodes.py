@@ -30,7 +30,7 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
     node_id = signal.node_id
     old_host = history.hosts.get(signal.node_id)
     has_restarted = old_host is not None and old_host.incarnation != signal.incarnation
-    is_upstream = now.at is None and not signal.addresses
+    is_upstream = now.at is None and not signal.addresses  # The logs of upstream exo have neither.
     address_change = _describe_address_change(old_host, signal)
     # Upstream exo reports a node before its name, for which the ID stands in.
     reported_name = signal.detail
@@ -42,18 +42,11 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
     for incident in history.iter_uncleared(*ABSENCE_KINDS):
         if incident.node_id == node_id:
             incident.cleared = now
-            if incident.kind != "node_lost" or incident.reason == "impaired":
-                continue
-            # How the node came back shows why it was lost.
-            if has_restarted:
-                incident.cause += ", and it restarted"
-            elif address_change:
-                incident.root_cause = "address"
-                incident.cause = address_change
-                address_change = None  # This incident now reports the change, so none is opened below.
-            else:
-                incident.root_cause = "partition"
-                incident.cause = _describe_partition(incident)
+            is_unexplained_loss = incident.kind == "node_lost" and incident.reason != "impaired"
+            if is_unexplained_loss:
+                _explain_loss(incident, address_change, has_restarted=has_restarted)
+                if not has_restarted:
+                    address_change = None  # The loss now reports any change, so no incident is opened for it below.
         elif is_upstream and history.host_names.get(incident.node_id) == name:
             incident.cleared = now  # an upstream node gets a new ID at each start
 
@@ -63,6 +56,19 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
         incident = Incident("address_changed", "address", now, node_id, address_change, cleared=now)
         history.add_incident(incident)
         _open_node_outages(history, incident, now)
+
+
+def _explain_loss(loss: Incident, address_change: str | None, *, has_restarted: bool) -> None:
+    """Set the cause of a node's loss from how it came back: restarted, at a new address, or unchanged."""
+    if has_restarted:
+        loss.cause += ", and it restarted"
+    elif address_change:
+        loss.root_cause = "address"
+        loss.cause = address_change
+    else:
+        observer = loss.peer_id or "the cluster"
+        loss.root_cause = "partition"
+        loss.cause = f"{observer} could not reach {loss.node_id}, which did not restart (a network outage or sleep)"
 
 
 def _report_restart(history: FaultHistory, node_id: str, now: Position) -> None:
@@ -95,22 +101,17 @@ def _describe_address_change(old: HostInfo | None, signal: Signal) -> str | None
     return f"{signal.node_id} moved from {', '.join(old.addresses)} to {', '.join(signal.addresses)}"
 
 
-def _describe_partition(loss: Incident) -> str:
-    observer = loss.peer_id or "the cluster"
-    return f"{observer} could not reach {loss.node_id}, which did not restart (a network outage or sleep)"
-
-
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open an incident for a node that timed out, stopped or left, with an outage for each instance on it."""
     node_id = signal.node_id
     reason = signal.detail
     has_left = reason in {"left", "retired"}
-    member_ids = history.list_expected()
+    members_before_loss = history.list_expected()
     if has_left:
         _retire(history, node_id, now)
     if (host := history.hosts.get(node_id)) is not None:
         if not host.is_member:  # Its absence has already been reported.
-            history.lost_instance_ids.clear()
+            history.lost_instance_ids.clear()  # Instances deleted for this loss must not be blamed on the next one.
             return
         host.is_member = False
 
@@ -119,17 +120,23 @@ def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
     elif reason == "stopped":
         incident = Incident("node_stopped", "stop", now, node_id, "it was shut down cleanly")
     else:
-        cause = _LOSS_CAUSES.get(reason, reason)
-        incident = Incident("node_lost", "host", now, node_id, cause, peer_id=signal.peer_id, reason=reason)
-        incident.member_ids = member_ids
-        is_new_master = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
-        if reason == "silent" and not is_new_master:  # No election delayed the detection.
-            incident.latency_seconds = TIMEOUT_SECONDS
+        incident = _build_loss_incident(history, signal, now)
+        incident.member_ids = members_before_loss
     template = NODE_LOST._replace(remedy=_IMPAIRED_REMEDY) if reason == "impaired" else NODE_LOST
     incident.remedy = template.fill(host=node_id).remedy
     _open_node_outages(history, incident, now)
     if incident.kind != "node_left" or incident.outages:  # Leaving is an incident only if a model went down.
         history.add_incident(incident)
+
+
+def _build_loss_incident(history: FaultHistory, signal: Signal, now: Position) -> Incident:
+    reason = signal.detail
+    cause = _LOSS_CAUSES.get(reason, reason)
+    incident = Incident("node_lost", "host", now, signal.node_id, cause, peer_id=signal.peer_id, reason=reason)
+    follows_election = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
+    if reason == "silent" and not follows_election:
+        incident.latency_seconds = TIMEOUT_SECONDS  # With no election to wait for, detection took just the timeout.
+    return incident
 
 
 def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
@@ -155,8 +162,8 @@ def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
 def _open_node_outages(history: FaultHistory, incident: Incident, now: Position) -> None:
     """Open an outage in `incident` for each instance on its node.
 
-    An instance can go down before the node's fault is detected. If nothing else explains that, the incident is
-    backdated to that time, and absorbs the incidents of the connections that were lost since.
+    An instance can go down before the node's fault is detected. If only lost connections explain that, they are
+    symptoms of this fault, and the incident is backdated.
     """
     for instance_id in _list_candidate_instances(history, incident):
         instance = history.instances.get(instance_id) or history.deleted_instances.get(instance_id)
@@ -165,16 +172,23 @@ def _open_node_outages(history: FaultHistory, incident: Incident, now: Position)
         down_since = instance.down_since
         symptoms = [symptom for symptom, _ in history.list_open_outages(instance_id)]
         has_other_cause = any(symptom.kind != "connection_lost" for symptom in symptoms)
-        if incident.kind == "address_changed" and (down_since is None or has_other_cause):
+        if down_since is not None and not has_other_cause:
+            _backdate(history, incident, down_since, symptoms)
+        elif incident.kind == "address_changed":
             continue  # A new address is blamed only for an instance that is down for no other reason.
-        if down_since is not None and not has_other_cause and incident.may_precede(down_since):
-            incident.start = incident.start.earliest(down_since)
-            for symptom in symptoms:
-                if symptom.start.index >= down_since.index:
-                    incident.absorb(symptom)
-                    history.incidents.remove(symptom)
         history.open_outage(incident, instance_id, instance)
-    history.lost_instance_ids.clear()
+    history.lost_instance_ids.clear()  # The instances that were deleted with the node are now accounted for.
+
+
+def _backdate(history: FaultHistory, incident: Incident, down_since: Position, symptoms: list[Incident]) -> None:
+    """Move an incident's start back to when an instance went down, and absorb the symptoms that began since."""
+    if not incident.may_precede(down_since):
+        return  # The instance went down too early for this fault to be the cause.
+    incident.start = incident.start.earliest(down_since)
+    for symptom in symptoms:
+        if symptom.start.index >= down_since.index:
+            incident.absorb(symptom)
+            history.incidents.remove(symptom)
 
 
 def _list_candidate_instances(history: FaultHistory, incident: Incident) -> list[str]:
@@ -198,14 +212,14 @@ def on_link_fault(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open an outage for each instance whose ring needs a link that is lost or blocked."""
     is_blocked = signal.kind == "port_blocked"
     kind: IncidentKind = "port_blocked" if is_blocked else "link_lost"
-    down_ids = {outage.latest_instance_id for incident, outage in history.list_open_outages() if incident.kind == kind}
-    incident = Incident(kind, "firewall" if is_blocked else "link", now, signal.node_id, signal.detail)
+    already_down = {outage.latest_instance_id for other, outage in history.list_open_outages() if other.kind == kind}
+    incident = Incident(kind, "firewall" if is_blocked else "link", now, signal.node_id, cause=signal.detail)
     incident.peer_id = signal.peer_id
     incident.address = signal.addresses[0]
     incident.remedy = signal.remedy
     for instance_id in signal.instance_ids:
         instance = history.instances.get(instance_id)
-        if instance is not None and instance_id not in down_ids:
+        if instance is not None and instance_id not in already_down:
             history.open_outage(incident, instance_id, instance)
     if incident.outages:
         history.add_incident(incident)

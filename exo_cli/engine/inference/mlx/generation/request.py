@@ -52,11 +52,7 @@ class Request:
         context_tokens: int,
         images: "PromptImages | None" = None,
     ) -> None:
-        """Tokenize the prompt and set up sampling.
-
-        Raises:
-            EngineError: The prompt or schema is invalid, or the prompt is too long (`context_overflow`).
-        """
+        """Raises EngineError if the prompt or schema is invalid, or the prompt is too long (`context_overflow`)."""
         self._start_time = time.perf_counter()
         self.task_id = task_id
         self.client_id = params.client_id
@@ -69,18 +65,24 @@ class Request:
             self.prompt = list(prompt.content)
         self._checksums = checksum_prompt(str(prompt.content))
         self.images = images
+        # The prefix cache must tell images apart, so its copy of the prompt has their hashes in place of image tokens.
         self._keyed_prompt = self.prompt if images is None else images.locate(str(prompt.content), self.prompt)
         self._report_prompt = params.report_prompt
         if tokenizer.vocab_size is not None:
             check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
         self.output_tokens: list[int] = []
         self.cache_id = self.num_computed_tokens = self.cached_tokens = 0
-        self._max_tokens = (
-            0 if params.count_only else _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
-        )
+        if params.count_only:
+            self._max_tokens = 0
+        else:
+            self._max_tokens = _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
         self.scorer = _create_scorer(params, self.prompt, tokenizer, context_tokens)
+        self._init_sampling(params, tokenizer)
+        self._init_output(params, tokenizer, context_tokens, continues_text=prompt.continues_text)
+        self._queued_at = time.perf_counter()
+        self.scheduled_at: float | None = None
 
-        # Sampling and grammars.
+    def _init_sampling(self, params: ChatParams, tokenizer: ModelTokenizer) -> None:
         self._seed = resolve_seed(params)
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
@@ -90,26 +92,27 @@ class Request:
         self._constraint: Constraint | None = None
         self._grammar: Grammar | None = None
         self._processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
-        self._update_grammar()
+        self._update_grammar()  # If the output is constrained from the start, this adds a mask to the processors.
         self.sampler = Sampler(params.sampling, self._seed, self._processors, self._logprobs)
         # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
         self.draft_sampler = Sampler(params.sampling, self._seed)
         self.draft_tokens = self.accepted_draft_tokens = 0
 
-        # Output and stop conditions.
+    def _init_output(
+        self, params: ChatParams, tokenizer: ModelTokenizer, context_tokens: int, *, continues_text: bool
+    ) -> None:
+        """Set up detokenization and the stop conditions, and replay the checkpoint of an interrupted response."""
         self.error: Exception | None = None
         self.is_benchmark = bool(params.benchmark)
-        self.allows_drafts = params.benchmark is not True  # The other benchmark mode, "speculative", allows them.
+        self.allows_drafts = params.benchmark is not True  # A benchmark is either True (no drafts) or "speculative".
         self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
-        self._detokenizer = tokenizer.create_detokenizer(continues_text=prompt.continues_text)
+        self._detokenizer = tokenizer.create_detokenizer(continues_text=continues_text)
         self._first_token_seconds: float | None = None
         self._num_generated = 0
         self.finish_reason: FinishReason | None = "stop" if params.count_only else None
-        self._reports_tokens = params.checkpoint is not None
         checkpoint = params.checkpoint
+        self._reports_tokens = checkpoint is not None  # The reported tokens make up the next checkpoint.
         self._replayed_outputs = self._replay(checkpoint.tokens, tokenizer, context_tokens) if checkpoint else []
-        self._queued_at = time.perf_counter()
-        self.scheduled_at: float | None = None
 
     @property
     def tokens(self) -> list[int]:
@@ -150,15 +153,17 @@ class Request:
         return self.scorer.pop_outputs() if self.scorer else []
 
     def append_token(self, token: int) -> list[ParsedOutput]:
-        """Append a sampled token and return its parsed output, after any replayed. Set `finish_reason` at the end."""
+        """Append a sampled token and return its parsed output. Set `finish_reason` if it ends the response."""
         if not self._first_token_seconds:
             self._first_token_seconds = time.perf_counter() - self._start_time
-        outputs = self._replayed_outputs
+        outputs = self._replayed_outputs  # A checkpoint's output goes out once, ahead of the first new token's.
         self._replayed_outputs = []
-        if self._report_prompt and not self.output_tokens:
+        is_first_token = not self.output_tokens
+        if self._report_prompt and is_first_token:
             usage = Usage(prompt_tokens=len(self.prompt), cached_tokens=self.cached_tokens)
             outputs.append(TextDelta("", 0, prompt_usage=usage))
-        if self.finish_reason is not None:  # The checkpoint held the whole response, or the request is `count_only`.
+        if self.finish_reason is not None:
+            # The checkpoint held the whole response, or the request is `count_only`, so this token yields no output.
             self.output_tokens.append(token)
             return outputs
         logprob = None
@@ -202,13 +207,14 @@ class Request:
         outputs = self._parser.feed_token(text)
         self._update_grammar()
         # The grammar of a `Step` covers only a part of the answer, so its end does not stop generation.
-        constrains_whole_answer = self._grammar is not None and not isinstance(self._constraint, Step)
-        if self._parser.is_finished or (constrains_whole_answer and self._grammar and self._grammar.is_finished):
+        whole_answer_grammar = None if isinstance(self._constraint, Step) else self._grammar
+        if self._parser.is_finished or (whole_answer_grammar and whole_answer_grammar.is_finished):
             self.finish_reason = "stop"
         elif self._num_generated == self._max_tokens:
             self.finish_reason = "length"
         if self._logprobs is None or logprob is None:
             return outputs
+        # A token's logprob is held back for as long as the parser buffers its text.
         self._logprobs.push(logprob, text)
         return annotate_last_delta(outputs, logprobs=self._logprobs.pop_ready(self._parser.buffered_characters))
 
@@ -233,21 +239,20 @@ class Request:
             first_token_seconds=self._first_token_seconds,
             seconds=time.perf_counter() - self._start_time,
         )
-        reason = "stop" if self._parser.is_finished else reason
-        # A request that was never scheduled has waited until now.
-        queue_left_at = self.scheduled_at or (self._start_time + usage.seconds)
-        queue_seconds = queue_left_at - self._queued_at
+        if self._parser.is_finished:  # The flushed text may have ended the response.
+            reason = "stop"
+        finished_at = self._start_time + usage.seconds
+        queue_left_at = self.scheduled_at or finished_at  # A request that was never scheduled waited until its end.
         yield GenerationResult(
             reason,
             usage,
             self._seed,
             stopped_by=self._parser.stopped_by,
-            queue_seconds=queue_seconds,
+            queue_seconds=queue_left_at - self._queued_at,
             prompt_checksums=self._checksums,
         )
 
     def _update_grammar(self) -> None:
-        """Replace the grammar if the parser's constraint has changed."""
         constraint = self._parser.constraint
         if constraint is self._constraint:
             return

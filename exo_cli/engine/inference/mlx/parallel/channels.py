@@ -89,8 +89,9 @@ class TlsChannel(Channel):
         try:
             self._link = RingLink(own_address, next_address, keys, max_queued_frames, is_interrupted)
             self._link.wait_connected(_TLS_CONNECT_SECONDS)
-            # Wait for all ranks: the last one is started only while all others still report that they are connecting.
-            self.all_agree(True)
+            # The vote is a barrier. No rank may return early, because the scheduler tells the last rank to connect
+            # only while all others are still in the state RunnerConnecting.
+            self.all_agree(vote=True)
         except (ExoError, OSError) as error:
             raise join_error(addresses, rank, error) from error
 

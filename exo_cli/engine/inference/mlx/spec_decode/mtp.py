@@ -32,10 +32,11 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
     """
     name = folder.path.name
     is_stored_as_layer = folder.config["model_type"] in MTP_LAYER_FAMILIES
-    # A splitter picks the MTP tensors out of a checkpoint. GLM-5's finds those of any head that is an extra layer.
-    splitter = import_mlx_vlm("speculative.drafters.mtp_split").get_mtp_splitter(
-        "glm_moe_dsa" if is_stored_as_layer else None, source_config=folder.config
-    )
+    # A splitter picks the MTP tensors out of a checkpoint. For any head that is stored as an extra layer, borrow the
+    # splitter of GLM-5 ("glm_moe_dsa") to find its files. With None, mlx-vlm chooses one from the config.
+    splitter_type = "glm_moe_dsa" if is_stored_as_layer else None
+    mtp_split = import_mlx_vlm("speculative.drafters.mtp_split")
+    splitter = mtp_split.get_mtp_splitter(splitter_type, source_config=folder.config)
     files = []
     if splitter:
         text_config = splitter.read_text_config(folder.config)
@@ -90,22 +91,24 @@ class MtpDrafter:
         if hidden is None:
             return []
         hidden = self._norm(hidden)
-        offsets = itertools.count()
-        n_new = hidden.shape[1]
+        n_new = hidden.shape[1]  # These hidden states produced the last `n_new` tokens.
         n_cached = self._n_cached
-        self._n_cached = 0  # An error below leaves the cache unusable.
+        self._n_cached = 0  # If anything below raises, the cache is unusable and the next call must rebuild it.
+        draft_offsets = itertools.count()
 
         def sampler(logits: mx.array) -> mx.array:
-            return mx.array([[sample(logits[0], next(offsets))]])
+            return mx.array([[sample(logits[0], next(draft_offsets))]])
 
-        can_extend_cache = is_continuation and 0 < n_cached <= MTP_CONTEXT_TOKENS - n_new - length
-        if can_extend_cache:
+        fits_context = n_cached + n_new + length <= MTP_CONTEXT_TOKENS
+        if is_continuation and n_cached > 0 and fits_context:
             self._extend(tokens[-n_new:], hidden, sampler)
         else:
             n_cached = 0
             self._head.reset(self._target)
-            self._head.prefill_from_target_hidden(mx.array([tokens[-n_new - 1 : -1]]), hidden, tokens[-1], sampler)
-        draft = self._head.draft_block(tokens[-1], hidden[:, -1:], None, length + 1, sampler)
+            target_inputs = tokens[-n_new - 1 : -1]  # The token that the target read at each hidden state.
+            self._head.prefill_from_target_hidden(mx.array([target_inputs]), hidden, tokens[-1], sampler)
+        block_size = length + 1  # mlx-vlm counts the token before the draft too.
+        draft = self._head.draft_block(tokens[-1], hidden[:, -1:], None, block_size, sampler)  # None: an unused cache.
         mx.eval(self._head.draft_eval_state())
         self._last_draft = cast("list[int]", draft[0].tolist())
         self._n_cached = n_cached + n_new
@@ -117,11 +120,12 @@ class MtpDrafter:
         They are fed in up to two parts: the accepted tokens of the last draft with the one after them, then the rest.
         """
         n_verified = 1 + common_prefix_length(self._last_draft, tokens[:-1])
-        boundaries = sorted({0, n_verified, len(tokens)})
+        boundaries = sorted({0, n_verified, len(tokens)})  # The set drops the second part if it is empty.
         for start, end in itertools.pairwise(boundaries):
             part = tokens[start:end]
+            n_accepted = len(part) - 1  # mlx-vlm expects accepted draft tokens, followed by one of the target's own.
+            # Only the last part's prediction starts the next draft. `greedy` keeps the other from calling the sampler.
             is_last = end == len(tokens)
-            # Only the last part's prediction starts the next draft, so only that part calls the sampler.
             self._head.accept_verified_tokens(
-                hidden[:, start:end], mx.array([part]), len(part) - 1, part, sampler, greedy=not is_last
+                hidden[:, start:end], mx.array([part]), n_accepted, part, sampler, greedy=not is_last
             )

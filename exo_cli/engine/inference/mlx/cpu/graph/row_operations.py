@@ -50,8 +50,8 @@ def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
     lanes = vector_lanes()
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
-        x, *weights, out = (row.start.cast("float32") for row in rows)
-        # One sum is for whole vectors, and one for the remaining elements.
+        x, *weights, out = (row.start.cast("float32") for row in rows)  # `weights` is empty without `has_weight`.
+        # `emit_columns` visits whole vectors and then single elements, so keep a sum of squares for each lane count.
         squares = {n_lanes: emitter.accumulator(n_lanes) for n_lanes in (lanes, 1)}
 
         def accumulate(index: Value, n_lanes: int) -> None:
@@ -60,7 +60,8 @@ def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
 
         emit_columns(emitter, width, lanes, accumulate)
         total = squares[lanes].value.reduce(operator.add) + squares[1].value.reduce(operator.add)
-        scale = total.like(1.0) / (total / width.convert("uitofp", FLOAT) + eps).math("sqrt")
+        mean_square = total / width.convert("uitofp", FLOAT)
+        scale = total.like(1.0) / (mean_square + eps).math("sqrt")  # `like` makes a constant of the same type.
 
         def normalize(index: Value, n_lanes: int) -> None:
             values = (x + index).load(n_lanes) * scale
@@ -80,17 +81,20 @@ def compile_rope(dims: int, *, interleaved: bool) -> CompiledKernel:
         x, cosines, sines, out = (row.start.cast("float32") for row in rows)
 
         def rotate(index: Value, count: int) -> None:
-            if interleaved:
-                first, second = ((x + index * 2).load(2 * count).shuffle(range(i, 2 * count, 2)) for i in (0, 1))
-            else:
+            """Rotate `count` pairs of features, starting at pair `index`."""
+            if interleaved:  # Pair i is (x[2i], x[2i + 1]), so separate the even lanes from the odd ones.
+                first = (x + index * 2).load(2 * count).shuffle(range(0, 2 * count, 2))
+                second = (x + index * 2).load(2 * count).shuffle(range(1, 2 * count, 2))
+            else:  # Pair i is (x[i], x[i + dims / 2]).
                 first = (x + index).load(count)
                 second = (x + index + dims // 2).load(count)
             cos = (cosines + index).load(count)
             sin = (sines + index).load(count)
             first, second = first * cos - second * sin, first * sin + second * cos
             if interleaved:
-                order = [lane + side for lane in range(count) for side in (0, count)]
-                (out + index * 2).store(first.shuffle(order, second))
+                # Alternate the lanes of `first` and `second`. A shuffle numbers those of `second` from `count`.
+                alternating = [source for lane in range(count) for source in (lane, count + lane)]
+                (out + index * 2).store(first.shuffle(alternating, second))
             else:
                 (out + index).store(first)
                 (out + index + dims // 2).store(second)
@@ -123,19 +127,21 @@ def compile_argsort() -> CompiledKernel:
             positions = emitter.constant(range(count), INT) + first.convert("trunc", INT)
 
             def count_below(index: Value, bound: Value) -> None:
+                """Broadcast the key at `index`, and add 1 to the rank of each lane whose `bound` exceeds it."""
                 ranks.value += lane_keys.like((keys + index).load()).less_than(bound).convert("zext", INT)
 
-            # An equal key counts only if it comes earlier, which makes the sort stable: hence the bound of key + 1.
-            with emitter.loop_between(0, first) as index:
+            # For a stable sort, an equal key counts only if it comes earlier. `< key + 1` stands for `<= key`.
+            with emitter.loop_between(0, first) as index:  # These keys are earlier than those of all lanes.
                 count_below(index, lane_keys + 1)
-            with emitter.loop_between(first, first + count) as index:
+            with emitter.loop_between(first, first + count) as index:  # These are the lanes' own keys.
                 is_earlier = lane_keys.like(index.convert("trunc", INT)).less_than(positions)
                 count_below(index, lane_keys + is_earlier.convert("zext", INT))
-            with emitter.loop_between(first + count, width) as index:
+            with emitter.loop_between(first + count, width) as index:  # These are later than those of all lanes.
                 count_below(index, lane_keys)
-            scratch.store(ranks.value)
+            scratch.store(ranks.value)  # Spill the ranks, to read them one lane at a time.
             with emitter.loop(count) as lane:
-                (out + (scratch + lane).load()).store((first + lane).convert("trunc", INT))
+                rank = (scratch + lane).load()
+                (out + rank).store((first + lane).convert("trunc", INT))
 
         emit_columns(emitter, width, lanes, rank_and_store)
 
