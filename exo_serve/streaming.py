@@ -120,7 +120,7 @@ def _describe_overflow(message: str) -> str:
     match = _OVERFLOW.search(message)
     if match is None:
         return message if "prompt is too long" in message else f"prompt is too long: {message}"
-    prompt_tokens, context_tokens = match.groups()
+    prompt_tokens, context_tokens = match.groups()  # Some messages omit the length of the prompt.
     counts = f": {prompt_tokens} tokens > {context_tokens} maximum" if prompt_tokens else ""
     return f"prompt is too long{counts}. This model's maximum context length is {context_tokens} tokens.\n{message}"
 
@@ -196,31 +196,32 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
     """
     _start_generation(exchange, generation)
     last_output_at = trio.current_time()
+    # Wait for the first events before sending the status, so that an early failure gets an error status.
     events = await generation.receive_events(KEEP_ALIVE_SECONDS)
-    exchange.start_response(
-        200, {"content-type": serializer.content_type, **_STREAM_HEADERS}, serializer.serialize_start()
-    )
-    # Events that the serializer drops, such as hidden reasoning, must not postpone a keep-alive.
+    headers = {"content-type": serializer.content_type, **_STREAM_HEADERS}
+    exchange.start_response(200, headers, serializer.serialize_start())
     next_keep_alive_at = trio.current_time()
-    last_event_was_result = False  # After a result, an empty event would extend a message that has ended.
+    last_event_was_result = False
     try:
-        while events is not None:
+        while events is not None:  # An empty list means a timeout, and None the end of the generation.
             now = trio.current_time()
             if events:
                 last_event_was_result = isinstance(events[-1], ChoiceResult)
             data = b"".join(_serialize_event(serializer, event) for event in events)
             if data:
                 last_output_at = now
-            elif now >= next_keep_alive_at:
+            elif now >= next_keep_alive_at:  # No events came, or the serializer dropped them (e.g. hidden reasoning).
                 reason = generation.wait_reason
                 data = serializer.serialize_wait(reason) if reason else serializer.serialize_keep_alive()
                 client_may_time_out = now - last_output_at >= EMPTY_EVENT_SECONDS
+                # After a result, an empty event would extend a message that has ended.
                 if client_may_time_out and not last_event_was_result:
                     data += serializer.serialize_empty_event()
-            if data:
+            if data:  # Either output or a keep-alive.
                 next_keep_alive_at = now + KEEP_ALIVE_SECONDS
                 await exchange.write(data)
-            events = await generation.receive_events(max(0.0, next_keep_alive_at - trio.current_time()))
+            seconds_to_keep_alive = max(0.0, next_keep_alive_at - trio.current_time())
+            events = await generation.receive_events(seconds_to_keep_alive)
         final_frame = serializer.serialize_done()
     except ClientDisconnectedError:
         raise

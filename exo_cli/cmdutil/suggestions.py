@@ -69,18 +69,20 @@ def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
     option_word = argv[position]
     after = argv[position + 1 :]
     replacement = _translate_option(option, flags)
-    if replacement == "--listen" and option != "--bind":  # --host and --port each give half of the address.
+    if replacement == "--listen" and option in ("--host", "--port"):  # Each gives only half of the address.
         default_port = "8000" if "serve" in argv else "7101"  # of the HTTP server, or of a node
         return [_join(["exo", *_join_host_and_port(argv, default_port)])]
     if replacement == "--api-key-file":  # Do not print the secret key that was typed.
         return [f"{ctx.command_path} --api-key-file FILE"]
     if replacement is None and _passes_arguments_on(ctx.command):
         passed_on = [later for later in after if later != "--"]
-        return [Hint(_join(["exo", *before, "--", option_word, *passed_on]), "arguments after -- are passed on")]
+        command_line = _join(["exo", *before, "--", option_word, *passed_on])
+        return [Hint(command_line, "arguments after -- are passed on")]
     replacement = replacement or _correct_spelling(option, flags)
     if replacement is None:
         return []
-    return [_join(["exo", *before, replacement + option_word.removeprefix(option), *after])]
+    inline_value = option_word.removeprefix(option)  # Either "=VALUE" or empty.
+    return [_join(["exo", *before, replacement + inline_value, *after])]
 
 
 def _translate_option(option: str, flags: Sequence[str]) -> str | None:

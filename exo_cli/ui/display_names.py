@@ -22,10 +22,10 @@ def shorten_model_name(model: str) -> str:
 
     short_name = catalogue.shorten_model_name(model)
     owner, _, name = short_name.partition("/")
-    base_name = name.lower().partition("@")[0].removesuffix(":latest")
-    is_catalog_name = base_name in catalogue.load_catalog()
-    is_repository = owner and name and "/" not in name
-    return name if is_repository and not is_catalog_name else short_name
+    name_without_revision, _, _ = name.lower().partition("@")
+    clashes_with_catalog = name_without_revision.removesuffix(":latest") in catalogue.load_catalog()
+    is_owner_and_name = owner and name and "/" not in name
+    return name if is_owner_and_name and not clashes_with_catalog else short_name
 
 
 def _find_catalog_name(repository: str) -> str:
@@ -50,12 +50,15 @@ class DisplayNames:
     def substitute(self, text: str) -> str:
         """Replace the node IDs in a text with host names. `ID (NAME)` becomes `NAME`."""
         unknown_ids = set(_NODE_ID.findall(text)) - self._hosts.keys()
-        if unknown_ids:  # Refresh the cache of names.
-            names = {str(node.get("node_id")): str(node["name"]) for node in self._list_nodes() if node.get("name")}
-            # A node without a unique name maps to its own ID, so that it is not looked up again.
-            ids_as_names = {node_id: node_id for node_id in (*self._hosts, *unknown_ids, *names)}
-            self._hosts = ids_as_names | _drop_ambiguous(names)
+        if unknown_ids:
+            self._refresh_hosts(unknown_ids)
         return _LABELED_NODE_ID.sub(self._format_host, text)
+
+    def _refresh_hosts(self, unknown_ids: Iterable[str]) -> None:
+        """Look up all names again. A node without a unique one maps to its own ID, which prevents further lookups."""
+        names_by_id = {str(node.get("node_id")): str(node["name"]) for node in self._list_nodes() if node.get("name")}
+        fallbacks = {node_id: node_id for node_id in (*self._hosts, *unknown_ids, *names_by_id)}
+        self._hosts = fallbacks | _drop_ambiguous(names_by_id)
 
     def _format_host(self, match: re.Match[str]) -> str:
         name = self._hosts[match[1]]

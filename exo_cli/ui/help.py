@@ -194,7 +194,7 @@ def _write_parameters(command: Any, path: str, ctx: Any, formatter: Any) -> None
     """Write the arguments, then the options that are in no group, then each group of options."""
     arguments = list[tuple[str, str]]()
     options = dict[str, tuple[str, str]]()
-    declared_groups: dict[str, str] = {}  # Generated flags name their own group. Same form as in OPTION_GROUPS.
+    flags_by_panel = dict[str, list[str]]()
     for parameter in command.get_params(ctx):
         row = parameter.get_help_record(ctx)
         if not row:
@@ -204,9 +204,11 @@ def _write_parameters(command: Any, path: str, ctx: Any, formatter: Any) -> None
             continue
         long_flag = max(parameter.opts, key=len)
         options[long_flag] = row
-        if title := getattr(parameter, "rich_help_panel", None):
-            declared_groups[title] = f"{declared_groups.get(title, '')} {long_flag}"
-    groups, ungrouped = _group_rows(options, declared_groups | OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS)
+        if panel := getattr(parameter, "rich_help_panel", None):  # Generated flags name their own group.
+            flags_by_panel.setdefault(panel, []).append(long_flag)
+    panel_groups = {panel: " ".join(flags) for panel, flags in flags_by_panel.items()}
+    flags_by_title = panel_groups | OPTION_GROUPS.get(path, {}) | _COMMON_GROUPS
+    groups, ungrouped = _group_rows(options, flags_by_title)
     _write_groups(formatter, {"Arguments": arguments, "Options": ungrouped, **groups})
 
 

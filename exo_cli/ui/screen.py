@@ -107,18 +107,12 @@ class Screen:
 
         Return "" on timeout, resize or an unknown key sequence; the caller should then redraw.
         """
-        initial_size = self._size
-        deadline = time.monotonic() + timeout_seconds
-        while not self._input_buffer:
-            readable, _, _ = select.select([self._fd], [], [], min(timeout_seconds, _RESIZE_POLL_SECONDS))
-            if readable:
-                break
-            if self.measure() != initial_size or time.monotonic() >= deadline:
+        if not self._input_buffer:
+            if not self._wait_for_input(timeout_seconds):
                 return ""
-        if not self._input_buffer:
             self._input_buffer = os.read(self._fd, 1024).decode(errors="replace")
-        if not self._input_buffer:
-            return "gone"
+            if not self._input_buffer:  # EOF
+                return "gone"
 
         # Take one key from the buffer: an escape sequence, or else a single character.
         escape_sequence = _KEY_SEQUENCE.match(self._input_buffer)
@@ -127,6 +121,17 @@ class Screen:
         if key_code in _KEY_NAMES:
             return _KEY_NAMES[key_code]
         return key_code if escape_sequence is None else ""
+
+    def _wait_for_input(self, timeout_seconds: float) -> bool:
+        """Return True once the terminal is readable, or False on a timeout or resize."""
+        initial_size = self._size
+        deadline = time.monotonic() + timeout_seconds
+        while True:
+            readable, _, _ = select.select([self._fd], [], [], min(timeout_seconds, _RESIZE_POLL_SECONDS))
+            if readable:
+                return True
+            if self.measure() != initial_size or time.monotonic() >= deadline:
+                return False
 
     def _write(self, text: str) -> None:
         # Bypass sys.stdout: it is not reentrant, and the signal handler also writes.

@@ -86,21 +86,18 @@ class ChatRequest(SamplingRequest, ThinkingBudget):
         max_tokens = self.max_tokens if self.max_completion_tokens is None else self.max_completion_tokens
         if max_tokens == 0:
             raise field_error("max_tokens", "should be greater than or equal to 1")
-        top_logprobs = self.top_logprobs or 0
-        streams_calls = bool(self.stream and self.tools)
+        n_top_logprobs = self.top_logprobs or 0
         params = chat_params(
             messages=convert_messages(self.messages),
-            top_logprobs=top_logprobs if self.logprobs else None,
+            top_logprobs=n_top_logprobs if self.logprobs else None,
             several_calls=self.parallel_tool_calls,
-            stream_calls=streams_calls or None,
+            stream_calls=True if self.stream and self.tools else None,  # None omits a parameter.
         )
         params |= self.build_budget_params()
         params |= convert_tool_params(self.tools or (), self.tool_choice)
         template_kwargs = self.chat_template_kwargs.model_dump() if self.chat_template_kwargs else {}
-        params |= build_template_params(
-            self.reasoning_effort or self.reasoning,
-            {"add_generation_prompt": self.add_generation_prompt, **template_kwargs},
-        )
+        template_kwargs = {"add_generation_prompt": self.add_generation_prompt, **template_kwargs}
+        params |= build_template_params(self.reasoning_effort or self.reasoning, template_kwargs)
         return self.build_chat_requests(model, max_tokens, params)
 
 
@@ -182,19 +179,17 @@ class ChatSerializer(_ChoicesSerializer):
         Only a call's first delta has the ID, type and name, because clients concatenate repeated fields.
         """
         call = self._last_calls.get(choice)
-        id_fields = {}
-        name_field = {}
-        if call is None or not call.is_continued_by(event):
+        header: JsonObject = {}
+        body: JsonObject = {}
+        if call is None or not call.is_continued_by(event):  # A new call begins.
             call = StreamedCall(event, is_custom=event["name"] in self._custom_tools)
             self._last_calls[choice] = call
             self._n_calls[choice] += 1
-            id_fields = {"id": event["id"], "type": "custom" if call.is_custom else "function"}
-            name_field = {"name": event["name"]}
-        index = self._n_calls[choice] - 1
-        text = call.add_event(event)
-        if call.is_custom:
-            return {"index": index, **id_fields, "custom": {**name_field, "input": text}}
-        return {"index": index, **id_fields, "function": {**name_field, "arguments": text}}
+            header = {"id": event["id"], "type": "custom" if call.is_custom else "function"}
+            body = {"name": event["name"]}
+        body_key, text_key = ("custom", "input") if call.is_custom else ("function", "arguments")
+        body[text_key] = call.add_event(event)
+        return {"index": self._n_calls[choice] - 1, **header, body_key: body}
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
@@ -326,33 +321,36 @@ class CompletionRequest(SamplingRequest):
         max_tokens = DEFAULT_COMPLETION_TOKENS if self.max_tokens is None else self.max_tokens
         choices = list[Mapping[str, object]]()
         for prompt in self.prompts:
-            text = prompt if isinstance(prompt, str) else ""
-            token_ids = None if isinstance(prompt, str) else prompt
-            n_top_logprobs = self.logprobs or 0
-            params = chat_params(
-                messages=[{"role": "user", "content": text}],
-                raw=True,
-                prompt_token_ids=token_ids,
-                suffix=self.suffix or None,
-                top_logprobs=self.logprobs,
-                prompt_logprobs=n_top_logprobs if self.needs_scoring(prompt) else None,
-                count_only=True if max_tokens == 0 else None,
-            )
+            params = self._build_prompt_params(prompt, count_only=max_tokens == 0)
             choices += self.build_chat_requests(model, max_tokens, params).choices
         return NodeRequest(rpc.chat, choices)
+
+    def _build_prompt_params(self, prompt: str | list[int], *, count_only: bool) -> JsonObject:
+        """Return the `chat` parameters for a prompt of text or token IDs. Those that are None are omitted."""
+        n_top_logprobs = self.logprobs or 0
+        return chat_params(
+            messages=[{"role": "user", "content": prompt if isinstance(prompt, str) else ""}],
+            raw=True,
+            prompt_token_ids=None if isinstance(prompt, str) else prompt,
+            suffix=self.suffix or None,
+            top_logprobs=self.logprobs,
+            prompt_logprobs=n_top_logprobs if self.needs_scoring(prompt) else None,
+            count_only=True if count_only else None,
+        )
 
     def _check_supported(self) -> None:
         """Raise UsageError if the request is too large or combines options that the node cannot honor."""
         if len(self.prompts) * self.n > MAX_COMPLETIONS:
             raise field_error("prompt", f"at most {MAX_COMPLETIONS} completions per request")
-        if not self.suffix and not all(self.prompts):
+        has_empty_prompt = not all(self.prompts)
+        if has_empty_prompt and not self.suffix:  # Fill-in-the-middle may have no text before the gap.
             raise field_error("prompt", "should not be empty")
         has_text_prompt = any(isinstance(prompt, str) for prompt in self.prompts)
         if has_text_prompt and (self.model_extra or {}).get("add_special_tokens") is False:
             raise field_error("add_special_tokens", "false is not supported; send token IDs from /tokenize")
         if self.best_of > self.n:
             raise field_error("best_of", "values above n are not supported")
-        if self.suffix and not all(isinstance(prompt, str) for prompt in self.prompts):
+        if self.suffix and any(isinstance(prompt, list) for prompt in self.prompts):
             raise field_error("suffix", "requires a text prompt")
         if self.suffix and self.echo and self.logprobs is not None:
             raise field_error("suffix", "cannot be combined with the logprobs of an echoed prompt")
@@ -413,9 +411,8 @@ class CompletionSerializer(_ChoicesSerializer):
             return []
         echo = self._pop_echo(piece.choice)
         text = piece.event["text"]
-        # Each token starts where the previous one ends, so the last token's length is not needed.
-        token_lengths = (len(entry["token"]) for entry in logprobs[:-1])
-        token_offsets = list(accumulate(token_lengths, initial=self._text_lengths[piece.choice]))
+        token_lengths = (len(entry["token"]) for entry in logprobs)
+        *token_offsets, _end_offset = accumulate(token_lengths, initial=self._text_lengths[piece.choice])
         self._text_lengths[piece.choice] += len(text)
         return [*echo, (text, _format_completion_logprobs(logprobs, token_offsets))]
 
@@ -431,9 +428,10 @@ class CompletionSerializer(_ChoicesSerializer):
         self._text_lengths[choice] += len(text)
         if self._body.logprobs is None:
             return [(text, None)]
-        logprob_lists = _format_completion_logprobs(logprobs, locate_tokens(text, logprobs)) or {}
-        # Nothing predicts the first token, so it has no logprobs.
-        logprob_lists["token_logprobs"][0] = logprob_lists["top_logprobs"][0] = None
+        token_offsets = locate_tokens(text, logprobs)
+        logprob_lists = _format_completion_logprobs(logprobs, token_offsets) or {}  # Never empty, as checked above.
+        for field in ("token_logprobs", "top_logprobs"):
+            logprob_lists[field][0] = None  # Nothing predicts the first token.
         return [(text, logprob_lists)]
 
     def _encode_chunk(self, choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> bytes:

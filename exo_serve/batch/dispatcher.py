@@ -125,11 +125,7 @@ class Dispatcher:
         self._window.release_on_behalf_of(key)
 
     async def _generate_with_retries(self, key: str, request: RowRequest) -> JsonObject:
-        """Generate a row's record, retrying the failures that the cluster may have caused.
-
-        A runner crash is retried `_MAX_CRASHES` times. An outage is retried until no row has finished for
-        `MAX_OUTAGE_SECONDS`, and then raises UnavailableError. Any other ExoError is raised at once.
-        """
+        """Generate a row's record, retrying a few runner crashes, and an outage until it has lasted too long."""
         n_crashes = 0
         first_failed_at = math.inf
         while True:
@@ -138,16 +134,20 @@ class Dispatcher:
             except ExoError as error:
                 first_failed_at = min(first_failed_at, time.monotonic())
                 self._wait_reason = error.message
-                is_outage = isinstance(error, UnavailableError) or error.code in _OUTAGE_CODES
-                stalled_since = max(first_failed_at, self._last_progress_at)
                 if error.code in _CRASH_CODES and n_crashes < _MAX_CRASHES:
                     n_crashes += 1
-                elif not is_outage:
+                elif isinstance(error, UnavailableError) or error.code in _OUTAGE_CODES:
+                    self._check_outage_length(error, first_failed_at)
+                else:
                     raise
-                elif time.monotonic() - stalled_since > MAX_OUTAGE_SECONDS:
-                    message = f"no row could run for {MAX_OUTAGE_SECONDS:g} s: {error.message}"
-                    raise UnavailableError(message, *error.hints, code=error.code) from None
             await trio.sleep(_RETRY_SECONDS)
+
+    def _check_outage_length(self, error: ExoError, first_failed_at: float) -> None:
+        """Raise UnavailableError if a row has been failing for `MAX_OUTAGE_SECONDS` in which no other has finished."""
+        stalled_since = max(first_failed_at, self._last_progress_at)
+        if time.monotonic() - stalled_since > MAX_OUTAGE_SECONDS:
+            message = f"no row could run for {MAX_OUTAGE_SECONDS:g} s: {error.message}"
+            raise UnavailableError(message, *error.hints, code=error.code) from None
 
     async def _generate(self, key: str, request: RowRequest) -> JsonObject:
         """Send a row to the node once, and return its record. Raises ExoError."""

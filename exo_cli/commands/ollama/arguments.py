@@ -20,22 +20,25 @@ class Arguments:
         return self.own.get(flag, "false") != "false"
 
 
+def _read_builtin_options(alias: str) -> dict[str, bool]:
+    """Return whether each option of an alias's built-in command, such as `models pull`, takes a value."""
+    command = TABLE
+    for name in ALIASES[alias].split():
+        command = command["commands"][name]
+    return {flag: value_kind is not None for flag, (_, value_kind) in command["options"].items()}
+
+
 def split_arguments(alias: str, words: Sequence[str], own_options: Mapping[str, bool]) -> Arguments:
     """Sort `words` into positional arguments, Ollama's options and the built-in command's options.
 
     `own_options` says whether each of Ollama's options takes a separate value.
     """
-    # Find the built-in command, such as `models pull`, in the completion table. An option's kind is None for a flag.
-    command = TABLE
-    for name in ALIASES[alias].split():
-        command = command["commands"][name]
-    takes_value = {flag: kind is not None for flag, (_, kind) in command["options"].items()} | dict(own_options)
-
+    takes_value = _read_builtin_options(alias) | dict(own_options)
     arguments = Arguments()
     remaining = iter(words)
     for word in remaining:
         flag, equals_sign, inline_value = word.partition("=")
-        if word == "--":
+        if word == "--":  # All the rest is positional.
             arguments.positional += remaining
         elif word == "-" or not word.startswith("-"):
             arguments.positional.append(word)

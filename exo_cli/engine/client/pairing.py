@@ -96,7 +96,6 @@ class _PairingChannel:
         self._deadline = time.monotonic() + PAIRING_TIMEOUT_SECONDS
 
     def send(self, message: FrozenModel) -> None:
-        """Send a message as one line of JSON."""
         self._connection.sendall(message.model_dump_json().encode() + b"\n")
 
     def receive(self, message_type: type[_MessageT]) -> _MessageT:

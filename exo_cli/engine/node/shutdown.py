@@ -64,12 +64,17 @@ async def shut_down(node_name: str, event_loop: EventLoop, requests: RequestMana
     with trio.move_on_after(STOP_TIMEOUT_SECONDS):
         await executor.shut_down_all()
         with trio.move_on_after(STOP_LOG_SECONDS):
-            while _has_logged_runner(replica) or (has_peers and not _is_stop_logged(replica, trio.current_time())):
+            while not _is_shutdown_logged(replica, has_peers=has_peers):
                 await event_loop.wait_changed(0.05)
 
 
+def _is_shutdown_logged(replica: Replica, *, has_peers: bool) -> bool:
+    if _has_logged_runner(replica):
+        return False
+    return _is_stop_logged(replica, trio.current_time()) if has_peers else True  # A lone node announces no stop.
+
+
 def _has_logged_runner(replica: Replica) -> bool:
-    """Return whether the state still has a runner of this node."""
     shards = map(replica.state.shard_of_runner, replica.state.runners)
     return any(shard is not None and shard.node_id == replica.node_id for shard in shards)
 

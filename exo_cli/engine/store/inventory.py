@@ -80,20 +80,20 @@ def card_from_path(path: Path) -> ModelCard:
     if not os.access(path, os.R_OK | os.X_OK):
         raise permission_error(path)
 
+    folder = path
     name = model_name_from_path(path)
-    if snapshot := find_snapshot(path):
-        repository_name = path.name.rpartition("--")[2]  # The cache calls its directory models--ORG--NAME.
+    if snapshot := find_snapshot(path):  # A repository in a Hugging Face cache, whose directory is models--ORG--NAME.
+        folder = snapshot
+        _, _, repository_name = path.name.rpartition("--")
         name = model_name_from_path(Path(repository_name))
-        path = snapshot
-    if sole_gguf := find_sole_gguf(path):
+    if sole_gguf := find_sole_gguf(folder):
         return card_from_path(sole_gguf)
-    if missing := missing_files(path):
-        raise diagnose_folder(path) or _unreadable_error(path, f"missing {missing[0]}")
-    file_to_load = load_path(path)
-    is_gguf_download = file_to_load != path
-    if is_gguf_download:
+    if missing := missing_files(folder):
+        raise diagnose_folder(folder) or _unreadable_error(folder, f"missing {missing[0]}")
+    file_to_load = load_path(folder)  # The GGUF file that a download's manifest names, or else the folder itself.
+    if file_to_load != folder:
         return card_from_path(file_to_load)
-    return card_from_folder(path, name, "folder")
+    return card_from_folder(folder, name, source="folder")
 
 
 def _unreadable_error(path: Path, reason: object) -> BadDataError:
@@ -107,7 +107,7 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
     """
     file_to_load = load_path(folder)
     is_gguf_download = file_to_load != folder
-    if is_gguf_download:
+    if is_gguf_download:  # Nodes find it by name and commit, so the card drops the file's path.
         return card_from_gguf_file(file_to_load, name).model_copy(update={"path": None, "commit": read_commit(folder)})
     try:
         if is_diffusion_folder(folder):
@@ -117,36 +117,43 @@ def card_from_folder(folder: Path, name: str, source: str) -> ModelCard:
             local_folder = None if source == "hub" else folder
             card = card_from_adapter_config(name, config, total_weight_bytes(folder), local_folder)
         else:
-            config = read_json(folder / CONFIG)
-            config |= read_pooling_settings(
-                lambda file: (folder / file).is_file(), lambda file: read_json(folder / file)
-            )
-            has_remote_code = folder_has_remote_code(folder, config)
-            card = card_from_config(name, config, total_weight_bytes(folder), own_code=has_remote_code)
-            card = card.model_copy(update={"has_unused_adapter": (folder / ADAPTER_CONFIG).is_file()})
+            card = _card_from_language_model(folder, name)
         origin = {"commit": read_commit(folder)} if source == "hub" else {"source": source, "path": str(folder)}
         return card.model_copy(update=origin)
     except (OSError, ValueError) as error:
         raise diagnose_folder(folder) or _unreadable_error(folder, error) from None
 
 
+def _card_from_language_model(folder: Path, name: str) -> ModelCard:
+    config = read_json(folder / CONFIG)
+    config |= read_pooling_settings(
+        has_file=lambda file: (folder / file).is_file(), read=lambda file: read_json(folder / file)
+    )
+    has_remote_code = folder_has_remote_code(folder, config)
+    card = card_from_config(name, config, total_weight_bytes(folder), own_code=has_remote_code)
+    return card.model_copy(update={"has_unused_adapter": (folder / ADAPTER_CONFIG).is_file()})
+
+
 def read_capabilities(path: Path) -> tuple[Capability, ...]:
     """Return the capabilities of a stored model; empty if it is unreadable or of a kind that exo does not serve."""
     try:
-        file = load_path(path) if path.is_dir() else path
-        if file.is_dir():
-            return card_from_folder(path, "model", "folder").capabilities or TEXT_ONLY
-        # A whole GGUF header is slow to parse, so do that only if its start suggests an embedding model.
-        with file.open("rb") as stream:
-            head = stream.read(1 << 16)
-        is_causal = _GGUF_NOT_CAUSAL not in head
-        may_be_embedding_model = not is_causal or _GGUF_POOLING in head
-        if may_be_embedding_model:
-            fallback = TEXT_ONLY if is_causal else ()
-            return card_from_gguf_file(file, "model").capabilities or fallback
-        return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
+        gguf_or_folder = load_path(path) if path.is_dir() else path
+        if gguf_or_folder.is_dir():
+            return card_from_folder(path, name="model", source="folder").capabilities or TEXT_ONLY
+        return _read_gguf_capabilities(gguf_or_folder)
     except (OSError, AuthError, BadDataError):
         return ()
+
+
+def _read_gguf_capabilities(file: Path) -> tuple[Capability, ...]:
+    # A whole GGUF header is slow to parse, so do that only if its start suggests an embedding model.
+    with file.open("rb") as stream:
+        head = stream.read(1 << 16)
+    if _GGUF_NOT_CAUSAL in head:  # An encoder cannot generate text.
+        return card_from_gguf_file(file, name="model").capabilities or ()
+    if _GGUF_POOLING in head:
+        return card_from_gguf_file(file, name="model").capabilities or TEXT_ONLY
+    return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
 
 
 def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[ModelCard, list[Header]]:
@@ -186,8 +193,10 @@ def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
         projector_bytes = file_size(projector) if projector else None
         return add_projector(card, projector_bytes), headers
     except (OSError, ValueError) as error:
-        diagnoses = filter(None, map(diagnose_file, gguf_parts(file)))
-        raise next(diagnoses, _unreadable_error(file, error)) from None
+        for part in gguf_parts(file):  # Prefer a specific diagnosis to the raw error.
+            if diagnosis := diagnose_file(part):
+                raise diagnosis from None
+        raise _unreadable_error(file, error) from None
 
 
 def gguf_matches_card(file: Path, card: ModelCard) -> bool:
@@ -198,7 +207,7 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         stored, headers = read_gguf(file, card.model_id)
     except (AuthError, BadDataError):
         return False
-    if card.projector_bytes not in {None, stored.projector_bytes}:
+    if card.projector_bytes is not None and card.projector_bytes != stored.projector_bytes:
         return False
 
     # `card` may describe the file as it is stored, as older releases sized it, or as it is after conversion for MLX.
@@ -207,15 +216,19 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         candidates.append(converted_card(stored, headers))
     with suppress(ValueError):  # Cards from 0.1.0 cover only the first part of a split model.
         candidates.append(card_from_headers(card.model_id, headers[:1]))
+    fields = _select_compared_fields(stored, headers[0])
+    return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
 
-    has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in headers[0].metadata.items())
+
+def _select_compared_fields(stored: ModelCard, header: Header) -> set[str]:
+    """Return the fields that identify a GGUF model, without those that older releases filled in differently."""
     ignored_fields = {"path", "projector_bytes", "capabilities"}
+    has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in header.metadata.items())
     if has_per_layer_heads:  # Cards from 0.1.0 have the first layer's head counts.
         ignored_fields |= {"n_heads", "n_kv_heads", "head_dim"}
     if not stored.supports("completion"):  # Before log format 6, embedding models got a language model's card.
         ignored_fields.add("context_length")
-    fields = (stored.model_fields_set | {"commit"}) - ignored_fields
-    return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
+    return (stored.model_fields_set | {"commit"}) - ignored_fields
 
 
 def model_name_from_path(path: Path) -> str:
@@ -304,27 +317,29 @@ def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredMo
         present_bytes = sum(map(file_size, parts))
         missing = tuple(part.name for part in parts if not part.is_file())
         total_bytes = None if missing else present_bytes
-        return StoredModel(name, folder, location, None, present_bytes, total_bytes, missing)
+        commit: str | None = None
+        return StoredModel(name, folder, location, commit, present_bytes, total_bytes, missing)
 
     missing = tuple(missing_files(folder))
     manifest = read_manifest(folder)
     if manifest is not None:
         required = manifest.select(FULL_MODEL)
         present_bytes = count_downloaded_bytes(folder, required)
-        total = required.total_bytes
+        total_bytes = required.total_bytes
         layers = manifest.layers_without(missing) if missing else ()
-        return StoredModel(name, folder, location, manifest.commit, present_bytes, total, missing, layers)
+        return StoredModel(name, folder, location, manifest.commit, present_bytes, total_bytes, missing, layers)
 
     present_bytes = sum(file_size(folder / file) for file in list_file_names(folder))
     warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(folder) else None
     total_bytes = None if missing else present_bytes
-    return StoredModel(name, folder, location, read_commit(folder), present_bytes, total_bytes, missing, (), warning)
+    commit = read_commit(folder)
+    return StoredModel(name, folder, location, commit, present_bytes, total_bytes, missing, warning=warning)
 
 
 def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:
     """Hash every file of a model and compare it with its checksum, calling `on_progress(read_bytes, total_bytes)`."""
-    folder = model.folder
-    manifest = read_manifest(model.folder)
+    folder = model.folder  # For a GGUF model, this may be the file itself.
+    manifest = read_manifest(folder)
     entries = _list_gguf_files(folder) if folder.is_file() else [folder / name for name in list_file_names(folder)]
     files = [file for file in entries if file.is_file() and not file.name.startswith(".")]
     sizes = {file: file.stat().st_size for file in files}
@@ -368,14 +383,13 @@ def _find_expected_hash(file: Path, name: str, manifest: Manifest | None, locati
 def is_hub_download(folder: Path, name: str) -> bool:
     """Return whether a directory holds only what downloading `name` from the hub would restore."""
     manifest = None if folder.is_symlink() else read_manifest(folder)
-    # A copy of a peer's local model has a content digest in place of the commit, and the hub cannot restore it.
-    if manifest is None or manifest.repository != name.partition("@")[0] or not is_commit(manifest.commit):
+    repository, _, _revision = name.partition("@")
+    if manifest is None or manifest.repository != repository:
         return False
-    return all(
-        manifest.files.get(relative_name(folder, path)) == file_size(path)
-        for path in folder.rglob("*")
-        if not path.is_dir() and not path.name.startswith(".")
-    )
+    if not is_commit(manifest.commit):  # A copy of a peer's local model has a content digest, unknown to the hub.
+        return False
+    files = (path for path in folder.rglob("*") if not path.is_dir() and not path.name.startswith("."))
+    return all(manifest.files.get(relative_name(folder, file)) == file_size(file) for file in files)
 
 
 def remove_model(locations: Sequence[ModelLocation], name: str) -> list[Path]:

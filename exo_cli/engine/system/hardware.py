@@ -107,15 +107,16 @@ def probe_node(
     """
     monitor = monitor or MemoryMonitor(discover_devices(options))
     backends = Backends() if options.client else probe_backends(cache)
-    total_bytes, available_bytes = memory_bytes()
-    host = monitor.read_host(available_bytes, runners)
+    total_bytes, free_ram_bytes = memory_bytes()
+    host = monitor.read_host(free_ram_bytes, runners)
     gpu_ram_limit_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_bytes)
     default_backend = backends.names[0] if backends.names else None
     has_mlx_gpu = default_backend in ("mlx_cuda", "mlx_metal")
     devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=gpu_ram_limit_bytes)
-    model_bytes = _measure_model_memory(available_bytes + host.runner_bytes, backends, devices)
-    if backends.working_set_bytes:
-        available_bytes = min(available_bytes, backends.working_set_bytes)
+    available_bytes = _cap_to_working_set(free_ram_bytes, backends)
+    model_ram_bytes = _cap_to_working_set(free_ram_bytes + host.runner_bytes, backends)
+    model_bytes = _measure_model_memory(model_ram_bytes, devices)
+
     uses_cpu_kernels = options.cpu_dtype is None and _has_cpu_kernels(backends)
     rdma = None
     if options.rdma:
@@ -150,16 +151,18 @@ def probe_node(
         protocol=PROTOCOL_VERSION,
         fast_kernels=uses_cpu_kernels or None,
         gguf_kernels=uses_cpu_kernels and _has_int8_dot_products(),
-        widens=options.cpu_dtype == "float32" or None,
+        widens=True if options.cpu_dtype == "float32" else None,
         host=host,
         devices=devices,
     )
 
 
-def _measure_model_memory(ram_bytes: int, backends: Backends, devices: Sequence[Device]) -> int:
+def _cap_to_working_set(size_bytes: int, backends: Backends) -> int:
+    return min(size_bytes, backends.working_set_bytes) if backends.working_set_bytes else size_bytes
+
+
+def _measure_model_memory(ram_bytes: int, devices: Sequence[Device]) -> int:
     """Return the bytes that MLX can use for models. `ram_bytes` is the RAM that is free or held by runners."""
-    if backends.working_set_bytes:
-        ram_bytes = min(ram_bytes, backends.working_set_bytes)
     mlx_gpu = next((device for device in devices if device.runs_mlx), None)
     if mlx_gpu is None:
         return ram_bytes
@@ -220,10 +223,11 @@ def _link_megabits(address: str) -> int | None:
         stats = psutil.net_if_stats()
     except OSError:
         return None  # Some containers do not allow listing interfaces.
-    name = next((name for name, entries in interfaces.items() if host in {entry.address for entry in entries}), "")
-    if name not in stats:
-        return None
-    return int(stats[name].speed) or None  # psutil reports an unknown speed as 0.
+    for name, entries in interfaces.items():
+        if any(entry.address == host for entry in entries):
+            speed = int(stats[name].speed) if name in stats else 0
+            return speed or None  # psutil reports an unknown speed as 0.
+    return None
 
 
 def free_disk_bytes(folder: Path) -> int:
@@ -237,7 +241,7 @@ def probe_backends(cache: Path | None = None) -> Backends:
     fingerprint = install_fingerprint()
     with suppress(UsageError):  # If the configured llama-server is missing, the runners that need it report that.
         if not find_spec("xllamacpp") and locate_program():
-            fingerprint += " llama-server"
+            fingerprint += " llama-server"  # Without the wheel, that program decides whether llama.cpp is available.
     return _probe_backends_cached(cache, fingerprint)
 
 
@@ -286,9 +290,9 @@ def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
     with suppress(OSError, ValueError):
         match json.loads(file.read_bytes()):
             case {"installed": cached_fingerprint, "found": {"names": list(names), "engines": list(engines)} as fields}:
-                limit = fields.get("working_set_bytes")
-                if cached_fingerprint == fingerprint and (limit is None or isinstance(limit, int)):
-                    return Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(fields))
+                has_valid_limit = isinstance(fields.get("working_set_bytes"), int | None)
+                if cached_fingerprint == fingerprint and has_valid_limit:
+                    return _parse_backends(names, engines, memory=fields)
             case _:
                 pass
     return None
@@ -305,19 +309,24 @@ def _run_probe_process() -> Backends:
         return Backends(fault=f"mlx probe failed ({error})")
     match report:
         case {"backends": list(names), "engines": list(engines), "memory": dict(memory)}:
-            limit = memory.get("working_set_bytes")
-            limit = limit if isinstance(limit, int) else None
-            backends = Backends(tuple(map(str, names)), tuple(map(str, engines)), limit, _parse_bandwidth(memory))
-            return replace(backends, kernel_fault=cast("dict[str, str]", report).get("kernel_fault"))
+            kernel_fault = cast("dict[str, str]", report).get("kernel_fault")
+            return replace(_parse_backends(names, engines, memory), kernel_fault=kernel_fault)
         case _:  # The probe failed, so report the last line of its output.
             lines = (process.stdout or process.stderr).strip().splitlines()
             fault = lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}"
             return Backends(fault=fault)
 
 
-def _parse_bandwidth(result: Mapping[str, object]) -> float | None:
-    speed = result.get("bytes_per_second")
-    return float(speed) if isinstance(speed, int | float) and speed > 0 else None
+def _parse_backends(names: Sequence[object], engines: Sequence[object], memory: Mapping[str, object]) -> Backends:
+    """Build a probe's result from JSON values. An invalid memory limit or bandwidth becomes None."""
+    limit = memory.get("working_set_bytes")
+    speed = memory.get("bytes_per_second")
+    return Backends(
+        names=tuple(map(str, names)),
+        engines=tuple(map(str, engines)),
+        working_set_bytes=limit if isinstance(limit, int) else None,
+        bytes_per_second=float(speed) if isinstance(speed, int | float) and speed > 0 else None,
+    )
 
 
 def _is_loopback(address: str) -> bool:

@@ -30,17 +30,15 @@ class ReportTracker:
         self._count = 0
         self._submissions: dict[str, Submission] = {}
         self._acknowledged_indexes: dict[str, int] = {}
-        self._settled: dict[str, None] = {}
+        self._settled: dict[str, None] = {}  # An ordered set, oldest first.
 
     def add(self, command: Command, by: By) -> Submission:
-        """Assign a command ID to a report and start tracking it."""
         self._count += 1
         submission = Submission(command_id=f"{self._prefix}-{self._count}", by=by, command=command)
         self._submissions[submission.command_id] = submission
         return submission
 
     def is_pending(self, command_id: str) -> bool:
-        """Return whether the command is a tracked report that has not been acknowledged."""
         return command_id in self._submissions and command_id not in self._acknowledged_indexes
 
     def acknowledge(self, command_id: str, index: int) -> None:
@@ -55,10 +53,10 @@ class ReportTracker:
             for command_id, index in self._acknowledged_indexes.items()
             if index <= state_index and command_id not in self._settled
         ]
-        self._settled |= dict.fromkeys(settled_ids)
+        for command_id in settled_ids:
+            self._settled[command_id] = None
         commands = [self._submissions[command_id].command for command_id in settled_ids]
-        oldest_excess = list(self._settled)[:-MAX_SETTLED_REPORTS]  # all but the newest
-        self._remove(oldest_excess)
+        self._remove(list(self._settled)[:-MAX_SETTLED_REPORTS])  # Keep only the newest.
         return commands
 
     def discard_replicated(self, index: int) -> None:
@@ -70,7 +68,8 @@ class ReportTracker:
         """Unmark and return the settled runner reports logged beyond `after_index`, which a new master may lack."""
         reports: dict[str, ReportRunner] = {}
         for command_id in self._settled:
-            if self._acknowledged_indexes.get(command_id, -1) > after_index:
+            logged_index = self._acknowledged_indexes.get(command_id, -1)  # `reopen_after` may have dropped it.
+            if logged_index > after_index:
                 command = self._submissions[command_id].command
                 if isinstance(command, ReportRunner):
                     reports[command_id] = command

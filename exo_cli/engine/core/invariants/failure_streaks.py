@@ -37,23 +37,14 @@ class FailureStreaks:
         self._streaks: dict[str, _Streak] = {}
 
     def observe(self, state: State, event: Event, index: int, at: datetime | None) -> None:
-        """Update the streaks for an event, before the event is applied to `state`.
-
-        A failed task extends its instance's streak. A completed task, the instance's deletion or a runner that stops
-        serving ends it.
-        """
+        """Extend or end a streak for an event, before the event is applied to `state`."""
         if self._streaks and at is not None:
             self.report_due(at)
-        if type(event) is TaskStatusUpdated and event.task_id in state.tasks:
-            task = state.tasks[event.task_id]
-            if event.task_status is TaskStatus.FAILED:
-                self._add_failure(state, task.instance_id, event, index, at)
-            elif self._streaks and event.task_status is TaskStatus.COMPLETE:
-                self._end(task.instance_id, index)
-        elif self._streaks and type(event) is InstanceDeleted:
-            self._end(event.instance_id, index)
-        elif self._streaks and type(event) is RunnerStatusUpdated and event.runner_status.type not in SERVING:
-            self._end(instance_id_from_runner_id(event.runner_id), index)
+        if type(event) is TaskStatusUpdated and event.task_status is TaskStatus.FAILED:
+            if event.task_id in state.tasks:
+                self._add_failure(state, state.tasks[event.task_id].instance_id, event, index, at)
+        elif self._streaks and (instance_id := _find_instance_to_reset(state, event)) is not None:
+            self._end(instance_id, index)
 
     def install_snapshot(self, state: State) -> None:
         """End the streaks of the instances that do not serve in a snapshot."""
@@ -68,13 +59,14 @@ class FailureStreaks:
                 continue
             is_due = at is None or (streak.deadline is not None and streak.deadline < at)
             if is_due:
-                streak.is_reported = True
-                cause = (
-                    f"runner {streak.runner_id} stayed ready after it failed {len(streak.indexes)} requests in a row"
-                )
-                diagnostic = Diagnostic(cause, f"exo runners restart {quote(streak.runner_id)}")
-                key = FAILING_RUNNER, streak.runner_id
-                self._findings.add(Finding.from_diagnostic(key, diagnostic, streak.indexes[-1], events=streak.indexes))
+                self._report(streak)
+
+    def _report(self, streak: _Streak) -> None:
+        streak.is_reported = True
+        cause = f"runner {streak.runner_id} stayed ready after it failed {len(streak.indexes)} requests in a row"
+        diagnostic = Diagnostic(cause, f"exo runners restart {quote(streak.runner_id)}")
+        key = FAILING_RUNNER, streak.runner_id
+        self._findings.add(Finding.from_diagnostic(key, diagnostic, streak.indexes[-1], events=streak.indexes))
 
     def _add_failure(
         self, state: State, instance_id: str, event: TaskStatusUpdated, index: int, at: datetime | None
@@ -91,6 +83,17 @@ class FailureStreaks:
     def _end(self, instance_id: str, index: int) -> None:
         if (streak := self._streaks.pop(instance_id, None)) is not None and streak.is_reported:
             self._findings.resolve((FAILING_RUNNER, streak.runner_id), index, [*streak.indexes, index])
+
+
+def _find_instance_to_reset(state: State, event: Event) -> str | None:
+    """Return the instance whose streak an event ends: its task completed, it was deleted, or it stopped serving."""
+    if type(event) is TaskStatusUpdated and event.task_status is TaskStatus.COMPLETE and event.task_id in state.tasks:
+        return state.tasks[event.task_id].instance_id
+    if type(event) is InstanceDeleted:
+        return event.instance_id
+    if type(event) is RunnerStatusUpdated and event.runner_status.type not in SERVING:
+        return instance_id_from_runner_id(event.runner_id)
+    return None
 
 
 def _is_runner_fault(state: State, instance: Instance, event: TaskStatusUpdated) -> bool:

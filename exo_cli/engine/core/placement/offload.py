@@ -110,8 +110,10 @@ def plan_stage(
     return _Planner(command, context_tokens, settings, budget._replace(ram_bytes=ram_bytes), stage).plan()
 
 
-def _split_name(llamacpp_name: str) -> tuple[str, int]:
-    """Split a name such as `CUDA10` into its backend and its index."""
+def _llamacpp_order(device_and_budget: tuple[Device, int]) -> tuple[str, int]:
+    """Return the sort key of a device that llama.cpp calls, say, `CUDA10`: its backend and its index."""
+    device, _ = device_and_budget
+    llamacpp_name = device.llamacpp_name or ""
     backend = llamacpp_name.rstrip("0123456789")
     return backend, int(llamacpp_name.removeprefix(backend) or 0)
 
@@ -123,6 +125,12 @@ def can_cache_experts(layout: GgufLayout, n_gpus: int, first_expert_layer: int) 
     """
     has_experts = [layer.expert_bytes > 0 for layer in layout.layers]
     return n_gpus == 1 and any(has_experts[:first_expert_layer]) and any(has_experts[first_expert_layer:])
+
+
+def _prefix_sums(pattern: Sequence[int], spec_bytes: Sequence[int], head_bytes: int = 0) -> list[int]:
+    """Return the size of the first n layers for every n. Layer i takes `spec_bytes[pattern[i]]`; the head is last."""
+    layer_bytes = [spec_bytes[index] for index in pattern]
+    return list(accumulate([*layer_bytes, head_bytes], initial=0))
 
 
 class _GpuPart(NamedTuple):
@@ -181,58 +189,63 @@ class _Planner:
         self._has_gpu_head = stage is None or (stage.is_first and not layout.is_tied)
         pattern = layout.pattern[stage.layers.start : stage.layers.stop] if stage else layout.pattern
         self._n_layers = len(pattern)
-        self._end = len(pattern) + self._has_gpu_head
-
-        def prefix_sums(spec_bytes: Sequence[int], head_bytes: int = 0) -> list[int]:
-            """Return the size of the first n layers for every n, given the size of each distinct layer spec."""
-            layer_bytes = [spec_bytes[index] for index in pattern]
-            return list(accumulate([*layer_bytes, head_bytes], initial=0))
+        self._end = self._n_layers + 1 if self._has_gpu_head else self._n_layers
+        self._cpu_only = _Assignment(first_layer=self._end, first_expert_layer=self._end)
 
         dense_bytes = [spec.dense_bytes for spec in layout.specs]
         dense_and_cache_bytes = [spec.dense_bytes + self._gpu_memory.cache_bytes(spec) for spec in layout.specs]
-        self._dense_sums = prefix_sums(dense_bytes, layout.output_bytes)
-        self._dense_and_cache_sums = prefix_sums(dense_and_cache_bytes, layout.output_bytes)
-        self._expert_sums = prefix_sums([spec.expert_bytes for spec in layout.specs])
-        self._graph_bytes = 0
-        if not self._is_first:
-            self._graph_bytes = prefix_sums([count_rpc_graph_bytes(spec) for spec in layout.specs])[-1]
-        self._cpu_only = _Assignment(first_layer=self._end, first_expert_layer=self._end)
+        self._dense_sums = _prefix_sums(pattern, dense_bytes, head_bytes=layout.output_bytes)
+        self._dense_and_cache_sums = _prefix_sums(pattern, dense_and_cache_bytes, head_bytes=layout.output_bytes)
+        self._expert_sums = _prefix_sums(pattern, [spec.expert_bytes for spec in layout.specs])
+        self._rpc_graph_bytes = 0
+        if not self._is_first:  # Later ranks get their compute graphs over RPC.
+            graph_bytes = [count_rpc_graph_bytes(spec) for spec in layout.specs]
+            self._rpc_graph_bytes = sum(graph_bytes[index] for index in pattern)
 
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
-        """Choose the batch and cache sizes for the model or its draft model, and return its memory with those."""
-        # The tokens of an image may attend to each other, so they must fit in one batch.
-        needs_large_batch = on_gpu or self._card.projector_bytes or (self._stage and self._stage.group_has_gpu)
-        batch_tokens = self._settings.gpu_batch_tokens if needs_large_batch else self._settings.cpu_batch_tokens
-        count_image_tokens = find_family(self._card.family).count_image_batch_tokens
-        # Only the roomy settings (over two slots) fit a full-size image. Otherwise llama.cpp scales it down to the
-        # batch, which is better than losing a layer, a cache or a second slot.
-        if self._card.projector_bytes and count_image_tokens and self._settings.n_slots > 2:
-            batch_tokens = max(batch_tokens, count_image_tokens(self._card.hidden_size))
-        batch_tokens = self._command.batch_tokens or batch_tokens
-        layout = card.gguf_layout
-        if layout and layout.pooling:  # An embedding or reranking model may need its whole input in one batch.
-            can_split_input = layout.pooling == "last" and layout.has_cache
-            if not can_split_input:
-                batch_tokens = self._context_tokens
-
+        """Return the memory of `card`, which is the model or its draft model, with these settings."""
+        batch_tokens = self._choose_batch_tokens(card.gguf_layout, on_gpu=on_gpu)
         cache_tokens = self._settings.n_contexts * self._context_tokens
         kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
         n_snapshots = count_draft_tokens(self._draft_head) if self._draft_head else 0
         return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits, n_snapshots)
 
+    def _choose_batch_tokens(self, layout: GgufLayout | None, *, on_gpu: bool) -> int:
+        if layout and layout.pooling:  # An embedding or reranking model may need its whole input in one batch.
+            can_split_input = layout.pooling == "last" and layout.has_cache
+            if not can_split_input:
+                return self._context_tokens
+        if self._command.batch_tokens:
+            return self._command.batch_tokens
+
+        # The tokens of an image may attend to each other, so they must fit in one batch.
+        reads_images = bool(self._card.projector_bytes)
+        needs_large_batch = on_gpu or reads_images or (self._stage and self._stage.group_has_gpu)
+        batch_tokens = self._settings.gpu_batch_tokens if needs_large_batch else self._settings.cpu_batch_tokens
+        count_image_tokens = find_family(self._card.family).count_image_batch_tokens
+        # Only the roomy settings (over two slots) fit a full-size image. Otherwise llama.cpp scales it down to the
+        # batch, which is better than losing a layer, a cache or a second slot.
+        if reads_images and count_image_tokens and self._settings.n_slots > 2:
+            return max(batch_tokens, count_image_tokens(self._card.hidden_size))
+        return batch_tokens
+
     def plan(self) -> Offload:
         """Return the plan that puts the most on the GPUs, or else the alternative that exceeds the budget least."""
         devices = self._select_devices()
+        has_metal = any(device.backend == "metal" for device, _ in devices)
+
+        def is_usable(option: Offload) -> bool:
+            # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between.
+            maps_experts_on_metal = has_metal and option.devices and option.plan.mapped_bytes
+            return not maps_experts_on_metal
+
         most_on_gpus = self._reserve(self._use_expert_cache(self._assign(devices)))
-        options = [most_on_gpus]
-        # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between them.
-        can_mmap_experts = all(device.backend != "metal" for device, _ in devices)
-        if most_on_gpus.excess_bytes or (most_on_gpus.plan.mapped_bytes and not can_mmap_experts):
-            # Using a GPU less can save memory if it shares the RAM or a limit: it has larger buffers, and cannot page.
-            options.append(self._reserve(self._assign(devices, with_experts=False)))
-            options.append(self._reserve(self._cpu_only))
-        if not can_mmap_experts:
-            options = [option for option in options if not (option.devices and option.plan.mapped_bytes)]
+        if most_on_gpus.excess_bytes == 0 and is_usable(most_on_gpus):
+            return most_on_gpus
+        # Using a GPU less can save memory if it shares the RAM or a limit: it has larger buffers, and cannot page.
+        experts_in_ram = self._reserve(self._assign(devices, with_experts=False))
+        all_in_ram = self._reserve(self._cpu_only)
+        options = [option for option in (most_on_gpus, experts_in_ram, all_in_ram) if is_usable(option)]
         return min(options, key=lambda option: option.excess_bytes)
 
     def _select_devices(self) -> list[tuple[Device, int]]:
@@ -241,12 +254,13 @@ class _Planner:
         return sorted(discrete or self._budget.devices, key=lambda entry: -entry[1])
 
     def _assign(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool = True) -> _Assignment:
-        """Return the assignment with the most weights on GPUs, using the fewest `devices` (largest first) for that."""
+        """Return the assignment with the most weights on GPUs. Try the largest device, the largest two, and so on."""
         options = [self._cpu_only]
         for count in range(1, len(devices) + 1):
             # Layers follow llama.cpp's own device order, which its Python wheel cannot change.
-            ordered = sorted(devices[:count], key=lambda entry: _split_name(entry[0].llamacpp_name or ""))
+            ordered = sorted(devices[:count], key=_llamacpp_order)
             options += self._list_assignments(ordered, with_experts=with_experts)
+        # Dense weights count before experts. A tie goes to the earlier option, which has fewer devices.
         return max(options, key=self._count_gpu_dense_and_expert_bytes)
 
     def _use_expert_cache(self, assignment: _Assignment) -> _Assignment:
@@ -267,7 +281,9 @@ class _Planner:
         # Rank 0 starts with no experts on the GPUs. A later rank keeps each layer on one device, with its experts.
         base = self._fill(devices, first_expert_layer=self._n_layers if self._is_first else 0)
         options = [base]
-        if with_experts and self._is_first and base.first_layer == 0:  # All layers fit, so experts get the rest.
+        has_room_for_experts = self._is_first and base.first_layer == 0
+        if with_experts and has_room_for_experts:
+            # Binary search for the lowest first expert layer (the most experts) with which all layers still fit.
             first_expert_layer = bisect_left(range(self._n_layers), True, key=holds_all_layers)
             options.append(self._fill(devices, first_expert_layer))
         yield from (option for option in options if len(option.devices) == len(devices))
@@ -278,38 +294,44 @@ class _Planner:
         If any weights stay in RAM, rank 0 also needs a staging buffer, through which prefill copies them to a GPU.
         """
         without_staging = self._fill_with_staging(devices, first_expert_layer, staging_bytes=0)
-        has_weights_in_ram = without_staging.first_layer != 0 or self._expert_sums[first_expert_layer] != 0
-        if not self._is_first or not has_weights_in_ram:
-            return without_staging
-        return self._fill_with_staging(devices, first_expert_layer, self._layout.largest_tensor_bytes)
+        holds_all_weights = without_staging.first_layer == 0 and self._expert_sums[first_expert_layer] == 0
+        if self._is_first and not holds_all_weights:
+            return self._fill_with_staging(devices, first_expert_layer, self._layout.largest_tensor_bytes)
+        return without_staging
 
     def _fill_with_staging(
         self, devices: Sequence[tuple[Device, int]], first_expert_layer: int, staging_bytes: int
     ) -> _Assignment:
         """Fill the GPUs backwards, from the last layer on the last GPU, leaving `staging_bytes` free on the first."""
-        end = self._end
+        end = self._end  # The layers before `end` are still unassigned.
         parts = list[_GpuPart]()
         for position, (device, usable_bytes) in reversed(list(enumerate(devices))):
-            is_last_gpu = not parts
-            fixed_bytes = self._gpu_memory.compute_bytes(has_head=self._has_gpu_head and is_last_gpu)
-            fixed_bytes += 0 if device.shares_ram else DEVICE_MARGIN_BYTES
-            if position == 0 and self._is_first:
-                fixed_bytes += staging_bytes + self._count_draft_and_projector_bytes(on_gpu=True)
-            if is_last_gpu:
-                fixed_bytes += self._count_builtin_mtp_bytes(on_gpu=True)
-            count_bytes = partial(self._count_gpu_bytes, end, first_expert_layer)
-            n_layers = bisect_right(range(1, end + 1), usable_bytes - fixed_bytes, key=count_bytes)
+            is_last_gpu = not parts  # No later GPU got a layer.
+            buffer_bytes = self._count_gpu_buffer_bytes(device, is_last_gpu=is_last_gpu)
+            if position == 0 and self._is_first:  # The first GPU of rank 0.
+                buffer_bytes += staging_bytes + self._count_draft_and_projector_bytes(on_gpu=True)
+            # Binary search for the largest number of layers that fits beside the buffers.
+            bytes_of_n_layers = partial(self._count_gpu_bytes, end, first_expert_layer)
+            n_layers = bisect_right(range(1, end + 1), usable_bytes - buffer_bytes, key=bytes_of_n_layers)
             if n_layers:
-                parts.insert(0, _GpuPart(device, fixed_bytes + count_bytes(n_layers), n_layers))
+                parts.insert(0, _GpuPart(device, buffer_bytes + bytes_of_n_layers(n_layers), n_layers))
             end -= n_layers
-        return _Assignment(end, max(end, first_expert_layer), tuple(parts))
+        return _Assignment(first_layer=end, first_expert_layer=max(end, first_expert_layer), devices=tuple(parts))
+
+    def _count_gpu_buffer_bytes(self, device: Device, *, is_last_gpu: bool) -> int:
+        compute_bytes = self._gpu_memory.compute_bytes(has_head=self._has_gpu_head and is_last_gpu)
+        margin_bytes = 0 if device.shares_ram else DEVICE_MARGIN_BYTES
+        mtp_bytes = self._count_builtin_mtp_bytes(on_gpu=True) if is_last_gpu else 0
+        return compute_bytes + margin_bytes + mtp_bytes
 
     def _count_gpu_bytes(self, end: int, first_expert_layer: int, n_layers: int) -> int:
         """Return the weights and caches of the `n_layers` before `end`, without experts before `first_expert_layer`."""
         start = end - n_layers
-        expert_start = min(end, max(start, first_expert_layer))
-        expert_bytes = self._expert_sums[end] - self._expert_sums[expert_start]
-        return self._dense_and_cache_sums[end] - self._dense_and_cache_sums[start] + expert_bytes
+        dense_and_cache_bytes = self._dense_and_cache_sums[end] - self._dense_and_cache_sums[start]
+        if first_expert_layer >= end:  # All their experts stay in RAM.
+            return dense_and_cache_bytes
+        expert_start = max(start, first_expert_layer)
+        return dense_and_cache_bytes + self._expert_sums[end] - self._expert_sums[expert_start]
 
     def _count_gpu_dense_and_expert_bytes(self, assignment: _Assignment) -> tuple[int, int]:
         dense_bytes = self._dense_sums[self._end] - self._dense_sums[assignment.first_layer]
@@ -342,53 +364,56 @@ class _Planner:
 
     def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
         """Return the RAM for drafting and verifying, except for a draft model's layers, or 0 without speculation."""
-        if self._command.draft in (None, "none") and not plan.defaults_to_lookup:
+        is_requested = self._command.draft not in (None, "none")  # None is unset, and "none" turns speculation off.
+        if not (is_requested or plan.defaults_to_lookup):
             return 0
-        size = count_verification_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
-        size += self._draft.embedding_bytes if self._draft else 0
-        return size if on_gpu else size + self._count_builtin_mtp_bytes(on_gpu=False)
+        memory = self._size_model(self._card, on_gpu=on_gpu)
+        verification_bytes = count_verification_bytes(memory, self._draft_head)
+        draft_embedding_bytes = self._draft.embedding_bytes if self._draft else 0
+        mtp_bytes = 0 if on_gpu else self._count_builtin_mtp_bytes(on_gpu=False)
+        return verification_bytes + draft_embedding_bytes + mtp_bytes
 
     def _count_ram(self, assignment: _Assignment, plan: OffloadPlan, checkpoint_bytes: int) -> int:
         """Return the RAM that a stage needs besides its GPUs' memory: the process, the CPU's weights, and buffers."""
-        card = self._card
-        profile = engine_profile("llamacpp")
         on_gpu = bool(assignment.devices)
-        ram_bytes = profile.runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
-        ram_bytes += self._dense_and_cache_sums[assignment.first_layer]
+        ram_bytes = engine_profile("llamacpp").runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
+        ram_bytes += self._dense_and_cache_sums[assignment.first_layer]  # The layers that no GPU holds.
         ram_bytes += self._expert_sums[assignment.first_expert_layer]
-        if self._stage:  # The sender of a tensor holds it twice, and the receiver once more than it keeps.
-            ram_bytes += TUNNEL_BYTES + (2 if self._is_first else 1) * self._layout.largest_tensor_bytes
-        memory = self._size_model(card, on_gpu=on_gpu)
-        if not self._is_first:
-            has_cpu_layers = assignment.first_layer > 0
-            if has_cpu_layers:
-                ram_bytes += memory.compute_bytes(has_head=False)
-            return ram_bytes + self._graph_bytes
+        if self._stage:  # Rank 0 holds a tensor twice while it sends it, and a receiver once more than it keeps.
+            n_copies = 2 if self._is_first else 1
+            ram_bytes += TUNNEL_BYTES + n_copies * self._layout.largest_tensor_bytes
+        if self._is_first:
+            return ram_bytes + self._count_server_ram(plan, checkpoint_bytes, on_gpu=on_gpu)
+        has_cpu_layers = assignment.first_layer > 0
+        if has_cpu_layers:
+            ram_bytes += self._size_model(self._card, on_gpu=on_gpu).compute_bytes(has_head=False)
+        return ram_bytes + self._rpc_graph_bytes
 
-        # Only rank 0 runs the server, with its tokenizer, logits, saved states and embeddings.
-        ram_bytes += (profile.vocab_token_bytes + 4 * plan.n_slots) * card.vocab_size
+    def _count_server_ram(self, plan: OffloadPlan, checkpoint_bytes: int, *, on_gpu: bool) -> int:
+        """Return the RAM that only rank 0 needs, for the server's tokenizer, logits, saved states and embeddings."""
+        memory = self._size_model(self._card, on_gpu=on_gpu)
+        tokenizer_bytes = engine_profile("llamacpp").vocab_token_bytes * self._card.vocab_size
+        logit_bytes = 4 * plan.n_slots * self._card.vocab_size  # float32
+        saved_state_bytes = plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
+        ram_bytes = tokenizer_bytes + logit_bytes + saved_state_bytes + self._layout.input_bytes
+        ram_bytes += self._count_speculation_ram(plan, on_gpu=on_gpu) + memory.pooling_bytes()
+        is_head_on_gpu = on_gpu and self._has_gpu_head
+        ram_bytes += memory.compute_bytes(has_head=not is_head_on_gpu)
         if not on_gpu:
             ram_bytes += self._count_draft_and_projector_bytes(on_gpu=False)
-        ram_bytes += self._count_speculation_ram(plan, on_gpu=on_gpu) + memory.pooling_bytes()
-        ram_bytes += memory.compute_bytes(has_head=not (on_gpu and self._has_gpu_head))
-        ram_bytes += plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
-        if not self._has_gpu_head:
+        if not self._has_gpu_head:  # Otherwise the head is counted as a layer.
             ram_bytes += self._layout.output_bytes
-        return ram_bytes + self._layout.input_bytes
+        return ram_bytes
 
-    def _reserve(self, assignment: _Assignment) -> Offload:
-        """Turn an assignment into a plan with its memory. With `--mmap-experts`, experts over budget stay on disk."""
+    def _build_plan(self, assignment: _Assignment, memory: GgufMemory, checkpoint_bytes: int) -> OffloadPlan:
         settings = self._settings
-        budget = self._budget
-        memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
-        checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
         prompt_cache_bytes = 0
         if settings.has_prompt_cache and not self._layout.pooling:
             prompt_cache_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
-        gpu_layers_without_experts = range(assignment.first_layer, assignment.first_expert_layer)
-        expert_sums = self._expert_sums
-        cpu_expert_layers = tuple(i for i in gpu_layers_without_experts if expert_sums[i + 1] > expert_sums[i])
-        plan = OffloadPlan(
+        # The experts of these GPU layers stay in RAM. A layer has experts if the running sum grows at it.
+        layers = range(assignment.first_layer, assignment.first_expert_layer)
+        cpu_expert_layers = tuple(i for i in layers if self._expert_sums[i + 1] > self._expert_sums[i])
+        return OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,
             batch_tokens=memory.batch_tokens,
@@ -400,20 +425,25 @@ class _Planner:
             defaults_to_lookup=self._defaults_to_lookup(assignment),
         )
 
+    def _reserve(self, assignment: _Assignment) -> Offload:
+        """Turn an assignment into a plan with its memory. With `--mmap-experts`, experts over budget stay on disk."""
+        memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
+        checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
+        plan = self._build_plan(assignment, memory, checkpoint_bytes)
+
         # The GPUs were filled within their budgets, so only the RAM or the node's total can be exceeded.
-        vram_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
-        total_bytes = self._count_ram(assignment, plan, checkpoint_bytes)
-        total_bytes += sum(part.memory_bytes for part in assignment.devices)
-        excess_bytes = max(0, total_bytes - vram_bytes - budget.ram_bytes)
-        if budget.total_bytes is not None:
-            excess_bytes = max(excess_bytes, total_bytes - budget.total_bytes)
+        gpu_bytes = sum(part.memory_bytes for part in assignment.devices)
+        discrete_gpu_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
+        total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
+        ram_bytes = total_bytes - discrete_gpu_bytes
+        excess_bytes = max(0, ram_bytes - self._budget.ram_bytes)
+        if self._budget.total_bytes is not None:
+            excess_bytes = max(excess_bytes, total_bytes - self._budget.total_bytes)
+
         mapped_bytes = 0
         if self._command.mmap_experts and self._stage is None:
-            mapped_bytes = min(excess_bytes, expert_sums[assignment.first_expert_layer])
+            cpu_expert_bytes = self._expert_sums[assignment.first_expert_layer]
+            mapped_bytes = min(excess_bytes, cpu_expert_bytes)
             plan = plan.model_copy(update={"mapped_bytes": mapped_bytes})
-        return Offload(
-            plan,
-            tuple(part.to_reservation() for part in assignment.devices),
-            total_bytes - mapped_bytes,
-            excess_bytes - mapped_bytes,
-        )
+        devices = tuple(part.to_reservation() for part in assignment.devices)
+        return Offload(plan, devices, memory_bytes=total_bytes - mapped_bytes, excess_bytes=excess_bytes - mapped_bytes)

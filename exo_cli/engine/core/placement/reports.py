@@ -85,7 +85,6 @@ class Fit(FrozenModel):
 
     @property
     def json_fields(self) -> dict[str, object]:
-        """The report as JSON values, for `-o json`."""
         return self.model_dump(mode="json")
 
     @property
@@ -129,12 +128,13 @@ def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
     for node in fit.memory[:_MAX_NODE_LINES]:
         facts = state.nodes[node.node_id].facts
         gpu_limit = facts.gpu_limit_bytes
-        if (node.needed_bytes or 0) <= node.usable_bytes:
+        needed_bytes = node.needed_bytes or 0  # None for a node without a shard.
+        if needed_bytes <= node.usable_bytes:
             continue
-        # A limit is what caps the budget if the two are equal.
-        if facts.max_memory_bytes == node.free_bytes:
+        # A budget is the minimum of the free memory and the limits, so it equals the limit that caps it.
+        if node.free_bytes == facts.max_memory_bytes:
             yield f"{_format_node_name(node)}: started with --max-memory, which allows {format_bytes(node.free_bytes)}"
-        elif gpu_limit and gpu_limit == facts.model_memory_bytes:
+        elif gpu_limit and facts.model_memory_bytes == gpu_limit:
             yield (
                 f"{_format_node_name(node)}: macOS limits the GPU to {format_bytes(gpu_limit)} of"
                 f" {format_bytes(facts.memory_bytes)}; raise it with: sudo sysctl iogpu.wired_limit_mb=N"
@@ -206,13 +206,14 @@ def _build_node_fits(state: State, ledger: Ledger, instance: Instance, others: I
 
 def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Shard) -> Iterator[PoolFit]:
     """Yield a shard's memory and layers on each of its GPUs, in layer order, and then in RAM if llama.cpp runs it."""
-    layout = instance.model_card.gguf_layout
     devices = state.nodes[shard.node_id].facts.devices
-    layer_specs = layout.layers if layout else ()
-    moe_layers = {index for index, layer in enumerate(layer_specs) if layer.expert_bytes}
     cpu_layers, *layers_by_gpu = shard.split_layers_by_device()
-    cpu_expert_layers = shard.offload.cpu_expert_layers if shard.offload else ()
-    moe_layers_in_ram = moe_layers & {*cpu_layers, *cpu_expert_layers}
+    layout = instance.model_card.gguf_layout
+    moe_layers = {index for index, layer in enumerate(layout.layers) if layer.expert_bytes} if layout else set[int]()
+    # Experts are in RAM if their layer is, or if it runs on a GPU without them.
+    gpu_layers_without_experts = shard.offload.cpu_expert_layers if shard.offload else ()
+    experts_in_ram = moe_layers & {*cpu_layers, *gpu_layers_without_experts}
+    experts_on_gpus = moe_layers - experts_in_ram
     for reservation, layers in zip(shard.devices, layers_by_gpu, strict=True):
         device = next((device for device in devices if device.device_id == reservation.device_id), None)
         yield PoolFit(
@@ -221,16 +222,17 @@ def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Sh
             needed_bytes=reservation.memory_bytes,
             usable_bytes=ledger.device(shard.node_id, device).usable_bytes if device else 0,
             n_layers=len(layers),
-            n_expert_layers=len(moe_layers.intersection(layers) - moe_layers_in_ram),
+            n_expert_layers=len(experts_on_gpus.intersection(layers)),
         )
     if shard.offload is not None:
+        bytes_by_pool = ledger.list_charges(ledger.read_claim(instance, shard))
         yield PoolFit(
             device_id=None,
             name="RAM",
-            needed_bytes=ledger.list_charges(ledger.read_claim(instance, shard))[RAM],
+            needed_bytes=bytes_by_pool[RAM],
             usable_bytes=ledger.ram(shard.node_id).usable_bytes,
             n_layers=len(cpu_layers),
-            n_expert_layers=len(moe_layers_in_ram),
+            n_expert_layers=len(experts_in_ram),
         )
 
 

@@ -85,7 +85,6 @@ class SpanTracker:
         self._open.setdefault((span.kind, span.subject), span)
 
     def end(self, kind: str, subject: str, at: datetime) -> None:
-        """Close a span, if it is open."""
         if (span := self._open.pop((kind, subject), None)) is not None:
             self.add(replace(span, end=at))
 
@@ -111,7 +110,8 @@ class SpanTracker:
 
     def _on_instance_created(self, instance: Instance, at: datetime) -> None:
         """End the pause of the instance's placement, if there is one, and begin the span of its load."""
-        if (pause := self._open.get(("pause", instance.placement_id))) is not None:
+        pause = self._open.get(("pause", instance.placement_id))
+        if pause is not None:  # It also delayed the requests that then ran on the new instance's nodes.
             self.add(replace(pause, node_ids=(*pause.node_ids, *instance.node_ids), end=at))
         if instance.is_resumed:
             verb = "resuming"

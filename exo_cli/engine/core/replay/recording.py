@@ -153,10 +153,13 @@ class RecordingHeader(FrozenModel):
 
         Only release numbers are compared, not builds, because a rerun exists to show the effect of a source change.
         """
-        if (self.facts.protocol or 1) < PROTOCOL_VERSION:
+        recorded_protocol = self.facts.protocol or 1  # Protocol 1 left it null.
+        if recorded_protocol < PROTOCOL_VERSION:
             return True
-        release = _parse_release(self.version)
-        return bool(release) and release < _parse_release(version)
+        recorded_release = _parse_release(self.version)
+        if not recorded_release:  # A version without numbers cannot be compared.
+            return False
+        return recorded_release < _parse_release(version)
 
 
 def _parse_release(version: str) -> tuple[int, ...]:
@@ -176,7 +179,6 @@ class RecordedStep(FrozenModel):
 
     @property
     def now(self) -> Now:
-        """The time at which the step ran."""
         return Now(self.seconds, self.at)
 
 
@@ -264,8 +266,9 @@ def encode_step(
     if open_streams is not None:
         fields["open_streams"] = open_streams
     # Only the effects have sorted keys, so they are serialized separately and spliced in.
-    head = _dump_json(fields).removesuffix("}")
-    return f'{head},"effects":{_dump_json(effects, sort_keys=True)}}}\n'.encode()
+    unclosed_object = _dump_json(fields).removesuffix("}")
+    effects_json = _dump_json(effects, sort_keys=True)
+    return (unclosed_object + ',"effects":' + effects_json + "}\n").encode()
 
 
 def _dump_json(value: JsonObject, *, sort_keys: bool = False) -> str:
@@ -313,8 +316,8 @@ def _decode_input(serialized: JsonObject) -> StepInput:
         raise BadLineError("input has no type")
     if tag not in INPUT_TYPES:
         raise NewerFormatError(f"unknown input {tag!a:.60}, possibly from a newer version")
-    known_keys = ENCODINGS[INPUT_TYPES[tag]].keys.values()
-    if unknown := fields.keys() - known_keys:
+    json_key_by_attribute = ENCODINGS[INPUT_TYPES[tag]].keys
+    if unknown := fields.keys() - json_key_by_attribute.values():
         raise BadLineError(f"unknown field {min(unknown)!a:.60} of {tag}")
     return _input_adapter(tag).validate_python(fields)
 
@@ -367,10 +370,10 @@ class RecordingReplayer:
         if step.open_streams is not None:
             self.replica.context.open_streams = step.open_streams
         if self._recorded_scheduler is not None:
-            self._recorded_scheduler.begin_step(step.effects)
+            self._recorded_scheduler.begin_step(step.effects)  # It reads its placement decisions from them.
         actual = self._compute_effects(step, step_input)
         if self._recorded_scheduler is not None:
-            self._recorded_scheduler.complete_results(actual)
+            self._recorded_scheduler.complete_results(actual)  # It copies in what only the recorded results say.
         changes = diff_decisions(step.effects, actual)
         return StepDifference(self.steps, step, changes) if changes else None
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.instance import Instance, Placement, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.state import PendingPlacement, State
 
@@ -19,28 +19,30 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
     return tuple(names.get(node_id, "") for node_id in node_ids)
 
 
-def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
-    """Return a pending placement's lost instance, with each absent node replaced by the member that has its name."""
+def _find_new_ids(state: State, pending: PendingPlacement, placement: Placement) -> dict[str, str]:
+    """Map the ID of each absent node of a pending placement to that of the member that now has its name."""
     lost = pending.instance
     ids_by_name = _members_by_name(state)
-    if (placement := lost.placement) is None:
-        return lost
-
     # A rank's host name may have been ambiguous all along, so only a node that joined after the loss can inherit it.
     lost_at_index = state.past_instances.get(lost.instance_id, state.index)
     joined_names = {name for name, node_id in ids_by_name.items() if state.nodes[node_id].since_index > lost_at_index}
     rank_names = zip(lost.node_ids, pending.node_names, strict=False)
+    successors: dict[str, str] = {old_id: ids_by_name[name] for old_id, name in rank_names if name in joined_names}
+    # Any member can inherit the name of a node that the placement is constrained to.
     constraint_names = zip(placement.nodes, placement.node_names, strict=False)
-    names_by_old_id: dict[str, str] = {node_id: name for node_id, name in rank_names if name in joined_names}
-    names_by_old_id |= {node_id: name for node_id, name in constraint_names if name in ids_by_name}
+    successors |= {old_id: ids_by_name[name] for old_id, name in constraint_names if name in ids_by_name}
 
-    old_ids = {*placement.nodes, *lost.node_ids}
-    new_ids = {
-        node_id: ids_by_name[name]
-        for node_id, name in names_by_old_id.items()
-        if node_id not in state.nodes and ids_by_name[name] not in old_ids
-    }
-    is_ambiguous = len(set(new_ids.values())) < len(new_ids)
+    used_ids = {*placement.nodes, *lost.node_ids}  # A node that already has a part cannot take over another.
+    return {old: new for old, new in successors.items() if old not in state.nodes and new not in used_ids}
+
+
+def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
+    """Return a pending placement's lost instance, with each absent node replaced by the member that has its name."""
+    lost = pending.instance
+    if (placement := lost.placement) is None:
+        return lost
+    new_ids = _find_new_ids(state, pending, placement)
+    is_ambiguous = len(set(new_ids.values())) < len(new_ids)  # Two absent nodes would get the same member.
     if is_ambiguous or not new_ids:
         return lost  # The same object tells the rescheduler that no node ID has changed.
 

@@ -12,13 +12,16 @@ from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
 from exo_cli.engine.core.state import PendingPlacement, State
 
+_NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
+
 
 def pause_events(state: State, instance: Instance, reason: DeleteReason) -> list[Event]:
     """Return the events that pause an instance. Its runners are removed first, as they will not report an exit."""
-    logged_ids = (runner_id for runner_id in instance.runner_ids if runner_id in state.runners)
     *task_events, deletion = deletion_events(state, instance.instance_id, reason)
-    shutdowns = [runner_shutdown_event(runner_id, state.runners[runner_id].attempt) for runner_id in logged_ids]
-    return [*task_events, *shutdowns, copy_with(deletion, {"is_paused": True})]
+    logged_runner_ids = [runner_id for runner_id in instance.runner_ids if runner_id in state.runners]
+    shutdowns = [runner_shutdown_event(runner_id, state.runners[runner_id].attempt) for runner_id in logged_runner_ids]
+    pause = copy_with(deletion, {"is_paused": True})  # A pause is logged as a deletion with this flag.
+    return [*task_events, *shutdowns, pause]
 
 
 def find_pause(state: State, instance: Instance) -> PendingPlacement | None:
@@ -38,34 +41,32 @@ def is_memory_needed(state: State, node_id: str) -> bool:
         return False
 
     ledger = Ledger(state)
-    host_runners = (
-        state.runners.get(shard.runner_id)
-        for instance in state.instances.values()
-        for shard in instance.shards
-        if shard.node_id in ledger.neighbors(node_id)
-    )
-    is_any_starting = any(runner is None or runner.status.type in _NOT_LOADED for runner in host_runners)
-    if not is_any_starting:
+    if not _is_host_starting_runner(state, ledger, node_id):
         return False
+    # The ledger does not count paused shards, so check whether they would still fit beside what it does count.
+    paused_claims = [ledger.read_claim(instance, shard) for instance, shard in paused_shards]
+    overcommitments_by_claim = ledger.check(paused_claims)
+    return any(overcommitments_by_claim)
 
-    paused_reservations = [ledger.read_claim(instance, shard) for instance, shard in paused_shards]
-    overcommitments = ledger.check(paused_reservations)
-    return any(overcommitments)
 
-
-_NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
+def _is_host_starting_runner(state: State, ledger: Ledger, node_id: str) -> bool:
+    """Return whether a shard on a node's host has yet to begin loading its model."""
+    host_node_ids = ledger.neighbors(node_id)
+    shards = (shard for instance in state.instances.values() for shard in instance.shards)
+    runners = (state.runners.get(shard.runner_id) for shard in shards if shard.node_id in host_node_ids)
+    return any(runner is None or runner.status.type in _NOT_LOADED for runner in runners)
 
 
 def fits_again(state: State, pending: PendingPlacement) -> bool:
-    """Return whether the nodes of a paused instance, which must all be members, have the memory to resume it.
-
-    The instance is still loaded, so a shortage counts only if the node has restarted since the pause began, or if
-    another instance has reserved memory in the same pool.
-    """
+    """Return whether the nodes of a paused instance, which must all be members, have the memory to resume it."""
     instance = pending.instance
     if instance.placement is not None and instance.placement.force:
         return True
     incarnations = zip(instance.node_ids, pending.incarnations, state.incarnations_of(instance), strict=False)
     restarted = {node_id for node_id, before, now in incarnations if before != now}
-    overcommitments = find_overcommitments(state, instance)
-    return not any(excess.node_id in restarted or excess.reserved_bytes for excess in overcommitments)
+    # The instance is still loaded, so a shortage counts only if a restart has unloaded it, or if another instance has
+    # reserved memory in the same pool.
+    for shortage in find_overcommitments(state, instance):
+        if shortage.node_id in restarted or shortage.reserved_bytes:
+            return False
+    return True

@@ -86,33 +86,22 @@ class PrefillGate:
         now = self._clock()
         with self._lock:
             is_contended = bool(self._list_others(prefill))
-        if not is_contended or prefill.slice_start is None:  # A slice counts only while another client has work.
+        if prefill.slice_start is None or not is_contended:  # Begin a slice. It grows only while others have work.
             prefill.slice_start = now
             prefill.n_batches = 0
             return False
         prefill.n_batches += 1
-        prefill.batch_seconds = (now - prefill.slice_start) / prefill.n_batches
-        is_slice_over = prefill.n_batches >= _MIN_SLICE_BATCHES and now - prefill.slice_start >= _MIN_SLICE_SECONDS
-        can_stop_in_time = prefill.is_chunked or processed < total - (_CANCEL_BATCHES + 1) * prefill.batch_tokens
+        slice_seconds = now - prefill.slice_start
+        prefill.batch_seconds = slice_seconds / prefill.n_batches
+        is_slice_over = prefill.n_batches >= _MIN_SLICE_BATCHES and slice_seconds >= _MIN_SLICE_SECONDS
+        # Unless it is chunked, a pause takes effect some batches later, and more than one batch must remain by then.
+        tokens_left_after_cancel = total - processed - _CANCEL_BATCHES * prefill.batch_tokens
+        can_stop_in_time = prefill.is_chunked or tokens_left_after_cancel > prefill.batch_tokens
         return prefill.may_pause and is_slice_over and can_stop_in_time
 
     def pause(self, prefill: Prefill) -> None:
-        """Block a prefill whose time slice is over until it may resume, or its request is cancelled.
-
-        Other clients' streams get until `_decode_until`, and their prompts until `_prompts_until`, both in proportion
-        to the slice. If not chunked, the slice includes batches that were not reported, and the server still runs one.
-        """
-        n_unreported_batches = 0 if prefill.is_chunked else _CANCEL_BATCHES
-        n_running_batches = 0 if prefill.is_chunked else 1
-        slice_seconds = (prefill.n_batches + n_unreported_batches) * prefill.batch_seconds
-        prefill.slice_start = None
-        with self._lock:
-            self._paused.append(prefill)
-            slice_end = max(self._clock() + n_running_batches * prefill.batch_seconds, self._decode_until)
-            self._decode_until = slice_end + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
-            self._wait_seconds = _MAX_WAIT_SLICES * slice_seconds
-            self._prompts_until = slice_end + self._wait_seconds
-
+        """Block a prefill whose time slice is over until it may resume, or its request is cancelled."""
+        self._begin_pause(prefill)
         while True:
             with self._lock:
                 if prefill.cancelled() or self._may_resume(prefill):
@@ -123,6 +112,23 @@ class PrefillGate:
                     return
             self._sleep(_POLL_SECONDS)
 
+    def _begin_pause(self, prefill: Prefill) -> None:
+        """Queue a prefill, and give other clients' streams and prompts deadlines in proportion to its slice."""
+        n_batches = prefill.n_batches
+        busy_seconds = 0.0
+        if not prefill.is_chunked:  # Cancelling took more batches, and the server still runs the last of them.
+            n_batches += _CANCEL_BATCHES
+            busy_seconds = prefill.batch_seconds
+        slice_seconds = n_batches * prefill.batch_seconds
+        prefill.slice_start = None
+        with self._lock:
+            self._paused.append(prefill)
+            # The others' turn follows that batch, and any time that streams are still owed from an earlier pause.
+            turn_start = max(self._clock() + busy_seconds, self._decode_until)
+            self._decode_until = turn_start + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
+            self._wait_seconds = _MAX_WAIT_SLICES * slice_seconds
+            self._prompts_until = turn_start + self._wait_seconds
+
     def _may_resume(self, prefill: Prefill) -> bool:
         """Whether no other client has work, or this prefill is first in line and the others have had their time."""
         others = self._list_others(prefill)
@@ -130,9 +136,12 @@ class PrefillGate:
         if not others:
             return True
         has_streams = any(other.is_done for other in others)
-        has_prompts = any(not other.is_done and other not in self._paused for other in self._open)
-        is_others_turn = (has_streams and now < self._decode_until) or (has_prompts and now < self._prompts_until)
-        return prefill is self._paused[0] and not is_others_turn
+        if has_streams and now < self._decode_until:
+            return False
+        has_running_prompts = any(not other.is_done and other not in self._paused for other in self._open)
+        if has_running_prompts and now < self._prompts_until:
+            return False
+        return prefill is self._paused[0]
 
     def _list_others(self, prefill: Prefill) -> list[Prefill]:
         return [other for other in self._open if other.client != prefill.client]

@@ -22,9 +22,12 @@ def check_device(config: EngineConfig) -> None:
         return
     if config.resources.has_reserved_gpu:
         report_fallback(FallbackKind.GPU, "MLX found a GPU when the node was set up, but finds none now")
-    elif sys.platform != "linux" or not device.wants_cpu_kernels():
-        return  # A Mac uses its CPU only if --device says so.
-    elif fault := device.find_kernel_fault():
+        return
+    # The CPU kernels are only for Linux. A Mac uses its CPU only if --device says so.
+    expects_cpu_kernels = sys.platform == "linux" and device.wants_cpu_kernels()
+    if not expects_cpu_kernels:
+        return
+    if fault := device.find_kernel_fault():
         report_fallback(FallbackKind.CPU_KERNELS, fault, cpu_kernels_install_command())
     elif not device.openblas_preloaded():
         is_installed = find_spec("scipy_openblas32") is not None
@@ -35,14 +38,15 @@ def check_device(config: EngineConfig) -> None:
 
 def check_matmul_kernels(model: Any) -> None:
     """Report a fallback if a noticeable fraction of a model's matrices, by bytes, did not get the CPU kernels."""
-    sizes = []
+    matrices = []
     for module in model.modules():
         is_quantized_or_quantizable = "scales" in module or hasattr(module, "to_quantized")
         if is_quantized_or_quantizable:
-            sizes += [(module, module[name].nbytes) for name in ("weight", "ggml_bytes") if name in module]
+            matrices += [(module, module[name]) for name in ("weight", "ggml_bytes") if name in module]
+    total_bytes = sum(matrix.nbytes for _, matrix in matrices)
+    without_kernel = [module for module, _ in matrices if not hasattr(module, "cpu_matmul")]
     # Embeddings, which have `as_linear`, do not count: looking up rows costs the same either way.
-    missed = [module for module, _ in sizes if not hasattr(module, "cpu_matmul") and not hasattr(module, "as_linear")]
-    total_bytes = sum(size for _, size in sizes)
+    missed = [module for module in without_kernel if not hasattr(module, "as_linear")]
     fraction = sum(module.weight.nbytes for module in missed) / max(1, total_bytes)
     if fraction > _MIN_MISSED_FRACTION:
         largest = max(missed, key=lambda module: module.weight.nbytes)

@@ -46,30 +46,38 @@ class CallStreamer:
 
     def update(self, text: str) -> Iterator[TextDelta | ToolCall]:
         """Parse `text`, the calls generated so far, and yield newly completed calls and new arguments of the last."""
-        is_too_soon = len(text) < self._reparse_at_length
-        if is_too_soon or _CURSOR in text or self._parser.reader.may_have_closed_value(text):
+        if len(text) < self._reparse_at_length:
+            return
+        if _CURSOR in text or self._parser.reader.may_have_closed_value(text):  # The cursor's place would be unclear.
             return
         self._reparse_at_length = len(text) + len(text) // _REPARSE_DIVISOR
         try:
             *earlier_calls, open_call = self._parse_incomplete(text.rstrip() + _CURSOR)
-            stable_json = _serialize_stable_prefix(open_call.arguments, self._parser.schemas.get(open_call.name, {}))
-            unsent_calls = earlier_calls[self._n_completed :] if stable_json else []
-            completed = [self._parser.create_call(*call) for call in unsent_calls]
-        except (ValueError, RecursionError):  # The text does not parse yet.
+            schema = self._parser.schemas.get(open_call.name, {})
+            stable_json = _serialize_stable_prefix(open_call.arguments, schema)
+            if not stable_json:  # Earlier calls also wait until the open one has something to stream.
+                return
+            completed = [self._parser.create_call(*call) for call in earlier_calls[self._n_completed :]]
+        except (ValueError, RecursionError):  # The text does not parse yet, or has no call to unpack.
             return
         self._n_completed += len(completed)
         yield from map(self._assign_streamed_id, completed)
+        if len(earlier_calls) == self._n_completed:  # Otherwise this parse found fewer calls than were emitted.
+            yield from self._stream_arguments(open_call, stable_json)
 
+    def _stream_arguments(self, call: ParsedCall, stable_json: str) -> Iterator[TextDelta | ToolCall]:
+        """Yield what `stable_json` adds to the arguments sent so far, preceded the first time by the call's header."""
         has_grown = len(stable_json) > len(self._sent) and stable_json.startswith(self._sent)
-        if has_grown and len(earlier_calls) == self._n_completed:
-            if self._header is None:
-                self._n_headers += 1
-                call_id = open_call.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers}")
-                self._header = ToolCall(id=call_id, name=open_call.name, arguments="")
-                yield self._header
-            delta = stable_json[len(self._sent) :]
-            self._sent = stable_json
-            yield TextDelta(delta, 0, "arguments")
+        if not has_grown:
+            return
+        if self._header is None:
+            self._n_headers += 1
+            call_id = call.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers}")
+            self._header = ToolCall(id=call_id, name=call.name, arguments="")
+            yield self._header
+        delta = stable_json[len(self._sent) :]
+        self._sent = stable_json
+        yield TextDelta(delta, tokens=0, kind="arguments")
 
     def finish(self, calls: Sequence[ToolCall]) -> list[ToolCall]:
         """Reset for the next section, and return those of this section's `calls` that were not yet emitted whole."""
@@ -105,12 +113,14 @@ class CallStreamer:
     def _close(self, text: str) -> Iterator[str]:
         """Yield `text`, which ends inside a string, with each sequence of delimiters that could complete its call."""
         syntax = self._parser.format.arguments
-        if syntax.value_end:
+        if syntax.value_end:  # Values are between tags.
             # An element that is named after its key is closed by the end of the call.
-            closer = ("" if KEY in syntax.value_end else syntax.value_end) + syntax.closing
-            yield text + closer
-            if syntax.escape:
-                yield text + syntax.escape[1] + closer
+            value_end = "" if KEY in syntax.value_end else syntax.value_end
+            yield text + value_end + syntax.closing
+            if syntax.escape:  # The cursor may be in an escaped section, which must be closed first.
+                _, escape_end = syntax.escape
+                yield text + escape_end + value_end + syntax.closing
+        # Values may be quoted literals, so close the quote and the open brackets.
         body = self._parser.strip_start(text)
         for quote in syntax.quotes or ('"',):
             yield close_literal(body, quote, syntax.quotes)
@@ -138,10 +148,12 @@ def _serialize_stable_prefix(arguments: Any, schema: Mapping[str, Any]) -> str:
             nested = coerce_to_schema(DECODER.decode(close_literal(last_value)), value_schema, schema)
             arguments = {**arguments, last_key: nested}
 
-    text, has_cursor, _ = encode_json(arguments).partition(_CURSOR)
-    stable_length = len(text) - _HOLD_CHARACTERS if has_cursor else 0
-    open_string = _get_last_string(arguments).partition(_CURSOR)[0]
-    may_become_literal = json_type != "string" and open_string.lstrip().startswith(tuple("[{(\"'"))
-    if may_become_literal:  # Once complete, it may be decoded to another value, so hold all of it back.
-        stable_length -= len(json.dumps(open_string, ensure_ascii=False))
-    return text[: max(0, stable_length)].encode().decode()  # Encoding rejects lone surrogates.
+    before_cursor, has_cursor, _ = encode_json(arguments).partition(_CURSOR)
+    if not has_cursor:
+        return ""
+    n_held_back = _HOLD_CHARACTERS
+    open_string, _, _ = _get_last_string(arguments).partition(_CURSOR)
+    starts_like_literal = open_string.lstrip().startswith(("[", "{", "(", '"', "'"))
+    if starts_like_literal and json_type != "string":  # Once complete, it may decode to another value, so hold it all.
+        n_held_back += len(json.dumps(open_string, ensure_ascii=False))
+    return before_cursor[:-n_held_back].encode().decode()  # Encoding rejects lone surrogates.

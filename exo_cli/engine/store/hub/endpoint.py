@@ -38,14 +38,7 @@ class HubEndpoint:
         Raises:
             UsageError: `address` or `token` is invalid.
         """
-        error = None
-        if _origin(address) is None:
-            error = "HF_ENDPOINT is not an http(s) URL"
-        if "@" in urlsplit(address).netloc:
-            error = "HF_ENDPOINT must not contain a username or password"
-        if token is not None and not re.fullmatch(r"[!-~]+", token):  # Visible ASCII.
-            error = "the hub token contains invalid characters"
-        if error:
+        if error := _find_settings_error(address, token):
             raise UsageError(error, Hint("env | grep '^HF_'", "on the downloading node"), details=PERMANENT)
 
         self.address = address
@@ -123,11 +116,12 @@ class HubEndpoint:
 
     def etag(self, response: httpx2.Response) -> str:
         """Return the ETag from the endpoint, not its CDN, without `W/`, quotes or compression suffix; empty if none."""
-        etags = [hop.headers.get("X-Linked-Etag") for hop in (*response.history, response)]
+        # A redirect to the CDN has the file's ETag in X-Linked-Etag, which takes precedence.
+        candidates = [hop.headers.get("X-Linked-Etag") for hop in (*response.history, response)]
         if self._is_endpoint_url(response.url):
-            etags.append(response.headers.get("ETag"))
-        first_etag = next(filter(None, etags), "")
-        match = _ETAG.fullmatch(first_etag.strip())
+            candidates.append(response.headers.get("ETag"))
+        raw_etag = next((etag for etag in candidates if etag), "")
+        match = _ETAG.fullmatch(raw_etag.strip())
         return match[1] if match else ""
 
     def with_retries(self, subject: str, attempt: Callable[[], T]) -> T:
@@ -152,14 +146,7 @@ class HubEndpoint:
         try:
             yield
         except (HfHubHTTPError, httpx2.HTTPStatusError) as error:
-            url = error.response.url
-            status = error.response.status_code
-            headers = error.response.headers
-            # Errors from a redirect target are transient: signed URLs expire.
-            if self._is_endpoint_url(url) and (permanent := self._permanent_error(name, status, headers)):
-                raise permanent from None
-            reason = f"{url.netloc.decode()} returned HTTP {status}"
-            raise TransientError(reason, status=status, retry_after_seconds=parse_retry_after(headers)) from None
+            raise self._status_error(name, error.response) from None
         except httpx2.TimeoutException:
             raise TransientError(f"{self._host} timed out") from None
         except httpx2.DecodingError:
@@ -172,6 +159,14 @@ class HubEndpoint:
                 raise FailedError(message, hint, details=PERMANENT) from None
             reason = getattr(cause, "strerror", None) or type(error).__name__
             raise TransientError(f"{self._host} cannot be reached ({reason})") from None
+
+    def _status_error(self, name: str, response: httpx2.Response) -> Exception:
+        status = response.status_code
+        # Only the endpoint's own errors can be permanent. A redirect target may fail because its signed URL expired.
+        if self._is_endpoint_url(response.url) and (permanent := self._permanent_error(name, status, response.headers)):
+            return permanent
+        reason = f"{response.url.netloc.decode()} returned HTTP {status}"
+        return TransientError(reason, status=status, retry_after_seconds=parse_retry_after(response.headers))
 
     def _permanent_error(self, name: str, status: int, headers: httpx2.Headers) -> ExoError | None:
         """Return the error for an HTTP status from the hub, or None if a retry may succeed."""
@@ -198,6 +193,16 @@ class HubEndpoint:
                 return None
             case _:
                 return FailedError(f"the hub at {self.address} returned HTTP {status} for {name}", details=details)
+
+
+def _find_settings_error(address: str, token: str | None) -> str | None:
+    is_http_url = _origin(address) is not None
+    has_credentials = "@" in urlsplit(address).netloc
+    if token is not None and not re.fullmatch(r"[!-~]+", token):  # Visible ASCII.
+        return "the hub token contains invalid characters"
+    if has_credentials:
+        return "HF_ENDPOINT must not contain a username or password"
+    return None if is_http_url else "HF_ENDPOINT is not an http(s) URL"
 
 
 def _find_root_cause(error: BaseException) -> BaseException:

@@ -28,9 +28,9 @@ def explain_json_error(error: json.JSONDecodeError) -> TextError:
     rest = error.doc[error.pos :]
     if "trailing comma" in error.msg:  # Python 3.13 and later
         return TextError("trailing comma", before)
-    if rest.startswith(("]", "}")) and before.rstrip().endswith(","):
-        return TextError("trailing comma", before.rstrip()[:-1])
-    parser_message = re.sub("( starting)? at$", "", error.msg)
+    if rest.startswith(("]", "}")) and before.rstrip().endswith(","):  # Older versions stop at the closing bracket.
+        return TextError("trailing comma", preceding_text=before.rstrip().removesuffix(","))
+    parser_message = re.sub("( starting)? at$", "", error.msg)  # As in "Unterminated string starting at".
     return TextError(find_mistake(_JSON_MISTAKES, rest, parser_message), before)
 
 

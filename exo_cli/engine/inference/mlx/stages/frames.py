@@ -60,12 +60,13 @@ def unpack_frame(
     arrays = {}
     start = 0
     for activation in activations:
-        rows = frame if len(activations) == 1 else frame[..., start : start + activation.width]
+        end = start + activation.width
+        rows = frame if len(activations) == 1 else frame[..., start:end]
         if activation.dtype is not None:
             rows = rows.astype(activation.dtype)
         elif compute_dtype is not None and rows.dtype.size > compute_dtype.size:
-            limit = mx.finfo(compute_dtype).max
+            limit = mx.finfo(compute_dtype).max  # A larger value would become infinite in the narrower type.
             rows = mx.clip(rows, -limit, limit).astype(compute_dtype)
         arrays[activation] = activation.from_rows(rows)
-        start += activation.width
+        start = end
     return arrays

@@ -13,9 +13,10 @@ def _resplit_convolutions(model: Any, _config: Config, weights: Weights) -> None
     for path, module in model.named_modules():
         if "q_conv1d" in module:
             names = [f"{path}.{part}_conv1d.weight" for part in "qkv"]
-            key_size = len(module.q_conv1d.weight)
+            qk_size = len(module.q_conv1d.weight)  # Q and K have this size each, and V has the rest.
             joint = mx.concatenate([weights[name] for name in names])
-            weights.update(zip(names, mx.split(joint, [key_size, 2 * key_size]), strict=True))
+            q_k_v = mx.split(joint, [qk_size, 2 * qk_size])
+            weights.update(zip(names, q_k_v, strict=True))
 
 
 FIXES = FamilyFixes(

@@ -58,16 +58,16 @@ _CPU_16_BIT_LIMIT = 0.3
 
 
 def select_limit(nodes: Sequence[NodeFacts], strategy: str | None) -> float:
-    """Return the largest logprob error that rounding can explain on these nodes.
-
-    Tensor-parallel ranks use 16-bit activations, unless all of them are CPUs with exo's own kernels.
-    """
-    cpu_nodes = [node for node in nodes if not has_gpu(node)]
-    all_have_cpu_kernels = all(node.fast_kernels and not has_gpu(node) for node in nodes)
-    has_16_bit_cpu_rank = strategy == "tensor" and cpu_nodes and not all_have_cpu_kernels
-    if emulates_gpu() or has_16_bit_cpu_rank:
+    """Return the largest logprob error that rounding can explain on these nodes."""
+    if emulates_gpu():
         return _CPU_16_BIT_LIMIT
-    return _CPU_LIMIT if len(cpu_nodes) == len(nodes) else _GPU_LIMIT
+    cpu_nodes = [node for node in nodes if not has_gpu(node)]
+    is_cpu_only = len(cpu_nodes) == len(nodes)
+    if strategy == "tensor" and cpu_nodes:
+        # Tensor-parallel ranks use 16-bit activations, unless all of them are CPUs with exo's own kernels.
+        all_have_cpu_kernels = is_cpu_only and all(node.fast_kernels for node in nodes)
+        return _CPU_LIMIT if all_have_cpu_kernels else _CPU_16_BIT_LIMIT
+    return _CPU_LIMIT if is_cpu_only else _GPU_LIMIT
 
 
 class _RefusedError(InfeasibleError):
@@ -128,10 +128,8 @@ class TrialRunner:
         try:
             command = await self._build_command(node_ids, model, strategy, transport)
             async with self._place(command) as instance:
-                if strategy and self._node.secret:
-                    trial["transport"] = instance.effective_transport
-                elif strategy:
-                    trial["transport"] = transport or "tcp"
+                if strategy:  # The model is split. Without a cluster secret, its transport cannot default to TLS.
+                    trial["transport"] = instance.effective_transport if self._node.secret else (transport or "tcp")
                 await self._measure(instance, trial)
         except ExoError as error:
             if isinstance(error, WaitTimeoutError):
@@ -185,7 +183,8 @@ class TrialRunner:
             "keep_alive_seconds": _STEP_SECONDS,
         }
         command = build_place_command(options, card, "mlx", node_items(node))
-        return resolve_transport(command.model_copy(update={"draft": "lookup"}))
+        command = command.model_copy(update={"draft": "lookup"})  # The `speculative` mode tests prompt lookup.
+        return resolve_transport(command)
 
     @asynccontextmanager
     async def _place(self, command: PlaceInstance) -> AsyncIterator[Instance]:
@@ -224,19 +223,23 @@ class TrialRunner:
                 nodes = "+".join(trial["nodes"])
                 _LOG.warning("self-test of %s on %s, %s: %s", trial["model"], nodes, mode, comparison.reason)
             if mode == "speculative":
-                [(_, usage)] = responses
+                _, usage = responses[0]  # This mode has one prompt.
                 trial["draft_tokens"] = usage.get("draft_tokens", 0)
                 trial["accepted_draft_tokens"] = usage.get("accepted_draft_tokens", 0)
-
-        # The speed is the best of two runs.
-        runs = [await self._generate(instance, [build_speed_request()]) for _ in range(2)]
-        rates = []
-        for [(_, usage)] in runs:
-            decode_seconds = usage["seconds"] - (usage["first_token_seconds"] or 0)
-            rates.append((usage["tokens"] - 1) / decode_seconds)
-        trial["tokens_per_second"] = max(rates)
+        trial["tokens_per_second"] = await self._measure_decode_rate(instance)
         trial["status"] = "failed" if failed_modes else "ok"
         trial["detail"] = f"wrong logits: {', '.join(failed_modes)}" if failed_modes else None
+
+    async def _measure_decode_rate(self, instance: Instance) -> float:
+        """Return the tokens per second after the first token, as the best of two runs."""
+        responses = list[tuple[list[rpc.Logprob], rpc.Usage]]()
+        for _ in range(2):
+            responses += await self._generate(instance, [build_speed_request()])
+        rates = list[float]()
+        for _logprobs, usage in responses:
+            decode_seconds = usage["seconds"] - (usage["first_token_seconds"] or 0)
+            rates.append((usage["tokens"] - 1) / decode_seconds)
+        return max(rates)
 
     async def _generate(
         self, instance: Instance, requests: Sequence[ChatParams]

@@ -72,6 +72,7 @@ class GraphProgram:
         self._deferred = graph.deferred
         self.inputs = lowering.inputs
         self.output = lowering.output
+        # A state is (name, shape, dtype), and its spec is the last two.
         self._state_specs = tuple(None if state is None else state[1:] for state in graph.new_states)
         self.offsets, self.arena_bytes = _assign_offsets(self.calls, self.inputs, self.output)
         self.memory = arena.reserve(self.arena_bytes + _ARENA_SLACK_BYTES)
@@ -80,15 +81,12 @@ class GraphProgram:
         self._output_array = self._resolve(self.output, ())
         # Calls that touch a recurrent state are planned again for each cache. Planning them now, on placeholder
         # memory, raises any CaptureError before the first run.
-        placeholders = [
-            spec and np.empty(View.allocate(*spec).buffer.size_bytes, np.uint8) for spec in self._state_specs
-        ]
+        placeholders = [None if spec is None else _allocate_placeholder(*spec) for spec in self._state_specs]
         self._planned = [self._plan(call, placeholders) for call in self.calls]
-        self._link = None if self._state_specs else self._create_link(())
+        self._link = None if self._state_specs else self._create_link(states=())  # With states, `run` links.
 
     @property
     def steps(self) -> list[list[Step]]:
-        """The steps of each of the `calls`."""
         return [planned.steps for planned in self._planned]
 
     def run(
@@ -104,7 +102,7 @@ class GraphProgram:
         link = self._link
         if link is None:  # The tasks point into recurrent states, so each set of state buffers has its own link.
             if states is None or states.specs != self._state_specs:
-                states = StateBuffers(recurrent, self._state_specs)
+                states = StateBuffers(recurrent, self._state_specs)  # This also installs the buffers in the caches.
             link = states.links.get(self)
             if link is None:
                 link = self._create_link(states.memory)
@@ -116,18 +114,15 @@ class GraphProgram:
         return from_numpy(self._output_array, self.output.dtype)
 
     def _create_link(self, states: Sequence[Any]) -> _Link:
-        """Plan the calls for these state buffers, and join each run of native rounds into one pool program."""
+        """Plan the calls that touch a recurrent state again for these buffers, and link them with the others."""
         planned = []
         bindings = []
-        for call, plan in zip(self.calls, self._planned, strict=True):
-            planned.append(self._plan(call, states) if states and _touches_state(call) else plan)
+        for call, initial_plan in zip(self.calls, self._planned, strict=True):
+            plan = self._plan(call, states) if states and _touches_state(call) else initial_plan
+            planned.append(plan)
             if call.cache_index is not None:
-                bindings.append(CacheBinding(call.cache_index, planned[-1].operation.bind))
-        all_steps = [step for plan in planned for step in plan.steps]
-        functions: list[Any] = []
-        for is_python, group in itertools.groupby(all_steps, callable):
-            steps: list[Any] = list(group)
-            functions += steps if is_python else [partial(pool.run_program, Program(steps))]
+                bindings.append(CacheBinding(call.cache_index, plan.operation.bind))
+        functions = _join_native_steps([step for plan in planned for step in plan.steps])
         collectives = [plan.operation for plan in planned if plan.operation.is_collective]
         if collectives:  # They share one all-reduce, so the last one reports the errors of all.
             functions.append(collectives[-1].finish)
@@ -148,6 +143,19 @@ class GraphProgram:
         return view.to_numpy(self._memories[buffer])
 
 
+def _join_native_steps(steps: Sequence[Step]) -> list[Callable[[], None]]:
+    """Return functions that run the steps: Python steps as they are, and one pool program per run of native ones."""
+    functions: list[Any] = []
+    for is_python, group in itertools.groupby(steps, key=callable):
+        run: list[Any] = list(group)
+        functions += run if is_python else [partial(pool.run_program, Program(run))]
+    return functions
+
+
+def _allocate_placeholder(shape: Sequence[int], dtype: mx.Dtype) -> Array:
+    return np.empty(View.allocate(shape, dtype).buffer.size_bytes, np.uint8)
+
+
 def _touches_state(call: Call) -> bool:
     return any(view.buffer.state_index is not None for view in (*call.inputs, *call.outputs))
 
@@ -157,7 +165,7 @@ def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View)
     views_by_step = [inputs, *([*call.inputs, *call.outputs] for call in calls), [output]]
     last_use = {view.buffer: step for step, views in enumerate(views_by_step) for view in views}
     offsets: dict[Buffer, int] = {}
-    live: list[tuple[int, int, int]] = []  # start, end, last use
+    live: list[tuple[int, int, int]] = []  # The (start, end, last use) of the blocks in use, sorted by start.
     total_bytes = 0
     for step, views in enumerate(views_by_step):
         live = [(start, end, last) for start, end, last in live if last >= step]
@@ -166,13 +174,20 @@ def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View)
             if not buffer.is_temporary or buffer in offsets:
                 continue
             size = buffer.size_bytes + buffer.padding_bytes
-            start = 0
-            for other_start, other_end, _ in live:
-                if start + size <= other_start:
-                    break
-                start = other_end
+            start = _find_first_gap(live, size)
             offsets[buffer] = start
-            end = start + size + -size % _ALIGNMENT_BYTES
+            alignment_padding = -size % _ALIGNMENT_BYTES
+            end = start + size + alignment_padding
             bisect.insort(live, (start, end, last_use[buffer]))
             total_bytes = max(total_bytes, end)
     return offsets, total_bytes
+
+
+def _find_first_gap(blocks: Sequence[tuple[int, int, int]], size: int) -> int:
+    """Return the lowest offset at which `size` bytes fit between or after the sorted `blocks`."""
+    gap_start = 0
+    for block_start, block_end, _ in blocks:
+        if gap_start + size <= block_start:
+            break
+        gap_start = block_end
+    return gap_start

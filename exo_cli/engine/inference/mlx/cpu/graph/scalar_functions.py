@@ -35,8 +35,10 @@ def round_to(value: Value, dtype: mx.Dtype) -> Value:
     """Round a value to what an array of `dtype` would hold, and return it as float32 or int64 again."""
     if dtype == mx.bool_:
         return _comparison("!=")(value, value.like(0))
-    if _is_float(value) != (dtype in FLOAT_TYPES):
-        value = value.convert("fptosi", LONG) if _is_float(value) else value.convert("sitofp", FLOAT)
+    if _is_float(value) and dtype not in FLOAT_TYPES:
+        value = value.convert("fptosi", LONG)
+    elif not _is_float(value) and dtype in FLOAT_TYPES:
+        value = value.convert("sitofp", FLOAT)
     return _extend(_narrow(value, dtype), dtype)
 
 
@@ -109,21 +111,27 @@ def _tanh(x: Value) -> Value:
 
 
 def _erf(x: Value) -> Value:
+    """Emit erf(|x|) = 1 - P(t) * exp(-x^2), where t = 1 / (1 + 0.3275911 * |x|), and give it the sign of x."""
     t = x.like(1.0) / (_abs(x) * 0.3275911 + 1.0)
     polynomial = x.like(0.0)
     for coefficient in _ERF_COEFFICIENTS:
         polynomial = (polynomial + coefficient) * t
-    return (x.like(1.0) - polynomial * _exp(x * x * -1.0)).math("copysign", x)
+    magnitude = x.like(1.0) - polynomial * _exp(x * x * -1.0)
+    return magnitude.math("copysign", x)
 
 
 def _log1p(x: Value) -> Value:
-    """Emit log(1 + x), correcting for the rounding of 1 + x.
+    """Emit log(1 + x) * x / ((1 + x) - 1), which corrects for the rounding of 1 + x.
 
     The method is theorem 4 of Goldberg, "What every computer scientist should know...".
     """
     total = x + 1.0
-    correction = (x / (total - 1.0)).replace(_compare_lanes("==", total, x), 1.0)
-    return (total.math("log") * correction).replace(_compare_lanes("==", total, x.like(1.0)), x)
+    correction = x / (total - 1.0)
+    is_huge = _compare_lanes("==", total, x)  # For an infinite x, the correction is NaN.
+    correction = correction.replace(is_huge, 1.0)
+    result = total.math("log") * correction
+    is_tiny = _compare_lanes("==", total, x.like(1.0))  # The correction divides by 0, and log(1 + x) rounds to x.
+    return result.replace(is_tiny, x)
 
 
 def _log_add_exp(x: Value, y: Value) -> Value:
@@ -135,10 +143,12 @@ def _floor_divide(x: Value, y: Value) -> Value:
     """Divide and round down. An integer divisor of 0 counts as 1."""
     if _is_float(x):
         return (x / y).math("floor")
-    divisor = y.replace(_compare_lanes("==", y, y.like(0)), 1)  # The CPU would trap.
+    is_zero = _compare_lanes("==", y, y.like(0))
+    divisor = y.replace(is_zero, 1)  # The CPU would trap.
     quotient = Value(x.builder, x.builder.sdiv(x.ir, divisor.ir))
     remainder = x - quotient * divisor
-    was_rounded_up = _comparison("<")(remainder * divisor, x.like(0))  # `sdiv` rounds toward zero.
+    # `sdiv` rounds toward zero, which is up if the remainder and the divisor have opposite signs.
+    was_rounded_up = _comparison("<")(remainder * divisor, x.like(0))  # 1 or 0
     return quotient - was_rounded_up
 
 
