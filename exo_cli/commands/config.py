@@ -136,10 +136,11 @@ def set_value(
 ) -> None:
     """Save a default in the user's config file and print the file's path. Command-line options take precedence."""
     file = config_files()[0]  # the user's file
-    # Removing a key that is in the file needs no validation, so that an unknown key can still be removed.
-    if values or lookup_key(read_config(file), key) is None:
-        values = _validate_values(ctx, key, values or [])
-    update_config_file(file, key, values or [])
+    values = values or []
+    removes_stored_key = not values and lookup_key(read_config(file), key) is not None
+    if not removes_stored_key:  # An unknown key that is already in the file can still be removed.
+        _validate_setting(ctx, key, values)
+    update_config_file(file, key, values)
     host = Host.of(ctx)
     host.console.data(sanitize(str(file)))
     effective = Settings().find(key)
@@ -194,8 +195,8 @@ def _to_json_value(value: object) -> object:
     return value if is_plain else str(value)
 
 
-def _validate_values(ctx: typer.Context, key: str, values: list[str]) -> list[str]:
-    """Check the values against the option's type or choices, and return them. Raises UsageError."""
+def _validate_setting(ctx: typer.Context, key: str, values: list[str]) -> None:
+    """Raise UsageError for an unknown key, or for a value that does not match the option's type or choices."""
     kind = _lookup_option_kind(ctx, key)
     pattern = _VALUE_PATTERNS.get(kind) if isinstance(kind, str) else None
     for value in values:
@@ -205,18 +206,19 @@ def _validate_values(ctx: typer.Context, key: str, values: list[str]) -> list[st
             raise UsageError(f"{value!a} is not UTF-8 text", f"exo config explain {quote(key)}") from None
         if pattern and not pattern.fullmatch(value):
             raise UsageError(f"{key} must be a {kind}, not {value!a}", f"exo config explain {quote(key)}")
+    if kind is None:  # The option is a flag.
+        _check_choices(key, values, ("true", "false"))
+    elif isinstance(kind, tuple):
+        _check_choices(key, values, kind)
 
-    is_flag = kind is None
-    choices = ("true", "false") if is_flag else kind
-    if not isinstance(choices, tuple):
-        return values
+
+def _check_choices(key: str, values: list[str], choices: tuple[str, ...]) -> None:
     for value in values:
         prefix = value.partition("=")[0] + "="  # The choice `value=` accepts any `value=PATH`.
         if value not in choices and prefix not in choices:
             raise UsageError(
                 f"{key} must be one of {', '.join(choices)}, not {value!a}", f"exo config set {quote(key)} {choices[0]}"
             )
-    return values
 
 
 def _is_plugin_key(host: Host, key: str) -> bool:

@@ -161,7 +161,9 @@ def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
     """Return the prompt argument, or the text on stdin if the argument is `-` or missing. Raises UsageError."""
     if prompt == edit == "-":
         raise UsageError("only one argument or option can read stdin (-)", "exo image --help")
-    if prompt == "-" or (prompt is None and edit != "-" and not host.console.stdin_is_tty):
+    is_stdin_free = edit != "-"
+    is_piped = prompt is None and is_stdin_free and not host.console.stdin_is_tty
+    if prompt == "-" or is_piped:
         prompt = read_text("-", "")
     if not prompt or not prompt.strip():
         raise UsageError("no prompt: pass an argument or pipe text to stdin", _EXAMPLE)
@@ -206,10 +208,11 @@ def _save_image(png: bytes, out: str | None, suffix: str) -> str:
     numbers = itertools.count(1)
     while True:
         path = Path(out).with_stem(Path(out).stem + suffix) if out else Path(f"image-{next(numbers)}.png")
+        mode = "wb" if out else "xb"  # Exclusive creation never replaces an earlier image.
         try:
-            with path.open("wb" if out else "xb") as file:
+            with path.open(mode) as file:
                 file.write(png)
-        except FileExistsError:
+        except FileExistsError:  # Try the next number.
             continue
         except OSError as error:
             raise FailedError(f"cannot write {path}: {error.strerror}", f"df -h {quote_path(path.parent)}") from None

@@ -111,18 +111,23 @@ def _format_report(report: "RequestReport", substitute_names: Callable[[str], st
         yield f"ended {_format_local_time(task['finished_at'], '%Y-%m-%d %H:%M:%S')}, {outcome}"
     if report["resumed_as"]:
         yield f"the request continued as {report['resumed_as']}"
-    if report["phases"]:
-        yield ""
-        yield f"  {'PHASE':<8}{'TIME':>11}{'USUAL':>11}"
-        for phase in report["phases"]:
-            seconds = format_latency(phase["seconds"])
-            usual = format_latency(phase["usual_seconds"])
-            yield f"  {phase['phase']:<8}{seconds:>11}{usual:>11}  {phase['detail']}"
-        if n_compared := report["compared_requests"]:
-            yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"
+    yield from _format_phases(report)
     yield from _format_routing(report)
     yield from _format_cache_miss_report(report)
     yield from _format_overlaps(report)
+
+
+def _format_phases(report: "RequestReport") -> Iterator[str]:
+    if not report["phases"]:
+        return
+    yield ""
+    yield f"  {'PHASE':<8}{'TIME':>11}{'USUAL':>11}"
+    for phase in report["phases"]:
+        seconds = format_latency(phase["seconds"])
+        usual = format_latency(phase["usual_seconds"])
+        yield f"  {phase['phase']:<8}{seconds:>11}{usual:>11}  {phase['detail']}"
+    if n_compared := report["compared_requests"]:
+        yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"
 
 
 def _format_overlaps(report: "RequestReport") -> Iterator[str]:

@@ -33,12 +33,12 @@ def summarize_runners(
         runner_id = reason["runner_id"]
         status = reason["status"]
         runner = runners_by_id.get(runner_id) or {"runner_id": runner_id}
-        is_pending = status == "pending"
         activity = _ACTIVITIES.get(status, status)
-        host = f" on {reason['node_id']}" if not is_pending else ""
+        host = "" if status == "pending" else f" on {reason['node_id']}"
         yield f"{runner.get('model') or runner_id}{host}: {activity}"
         if status not in _SERVING:
-            yield from _format_details(reason, runner, progress_by_instance.get(runner.get("instance_id") or ""))
+            progress = progress_by_instance.get(runner.get("instance_id") or "")
+            yield from _format_details(reason, runner, progress)
 
 
 def _format_details(reason: rpc.Reason, runner: Mapping[str, Any], progress: str | None) -> Iterator[str]:
@@ -50,7 +50,7 @@ def _format_details(reason: rpc.Reason, runner: Mapping[str, Any], progress: str
     details = [error or progress, *blockers[:1]]
     if reason["stuck"]:
         details.append("deadlock: no runner of this model can make progress")
-    for detail in dict.fromkeys(details):
+    for detail in dict.fromkeys(details):  # Skip duplicates.
         if detail:
             yield f"  {_use_plain_words(str(detail))}"
     if error:

@@ -111,18 +111,18 @@ class ReconnectingClient:
         """
         request = check_request(method, params)
         params = {key: value for key, value in request.params.items() if value is not None}
-        deadline = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
+        request_deadline = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
         disconnected_at: float | None = None
         backoff = _INITIAL_BACKOFF_SECONDS
         while True:
             try:
                 with closing(self._client.stream(request.method.name, **params)) as events:
-                    while True:
+                    while True:  # A `for` loop would discard the stream's return value.
                         try:
                             event = next(events)
                         except StopIteration as stop:
                             return cast("ResultT", request.method.add_aliases(stop.value))
-                        disconnected_at = None
+                        disconnected_at = None  # An event shows that the connection works again.
                         backoff = _INITIAL_BACKOFF_SECONDS
                         params |= _resume_params(event)
                         yield cast("EventT", event)
@@ -132,11 +132,14 @@ class ReconnectingClient:
                 if disconnected_at is None:
                     disconnected_at = self._clock.monotonic()
                     self._report(f"{error.message}; reconnecting")
-                backoff = self._reconnect(error, disconnected_at + self._reconnect_seconds, backoff)
-            if "timeout_seconds" in params:  # Resume with the time that is left.
-                params.setdefault("of_seconds", params["timeout_seconds"])  # The node's error quotes the original.
-                # A timeout of zero would mean "check once".
-                params["timeout_seconds"] = max(0.001, deadline - self._clock.monotonic())
+                backoff = self._reconnect(error, deadline=disconnected_at + self._reconnect_seconds, backoff=backoff)
+            self._shorten_timeout(params, request_deadline)
+
+    def _shorten_timeout(self, params: JsonObject, deadline: float) -> None:
+        """Reduce any timeout in `params` to the time that is left, but not to zero, which would mean "check once"."""
+        if "timeout_seconds" in params:
+            params.setdefault("of_seconds", params["timeout_seconds"])  # The node's error quotes the original.
+            params["timeout_seconds"] = max(0.001, deadline - self._clock.monotonic())
 
     def _reconnect(self, cause: UnavailableError, deadline: float, backoff: float) -> float:
         """Reconnect with exponential backoff until `deadline`, and return the next backoff in seconds."""

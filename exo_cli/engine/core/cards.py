@@ -176,12 +176,13 @@ def card_from_config(
     bits = _read_bits(fields, quantization)
     foreign = read_foreign_quantization(config)
     embedding_bits = None if foreign else bits  # Other libraries do not quantize embeddings.
-    bits_per_entry = _sum_embedding_bits(fields, quantization, embedding_bits)
-    embedding_bytes = min(storage_bytes, vocab_size * hidden_size * bits_per_entry // 8)
+    embedding_and_head_bits = _sum_embedding_bits(fields, quantization, default_bits=embedding_bits)
+    embedding_bytes = min(storage_bytes, vocab_size * hidden_size * embedding_and_head_bits // 8)
     loaded_bytes = None
     if foreign:
         bits = foreign.bits or bits
-        loaded_bytes = embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
+        converted_layer_bytes = math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
+        loaded_bytes = embedding_bytes + converted_layer_bytes
 
     card = ModelCard(
         model_id=model_id,
@@ -208,13 +209,15 @@ def card_from_config(
         tensor_sizes=tensor_parallel_sizes(config),
         tensor_units=count_tensor_units(config),
     )
-
-    # Add what derives from the card: an embedding model's input limit, or any other model's per-layer memory layout.
     if card.supports("embedding") or card.supports("rerank"):
         return card.model_copy(update={"context_length": _limit_embedding_context(card, fields)})
+    return card.model_copy(update={"layout": layout_from_config(_get_loaded_dimensions(card, embedding_bits), fields)})
+
+
+def _get_loaded_dimensions(card: ModelCard, embedding_bits: int | None) -> CardDimensions:
+    """Copy a card's dimensions, but with the size of the loaded weights and with the bits of the embeddings."""
     dimensions = CardDimensions(*(getattr(card, name) for name in CardDimensions._fields))
-    dimensions = dimensions._replace(storage_bytes=card.weight_bytes, bits=embedding_bits)
-    return card.model_copy(update={"layout": layout_from_config(dimensions, fields)})
+    return dimensions._replace(storage_bytes=card.weight_bytes, bits=embedding_bits)
 
 
 _CONFIG_ALIASES = {

@@ -36,18 +36,18 @@ class HealthJudge:
         return bool(self._held) or self._has_invalid_output
 
     def report(self, done: Done, error: Exception | None) -> None:
-        """Send a task's result, or hold it back if its `error` may mean that the engine is broken.
-
-        Such an error makes a health check due. A result with `INVALID_OUTPUT` does too, but is sent at once.
-        Failures for lack of a resource such as memory (shortages) are counted until a request succeeds.
-        """
+        """Send a task's result, or hold it back if its `error` may mean that the engine is broken."""
         # `_engine` is None where no check can run: on other ranks, and for an engine that has none.
-        if self._engine is None or error is None or not is_suspect(error):
-            has_succeeded = done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings)
-            if has_succeeded:
-                self._shortages.clear()
-            self._send(done)
+        if self._engine is not None and error is not None and is_suspect(error):
+            self._handle_suspect_failure(done, error)
             return
+        has_succeeded = done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings)
+        if has_succeeded:
+            self._shortages.clear()  # Only consecutive shortages count.
+        self._send(done)
+
+    def _handle_suspect_failure(self, done: Done, error: Exception) -> None:
+        """Make a health check due, hold back the result if that is safe, and count a shortage (of memory, say)."""
         self._is_check_due = True
         if done.code == INVALID_OUTPUT:  # Holding it back could get its invalid text resumed on another runner.
             self._has_invalid_output = True  # Only a check clears this: tokens of other requests prove nothing.

@@ -73,6 +73,7 @@ def _download_hint(file: Path) -> str:
 def diagnose_path(path: Path) -> ExoError:
     """Return the error for a path that is neither a model directory nor a GGUF file, saying what it is instead."""
     error = diagnose_file(path)
+    # `diagnose_file` calls a broken symlink bad data. For the model's own path, it means that the model is not found.
     is_broken_symlink = isinstance(error, BadDataError) and not path.exists()
     if is_broken_symlink:
         message = f"{path} not found: it is a broken symlink to {os.path.realpath(path)}"
@@ -98,7 +99,7 @@ def diagnose_file(file: Path) -> ExoError | None:
         if error := _diagnose_content(file, head):
             return error
         if file.suffix == ".json":
-            read_json(file)  # Raises ValueError with "NAME:LINE:COLUMN: ..." for a syntax error.
+            read_json(file)  # Raises ValueError for a syntax error.
         elif file.suffix == ".safetensors":
             return _diagnose_safetensors(file)
     except PermissionError:
@@ -107,13 +108,18 @@ def diagnose_file(file: Path) -> ExoError | None:
         if os.path.islink(file):  # noqa: PTH114 - Path.is_symlink raises for some errors
             copy_hint = Hint(f"cp -RL ORIGINAL {quote_path(file.parent)}", "copies the files behind the links")
             return _bad_data(f"{file} is a broken symlink to {file.readlink()}", copy_hint, _download_hint(file))
-        if os.path.lexists(file):
+        if os.path.lexists(file):  # Otherwise the file is merely absent.
             return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file))
     except ValueError as error:
-        line_match = re.match(rf"{re.escape(file.name)}:(?P<line>\d+):", str(error))
-        edit_hints = (f"{editor_command()} +{line_match['line']} {quote_path(file)}",) if line_match else ()
-        return _bad_data(f"{file.parent}/{error}", *edit_hints, _download_hint(file))
+        return _explain_syntax_error(file, error)
     return None
+
+
+def _explain_syntax_error(file: Path, error: ValueError) -> ExoError:
+    """Build the error for invalid JSON. If `error` starts with "NAME:LINE:", suggest editing that line."""
+    line_match = re.match(rf"{re.escape(file.name)}:(?P<line>\d+):", str(error))
+    edit_hints = (f"{editor_command()} +{line_match['line']} {quote_path(file)}",) if line_match else ()
+    return _bad_data(f"{file.parent}/{error}", *edit_hints, _download_hint(file))
 
 
 def permission_error(path: Path) -> AuthError:
@@ -187,7 +193,8 @@ def diagnose_folder(folder: Path) -> ExoError | None:
 
 def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
     """Check a model directory whose entries are `names`. Yield each check's error, or None if it passes."""
-    if MANIFEST in names and read_manifest(folder) is None:
+    is_download = MANIFEST in names
+    if is_download and read_manifest(folder) is None:
         hint = f"rm {quote_path(folder / MANIFEST)}"
         yield _bad_data(f"the download manifest {folder / MANIFEST} is damaged", hint)
     if is_adapter_folder(folder):
@@ -198,11 +205,11 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
             yield _explain_misnamed(folder, names, CONFIG) or _explain_no_config(folder, names)
 
     # Weights and tokenizer. For a download, only the files that differ from its manifest are suspect.
-    files_to_check = missing_files(folder) if MANIFEST in names else [str(file) for file in weight_files(folder)]
+    files_to_check = missing_files(folder) if is_download else [str(file) for file in weight_files(folder)]
     yield from (diagnose_file(folder / name) for name in files_to_check)
-    is_user_language_model = MANIFEST not in names and not is_diffusion_folder(folder) and not is_adapter_folder(folder)
+    is_user_language_model = not is_download and not is_diffusion_folder(folder) and not is_adapter_folder(folder)
     if is_user_language_model:
-        if not files_to_check:
+        if not files_to_check:  # It has no weight files.
             yield _explain_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
         yield _diagnose_tokenizer(folder, names)
 

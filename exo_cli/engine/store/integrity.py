@@ -82,18 +82,22 @@ def list_model_files(path: Path, *, code: bool = False, projector: bool = False)
     if path.is_file():
         projector_file = find_projector(path) if projector else None
         return _name_gguf_files(path, projector_file)
-
-    names = list_file_names(path)
-    if is_diffusion_folder(path):
-        metadata_names = diffusers_layout.select_metadata(names)
-    else:
-        top_level = (name for name in names if "/" not in name)
-        metadata_names = [name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))]
-        metadata_names += filter(is_module_file, names)
-        if is_adapter_folder(path):
-            metadata_names.append(ADAPTER_CONFIG)
-    metadata_files = (path / name for name in metadata_names if is_safe_path(name) and (path / name).is_file())
+    metadata_names = _list_metadata_names(path, code=code)
+    metadata_files = [path / name for name in metadata_names if is_safe_path(name) and (path / name).is_file()]
     return {relative_name(path, file): file for file in sorted([*metadata_files, *weight_files(path)])}
+
+
+def _list_metadata_names(folder: Path, *, code: bool) -> list[str]:
+    """Return the names of the files other than weights that a runner reads. `code` adds Python files."""
+    names = list_file_names(folder)
+    if is_diffusion_folder(folder):
+        return diffusers_layout.select_metadata(names)
+    top_level = (name for name in names if "/" not in name)
+    metadata_names = [name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))]
+    metadata_names += filter(is_module_file, names)
+    if is_adapter_folder(folder):
+        metadata_names.append(ADAPTER_CONFIG)
+    return metadata_names
 
 
 def _name_gguf_files(path: Path, projector: Path | None) -> dict[str, Path]:
@@ -110,16 +114,24 @@ def _name_gguf_files(path: Path, projector: Path | None) -> dict[str, Path]:
 
 def build_manifest(repository: str, commit: str, files: Mapping[str, Path], hashes: Mapping[str, str]) -> Manifest:
     """Build the manifest of a complete model from its files and their checksums. Raises OSError or ValueError."""
-    file_layers = dict[str, list[int]]()
-    weight_map = read_json(files[INDEX]).get("weight_map") if INDEX in files else None
-    if isinstance(weight_map, dict):
-        config = read_json(files[CONFIG])
-        if is_known_architecture(config) and has_native_weights(config, files.__contains__):
-            file_layers = layers_by_file({str(weight): str(file) for weight, file in weight_map.items()})
-    # The layer map lets a shard skip weight files, so it helps only if there are several and it covers exactly those.
-    is_index_usable = len(file_layers) > 1 and file_layers.keys() == set(filter(is_weight_file, files))
+    file_layers = _read_file_layers(files)
     sizes = {name: file.stat().st_size for name, file in files.items()}
-    return Manifest(repository, commit, sizes, dict(hashes), file_layers if is_index_usable else {})
+    return Manifest(repository, commit, sizes, dict(hashes), file_layers)
+
+
+def _read_file_layers(files: Mapping[str, Path]) -> dict[str, list[int]]:
+    """Map each weight file to its layers, so that a shard can skip files. Return {} if the index cannot tell."""
+    weight_map = read_json(files[INDEX]).get("weight_map") if INDEX in files else None
+    if not isinstance(weight_map, dict):
+        return {}
+    config = read_json(files[CONFIG])
+    is_shardable = is_known_architecture(config) and has_native_weights(config, has_file=files.__contains__)
+    if not is_shardable:
+        return {}
+    file_layers = layers_by_file({str(weight): str(file) for weight, file in weight_map.items()})
+    # The map helps only if there are several weight files and it covers exactly those.
+    is_usable = len(file_layers) > 1 and file_layers.keys() == set(filter(is_weight_file, files))
+    return file_layers if is_usable else {}
 
 
 def blob_checksum(file: Path) -> str:

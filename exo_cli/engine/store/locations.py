@@ -66,7 +66,8 @@ class ModelLocation:
 
     def external_gguf(self, name: str) -> Path | None:
         """Return the GGUF file that another program downloaded for `org/name[:TAG][@revision]`, if any."""
-        if self.layout == "flat" or "/" not in name or validate_model_name(name) is not None:
+        is_hub_name = "/" in name and validate_model_name(name) is None
+        if self.layout == "flat" or not is_hub_name:  # `gguf_file` covers the flat layout.
             return None
         if self.layout == "blobs":
             return dict(list_ollama_models(self.root)).get(name)
@@ -86,12 +87,12 @@ class ModelLocation:
             name = self._model_name(path)
             if validate_model_name(name) is not None or path.name.startswith("."):
                 continue
-            is_unrelated_file = not path.is_dir() and path != self.gguf_file(name)
-            if is_unrelated_file:
-                continue
-            file = self.gguf_file(name)
-            if file and file.parent == path:  # The directory holds a single GGUF model.
-                yield name, file
+            is_folder = path.is_dir()
+            gguf = self.gguf_file(name)
+            if not is_folder and path != gguf:
+                continue  # A plain file is a model only if it is `NAME.gguf`.
+            if gguf and gguf.parent == path:  # The directory holds a single GGUF model.
+                yield name, gguf
             else:
                 yield name, path
             if self.layout != "flat":
@@ -123,9 +124,10 @@ def find_sole_gguf(folder: Path) -> Path | None:
     except OSError:
         return None
     without_projectors = [file for file in files if not is_projector_file(file.name)]
-    parts = without_projectors or files
-    is_one_model = set(parts) <= set(gguf_parts(parts[0]))
-    return parts[0] if is_one_model else None
+    model_files = without_projectors or files  # Projectors count only if there is nothing else.
+    first_part = model_files[0]
+    is_one_model = set(model_files).issubset(gguf_parts(first_part))
+    return first_part if is_one_model else None
 
 
 def find_snapshot(folder: Path) -> Path | None:
@@ -150,14 +152,16 @@ def model_locations(models: Path, environment: Mapping[str, str]) -> tuple[Model
         upstream_data = home / ".exo"
     else:
         upstream_data = Path(environment.get("XDG_DATA_HOME") or home / ".local/share") / "exo"
-    hub_cache = environment.get("HF_HUB_CACHE") or Path(environment.get("HF_HOME") or cache / "huggingface") / "hub"
+    upstream_models = Path(environment.get("EXO_DEFAULT_MODELS_DIR") or upstream_data / "models")
+    hub_home = Path(environment.get("HF_HOME") or cache / "huggingface")
+    hub_cache = Path(environment.get("HF_HUB_CACHE") or hub_home / "hub")
     read_only = _parse_path_list(environment, "EXO_MODELS_READ_ONLY_DIRS")
     extra_roots = [root for root in _parse_path_list(environment, "EXO_MODELS_DIRS") if root not in read_only]
     locations = (
         *(ModelLocation(root, "exo-cli", "flat", is_writable=True) for root in (models, *extra_roots)),
         *(ModelLocation(root, READ_ONLY, "flat") for root in read_only),
-        ModelLocation(Path(hub_cache).expanduser(), "huggingface", "cache"),
-        ModelLocation(Path(environment.get("EXO_DEFAULT_MODELS_DIR") or upstream_data / "models"), "exo", "flat"),
+        ModelLocation(hub_cache.expanduser(), "huggingface", "cache"),
+        ModelLocation(upstream_models, "exo", "flat"),
         ModelLocation(home / ".lmstudio" / "models", "lmstudio", "nested"),
         ModelLocation(cache / "lm-studio" / "models", "lmstudio", "nested"),
         *(ModelLocation(root, "ollama", "blobs") for root in _ollama_roots(home, environment)),

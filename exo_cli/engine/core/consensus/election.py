@@ -115,10 +115,15 @@ class Election:
                 self._transitions.step_down("", now, effects)
             return
         if context.is_master:
+            # Protocol 1 judged by `slept_seconds`, and its recordings must rerun unchanged.
             was_suspended = has_slept(last_tick, now) if context.protocol_version >= 2 else slept_seconds > LOST_SECONDS
             self._check_quorum(now, effects, was_suspended=was_suspended)
             return
+        self._tick_as_follower(now, effects)
 
+    def _tick_as_follower(self, now: Now, effects: Effects) -> None:
+        """Seek leadership, unless this node is joining a cluster or another node may have its identity."""
+        context = self._context
         state = context.state
         if context.node_id not in state.nodes:
             return  # not a member yet
@@ -136,12 +141,14 @@ class Election:
         context = self._context
         state = self._context.state
         can_campaign = self._current_campaign is None or now.seconds > self._current_campaign.deadline
-        if state.successor == context.node_id and context.follower.link.phase == "following":
-            if can_campaign:  # a designated successor that has caught up does not wait for a timeout
+        is_caught_up_successor = state.successor == context.node_id and context.follower.link.phase == "following"
+        if is_caught_up_successor:  # a leadership transfer does not wait for a timeout
+            if can_campaign:
                 self._campaign(now, effects, pre_vote=True)
-        elif self._would_lose_to_rival(now.seconds):
             return
-        elif elapsed > self._takeover_timeout_seconds(now.seconds) and self._should_take_over(now.seconds):
+        if self._would_lose_to_rival(now.seconds):
+            return
+        if elapsed > self._takeover_timeout_seconds(now.seconds) and self._should_take_over(now.seconds):
             self._start_epoch(now, effects, "a majority of voters is unreachable")
         elif context.node_id in state.voters and elapsed > self._election_timeout_seconds() and can_campaign:
             self._campaign(now, effects, pre_vote=True)
@@ -155,15 +162,15 @@ class Election:
         """
         members = self._context.membership
         epoch = term_epoch(self.term)
-        rivals = [
-            node_id for node_id, peer in members.peers.items() if peer.follower_count and term_epoch(peer.term) < epoch
-        ]
+        peers = members.peers
+        # Only a master reports followers.
+        rivals = [node_id for node_id, peer in peers.items() if peer.follower_count and term_epoch(peer.term) < epoch]
         if not rivals or self._context.protocol_version < 6:
             return False
-        live_peers = {node_id: peer for node_id, peer in members.peers.items() if members.is_alive(node_id, now)}
-        same_epoch_peers = [peer for peer in live_peers.values() if term_epoch(peer.term) == epoch]
-        own_follower_count = len(same_epoch_peers) + 1  # a master counts itself
-        return any(live_peers[rival].follower_count >= own_follower_count for rival in rivals if rival in live_peers)
+        live_peers = [peer for node_id, peer in peers.items() if members.is_alive(node_id, now)]
+        own_follower_count = 1 + sum(term_epoch(peer.term) == epoch for peer in live_peers)  # a master counts itself
+        rival_follower_counts = (peers[rival].follower_count for rival in rivals if members.is_alive(rival, now))
+        return max(rival_follower_counts, default=0) >= own_follower_count
 
     def _is_unfit_to_lead(self, now: float) -> bool:
         """Return whether this node cannot write or send its log, and another member could become master instead."""
@@ -218,8 +225,9 @@ class Election:
         if term_epoch(self._highest_voter_term) == term_epoch(self.term):
             term = max(term, self._highest_voter_term + 1)  # voters deny any term that they have already reached
         is_transfer = state.successor == context.node_id and self.has_master(now.seconds)
-        # In a leadership transfer, the live master is asked last, by `_tally_votes`.
-        outgoing_master = state.master if pre_vote and is_transfer and self._hands_over_at_pre_vote() else None
+        outgoing_master = None
+        if pre_vote and is_transfer and self._hands_over_at_pre_vote():
+            outgoing_master = state.master  # it steps down when it grants the pre-vote, so `_tally_votes` asks it last
         deadline = now.seconds + CAMPAIGN_TIMEOUT_SECONDS
         self._current_campaign = _Campaign(term, pre_vote, deadline, outgoing_master, votes={context.node_id})
         if not pre_vote:
@@ -248,12 +256,22 @@ class Election:
     ) -> VoteResponse:
         """Grant or deny a vote or pre-vote. A master that grants either steps down."""
         candidate = request.envelope.source
+        is_pre_vote = body.trial
+        granted = self._may_vote_for(candidate, body, now.seconds)
+        if granted and not is_pre_vote:
+            self._persist_vote(body.term, candidate, effects)
+            self._current_campaign = None
+        ends_mastership = not is_pre_vote or self._hands_over_at_pre_vote()  # older protocols wait for the vote
+        if granted and ends_mastership and self._context.is_master:
+            self._transitions.step_down("", now, effects)
+        return VoteResponse(term=body.term, trial=is_pre_vote, granted=granted, taken=self.term)
+
+    def _may_vote_for(self, candidate: str, body: VoteRequest, now: float) -> bool:
         state = self._context.state
         is_log_up_to_date = (body.last_term, body.last_index) >= (state.term, state.index)
         is_same_epoch = term_epoch(body.term) == term_epoch(state.term)
-        may_replace_master = candidate == state.successor or not self.has_master(now.seconds)
-        is_pre_vote = body.trial
-        granted = (
+        may_replace_master = candidate == state.successor or not self.has_master(now)
+        return (
             may_replace_master
             and self._context.conditions.can_write(self._context.node_id)
             and is_log_up_to_date
@@ -261,12 +279,6 @@ class Election:
             # One vote per term: the term is new, or the request repeats the one that was granted.
             and (body.term > self.term or self.last_vote == Vote(term=body.term, candidate=candidate))
         )
-        if granted and not is_pre_vote:
-            self._persist_vote(body.term, candidate, effects)
-            self._current_campaign = None
-        if granted and self._context.is_master and (not is_pre_vote or self._hands_over_at_pre_vote()):
-            self._transitions.step_down("", now, effects)
-        return VoteResponse(term=body.term, trial=is_pre_vote, granted=granted, taken=self.term)
 
     def _hands_over_at_pre_vote(self) -> bool:
         return self._context.protocol_version >= 4
@@ -280,16 +292,15 @@ class Election:
             self._tally_votes(now, effects)
 
     def _tally_votes(self, now: Now, effects: Effects) -> None:
-        """Advance a campaign that has a majority: from the pre-vote to the vote, or from the vote to being master.
-
-        In a leadership transfer, the live master is asked once its vote would complete the majority.
-        """
+        """Advance a campaign that has a majority: from the pre-vote to the vote, or from the vote to being master."""
         campaign = self._current_campaign
         voters = self._context.state.voters
         if campaign is None or self._context.is_master:
             return
-        votes_with_master = {*campaign.votes, campaign.master} & set(voters)
-        if 2 * len(votes_with_master) <= len(voters):
+        # In a leadership transfer, count the live master in advance, and ask it once it would complete the majority.
+        expected_votes = {*campaign.votes, campaign.master}  # otherwise, `master` is None, which is no voter
+        has_majority = 2 * len(expected_votes & set(voters)) > len(voters)
+        if not has_majority:
             return
         if campaign.master is not None and campaign.master not in campaign.votes:
             self._request_votes(campaign, [campaign.master], effects)
@@ -315,39 +326,46 @@ class Election:
         context = self._context
         if was_suspended and len(context.state.nodes) > 1:
             self._transitions.step_down_after_suspend(now, effects)
-        elif self._progress.has_quorum(now.seconds) or not context.term_started:
-            context.record_master_contact(now.seconds)
-        elif context.state.is_strict:
-            if now.seconds - context.last_master_contact > STRICT_STEP_DOWN_SECONDS:
+            return
+        if self._progress.has_quorum(now.seconds) or not context.term_started:  # only a started term needs a quorum
+            context.record_master_contact(now.seconds)  # for a master, this marks when it last had its quorum
+            return
+        seconds_without_quorum = now.seconds - context.last_master_contact
+        if context.state.is_strict:
+            if seconds_without_quorum > STRICT_STEP_DOWN_SECONDS:
                 self._transitions.step_down("", now, effects)
-        elif now.seconds - context.last_master_contact > LOST_SECONDS:
+        elif seconds_without_quorum > LOST_SECONDS:
             self._start_epoch(now, effects, "quorum was lost")
 
     def _should_take_over(self, now: float) -> bool:
         """Return whether to start an epoch: the quorum is lost, and this node outranks every live peer.
 
-        Only voters that can lead and are in this epoch count toward the quorum. A client node never takes over: it
-        holds no models, so it would only build a log that competes with the cluster's when it returns.
+        A client node never takes over: it holds no models, so it would only build a log that competes with the
+        cluster's when it returns.
         """
         context = self._context
-        members = self._context.membership
-        can_lead = self._can_lead
         if context.state.is_strict or context.facts.is_client:
             return False
-        own_id = context.node_id
         live_peers = self._list_live_peers(now)
+        if self._has_electable_quorum(live_peers):
+            return False
 
         def rank(node_id: str, last_term: int, last_index: int) -> _TakeoverRank:
             can_vote = context.state.nodes[node_id].facts.votes is not False
-            return _TakeoverRank(can_lead(node_id), last_term, last_index, can_vote, node_id)
+            return _TakeoverRank(self._can_lead(node_id), last_term, last_index, can_vote, node_id)
 
-        own_rank = rank(own_id, context.state.term, context.state.index)
-        epoch = term_epoch(context.state.term)
-        same_epoch_nodes = {own_id, *(peer for peer in live_peers if term_epoch(members.peers[peer].term) == epoch)}
-        live_voters = [voter for voter in context.state.voters if voter in same_epoch_nodes and can_lead(voter)]
-        peer_ranks = (rank(peer, members.peers[peer].term, members.peers[peer].head) for peer in live_peers)
-        has_quorum = 2 * len(live_voters) > len(context.state.voters)
-        return not has_quorum and all(own_rank > peer_rank for peer_rank in peer_ranks)
+        own_rank = rank(context.node_id, context.state.term, context.state.index)
+        peers = context.membership.peers
+        return all(own_rank > rank(peer, peers[peer].term, peers[peer].head) for peer in live_peers)
+
+    def _has_electable_quorum(self, live_peers: list[str]) -> bool:
+        """Return whether a majority of the voters is alive, is in this node's epoch and can lead."""
+        state = self._context.state
+        peers = self._context.membership.peers
+        same_epoch_peers = (peer for peer in live_peers if term_epoch(peers[peer].term) == term_epoch(state.term))
+        same_epoch_nodes = {self._context.node_id, *same_epoch_peers}
+        fit_voters = [voter for voter in state.voters if voter in same_epoch_nodes and self._can_lead(voter)]
+        return 2 * len(fit_voters) > len(state.voters)
 
     def _start_epoch(self, now: Now, effects: Effects, reason: str) -> None:
         """Become master and sole voter, without an election, in an epoch above every known term."""
@@ -385,8 +403,10 @@ class Election:
         context = self._context
         if heartbeat.term == context.log.term:
             self._overtaken_peers.discard(source)  # the peer now follows this master
+        if heartbeat.leads:
+            return False  # the peer is itself a master, which this one hears
         is_in_higher_epoch = context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
-        if heartbeat.leads or not is_in_higher_epoch or context.protocol_version < 5:
+        if not is_in_higher_epoch or context.protocol_version < 5:
             return False
         was_ahead_before = source in self._overtaken_peers
         self._overtaken_peers.add(source)
@@ -397,8 +417,8 @@ class Election:
         context = self._context
         own_term = self._context.log.term
         peer_term = other.term
-        peer_follower_count = other.leads  # 0 unless the peer is a master
-        has_conflict = peer_term > own_term or peer_follower_count != 0
+        is_peer_master = other.leads != 0
+        has_conflict = peer_term > own_term or is_peer_master
         if not context.term_started or not has_conflict:
             return
         if term_epoch(own_term) == term_epoch(peer_term):
@@ -407,15 +427,18 @@ class Election:
                 # The peer may be many failed campaigns ahead, and would depose the master of each term in between.
                 self._highest_voter_term = max(self._highest_voter_term, peer_term)
         else:
-            # More followers win, and on a tie the longer-serving master. Compare the terms in which each became
-            # master, because either may already have raised its current term on seeing the other.
-            own_follower_count = len(self._progress.match_indexes(now.seconds))
-            if own_follower_count == peer_follower_count:
-                remains_master = context.master_since_term < other.since
-            else:
-                remains_master = own_follower_count > peer_follower_count
+            remains_master = self._outranks_other_epoch(other, now.seconds)
         if not remains_master:
             self._transitions.step_down(other.address, now, effects)
         elif peer_term > own_term:
             effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {source}"}))
             self._transitions.become_master(next_epoch_term(peer_term, context.node_id), now, effects)
+
+    def _outranks_other_epoch(self, other: Hello | PeerHeartbeat, now: float) -> bool:
+        """Return whether this master has more followers than a peer in another epoch, or as many and served longer."""
+        own_follower_count = len(self._progress.match_indexes(now))
+        peer_follower_count = other.leads  # 0 unless the peer is a master
+        if own_follower_count != peer_follower_count:
+            return own_follower_count > peer_follower_count
+        # Compare the terms in which each became master: either may have raised its current term on seeing the other.
+        return self._context.master_since_term < other.since

@@ -47,6 +47,7 @@ def get_rope_parameters(fields: Config, layer_type: str = "full_attention") -> C
     scaling: Config = {}
     if layer_type == "full_attention":
         scaling = fields.get("rope_scaling") or {}
+    # Configs name the type `rope_type` or `type`. The first one that is set wins, and the result has both.
     stated_types = (source.get(key) for source in (scaling, parameters) for key in ("rope_type", "type"))
     rope_type = next(filter(None, stated_types), "default")
     return {**top_level, **parameters, **scaling, "rope_type": rope_type, "type": rope_type}

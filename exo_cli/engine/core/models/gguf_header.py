@@ -100,7 +100,6 @@ class Tensor:
 
     @property
     def size_bytes(self) -> int:
-        """Size in the file."""
         return math.prod(self.shape) // self.type.block_size * self.type.block_bytes
 
 
@@ -139,7 +138,6 @@ class _Reader:
         return values
 
     def read_scalar(self, fmt: str) -> int:
-        """Read one value in the `struct` format `fmt`."""
         return self.unpack(fmt)[0]
 
     def read_string(self, limit_bytes: int = _MAX_TEXT_BYTES) -> str:
@@ -149,17 +147,17 @@ class _Reader:
         return self.head[start : self.offset].decode("utf-8", "replace") if size <= limit_bytes else ""
 
     def read_value(self, type_id: int, *, full_array: bool = False) -> object:
-        """Read a metadata value. Unless `full_array` is set, an array is summarized as (length, maximum).
-
-        An array of per-layer flags is always read in full.
-        """
+        """Read a metadata value. An array may be summarized, unless `full_array` is set."""
         if type_id in _SCALAR_FORMATS:
             return self.read_scalar(_SCALAR_FORMATS[type_id])
         if type_id == _STRING:
             return self.read_string()
         if type_id != _ARRAY:
             raise ValueError(f"the GGUF header has a value of unknown type {type_id}")
+        return self._read_array(full_array=full_array)
 
+    def _read_array(self, *, full_array: bool) -> object:
+        """Return a list if `full_array` is set or the array has per-layer flags, and otherwise (length, maximum)."""
         element_type = self.read_scalar("I")
         count = self.read_scalar("Q")
         if element_type in _SCALAR_FORMATS:
@@ -172,30 +170,30 @@ class _Reader:
             return (count, max(leading_values, default=None))
         if element_type != _STRING or count > self.strings_left:
             raise ValueError(f"the GGUF header has an unsupported array of {count} values of type {element_type}")
-        strings: list[str] | None = [] if full_array else None
-        self._scan_strings(count, strings)
-        return (count, None) if strings is None else strings
+        strings = self._scan_strings(count, decode=full_array)
+        return strings if full_array else (count, None)
 
-    def _scan_strings(self, count: int, strings: list[str] | None) -> None:
-        """Advance past `count` length-prefixed strings, and append them to `strings` if it is given."""
+    def _scan_strings(self, count: int, *, decode: bool) -> list[str]:
+        """Advance past `count` strings, each after its 8-byte length. Return them if `decode` is set, or else []."""
+        strings: list[str] = []
         self.strings_left -= count
         if self.offset + 8 * count > self.file_bytes:
             raise ValueError("the GGUF header extends past the end of the file")
-        # A vocabulary has very many strings, so this loop reads their 8-byte lengths directly.
+        # A vocabulary has very many strings, so this loop reads their lengths directly instead of with `read_string`.
         last_length_offset = len(self.head) - 8
         unpack_length = _LENGTH.unpack_from
         for _ in range(count):
             if self.offset > last_length_offset:
-                self.skip(8)  # Raises the error that applies.
+                self.skip(8)  # The next length is out of bounds, so this raises ShortHeaderError or ValueError.
             start = self.offset + 8
             self.offset = start + unpack_length(self.head, self.offset)[0]
-            if strings is not None:
+            if decode:
                 text = self.head[start : self.offset] if self.offset - start <= _MAX_TEXT_BYTES else b""
                 strings.append(text.decode("utf-8", "replace"))
         self.skip(0)  # Checks that the last string is within bounds.
+        return strings
 
     def read_tensor(self) -> Tensor:
-        """Read one entry of the tensor table."""
         name = self.read_string()
         n_dimensions = self.read_scalar("I")
         if n_dimensions > _MAX_DIMENSIONS:
@@ -269,8 +267,9 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
     _check_layer_count(n_layers, tensors)
     # A file mixes tensor types. The card takes its bits from the largest tensor in the layers.
-    largest_in_layers = max(tensors, key=lambda tensor: tensor.size_bytes if tensor.name.startswith("blk.") else -1)
-    bits = largest_in_layers.type.bits
+    layer_tensors = filter(lambda tensor: tensor.name.startswith("blk."), tensors)
+    bits = max(layer_tensors, key=lambda tensor: tensor.size_bytes, default=tensors[0]).type.bits
+    n_tokens = _array_length(metadata.get("tokenizer.ggml.tokens"))
     card = ModelCard(
         model_id=model_id,
         n_layers=n_layers,
@@ -278,9 +277,7 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
         n_heads=heads,
         n_kv_heads=_require_positive_int(metadata, f"{architecture}.attention.head_count_kv", heads),
         head_dim=_require_positive_int(metadata, f"{architecture}.attention.key_length", max(1, hidden // heads)),
-        vocab_size=_require_positive_int(
-            metadata, f"{architecture}.vocab_size", _array_length(metadata.get("tokenizer.ggml.tokens"))
-        ),
+        vocab_size=_require_positive_int(metadata, f"{architecture}.vocab_size", n_tokens),
         storage_bytes=sum(header.data_bytes for header in headers),
         embedding_bytes=sum(tensor.size_bytes for tensor in tensors if tensor.name.startswith(EMBEDDING_PREFIXES)),
         context_length=_require_positive_int(metadata, f"{architecture}.context_length", 2048),

@@ -151,8 +151,9 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
         if is_serving(state, instance):
             yield Signal("instance_ready", instance_id=instance.instance_id)
         elif (failures := state.failures.get(instance.instance_id)) is not None:
-            all_network = failures.network_count == failures.count
-            status = RunnerFailed(error_message=failures.last_error, is_network_error=all_network, cause=failures.cause)
+            # Rebuild the last failure from the summary. It counts as a network error only if all the failures were.
+            is_network = failures.network_count == failures.count
+            status = RunnerFailed(error_message=failures.last_error, is_network_error=is_network, cause=failures.cause)
             yield _make_failure_signal(state, instance, failures.runner_id, status)._replace(is_repeat=True)
     for pending in state.pending_placements.values():
         yield _make_pending_signal(pending.instance, f"its instance on {', '.join(pending.node_names)} was lost")
@@ -175,9 +176,11 @@ def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signa
     addresses = tuple(sorted({address.rpartition(":")[0] or address for address in facts.addresses}))
     signal = Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
     signal = signal._replace(is_client=facts.is_client)
+    # The first endpoint is the advertised address. If it lacks an interface although others have one, it has just left
+    # its interface, and another endpoint may be its replacement.
     knows_interfaces = any(endpoint.interface for endpoint in facts.endpoints)
-    if knows_interfaces and not facts.endpoints[0].interface:
-        # The first endpoint, the advertised address, has just left its interface. Another may be its replacement.
+    is_address_changing = knows_interfaces and not facts.endpoints[0].interface
+    if is_address_changing:
         return signal
     return signal._replace(endpoints=tuple(endpoint.address.rpartition(":")[0] for endpoint in facts.endpoints))
 
@@ -206,11 +209,15 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     blocked_edge = find_blocked_hop(state, instance) if is_network else None
     if blocked_edge is not None:
         return _make_link_signal("port_blocked", blocked_edge, (instance.instance_id,))
+
+    # In the message, replace each "rank N" with that rank's node.
     node_by_rank = {str(rank): rank_node_id for rank, rank_node_id in enumerate(instance.node_ids)}
     message_with_nodes = _RANK.sub(lambda match: node_by_rank.get(match[1], match[0]), message)
     detail = summarize_error(message_with_nodes)
     # Without a logged cause, infer a memory shortage from the message, or from a likely OOM kill.
-    cause = status.cause or (FailureCause.HOST_MEMORY if _OUT_OF_MEMORY.search(message) else None)
+    cause = status.cause
+    if cause is None and _OUT_OF_MEMORY.search(message):
+        cause = FailureCause.HOST_MEMORY
     if cause is None and status.signal == _SIGKILL and _is_low_on_memory(state, node_id):
         cause = FailureCause.HOST_MEMORY
         detail = f"{detail}, while {node_id} was out of memory"
@@ -313,6 +320,7 @@ def _on_instance_deleted(state: State, event: InstanceDeleted) -> Signal:
     if instance is None or instance.placement is None:
         return signal
     is_rescheduled = event.is_paused or (event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule)
+    # `state` precedes the event, so the count still includes the deleted instance.
     placement_survives = is_rescheduled or len(placement_instances(state, instance.placement_id)) > 1
     return signal._replace(placement_ids=(instance.placement_id,)) if placement_survives else signal
 
@@ -380,11 +388,12 @@ def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDele
     old_edge = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
     if edge.carries_ring and not is_deleted:  # It is neither broken nor blocked.
         return None if old_edge and old_edge.carries_ring else _make_link_signal("link_restored", edge)
-    is_lost = is_deleted or edge.is_broken
+    is_lost = is_deleted or edge.is_broken  # Otherwise, the link is up but its port is blocked.
     was_working = old_edge is not None and not old_edge.is_broken and old_edge.rtt_seconds is not None
     if is_lost and not was_working:
-        return None
-    instance_ids = tuple(key for key, item in state.instances.items() if _needs_link(state, item, edge, is_lost))
+        return None  # The link was already broken, or was never measured.
+    instances = state.instances.items()
+    instance_ids = tuple(key for key, instance in instances if _needs_link(state, instance, edge, is_lost))
     if not instance_ids:
         return None
     return _make_link_signal("link_lost" if is_lost else "port_blocked", edge, instance_ids)
@@ -397,12 +406,12 @@ def _needs_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> 
     sink_rank = instance.node_ids.index(edge.sink)
     sink_runner = state.runners.get(instance.runner_ids[sink_rank])
     link_host = address_host(edge.address)
-    if not is_serving(state, instance):  # The ring may yet try this link, unless the sink has chosen another address.
-        if sink_runner is None or not sink_runner.ring_endpoint:
-            return True
-        return address_host(sink_runner.ring_endpoint) == link_host
-    # A firewall spares established connections, so only the loss of the link in use affects a serving ring.
-    return is_lost and sink_runner is not None and address_host(sink_runner.ring_endpoint or "") == link_host
+    if is_serving(state, instance):
+        # A firewall spares established connections, so only the loss of the link in use affects a serving ring.
+        return is_lost and sink_runner is not None and address_host(sink_runner.ring_endpoint or "") == link_host
+    if sink_runner is None or not sink_runner.ring_endpoint:
+        return True  # The sink has not chosen an address, so the ring may yet try this link.
+    return address_host(sink_runner.ring_endpoint) == link_host
 
 
 def _on_term_started(state: State, event: TermStarted) -> Signal | None:

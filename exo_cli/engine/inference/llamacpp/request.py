@@ -8,7 +8,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from exo_cli.engine.core.chunks import (
     FinishReason,
@@ -66,6 +66,15 @@ _RANDOM_SEED_SENTINEL = 2**32 - 1
 """llama.cpp treats this value as a request for a random seed."""
 
 
+class _HeldToken(NamedTuple):
+    """The arguments of `_emit_text` for a token that is held back because it may be EOS."""
+
+    text: str
+    logprobs: Sequence[SampledTokenLogprob]
+    num_generated: int
+    token_id: int
+
+
 class Request:
     """A generation request.
 
@@ -101,6 +110,7 @@ class Request:
         self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
 
+        # Render the prompt, with a marker in place of each image.
         params, self._images = extract_images(params, has_projector=has_projector)
         self._rendered_params = params
         self._metadata = tokenizer_metadata
@@ -114,17 +124,12 @@ class Request:
             self._prompt = tokenizer_metadata.split_prompt(text, raw=bool(params.raw))
         else:
             self._prompt = list(prompt.content)
-        # Reject a huge prompt without tokenizing it, if even the longest tokens could not make it fit.
-        characters = sum(len(part) for part in self._prompt if isinstance(part, str))
-        if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * tokenizer_metadata.max_token_characters):
-            reason = f"the prompt has {characters} characters; the context length is {context_tokens} tokens"
-            raise EngineError(reason, "context_overflow")
+        _reject_huge_prompt(self._prompt, context_tokens, tokenizer_metadata.max_token_characters)
 
         # The state of the response.
         self._special_tokens = tokenizer_metadata.special_tokens
         self._strip_leading_space = tokenizer_metadata.adds_space_prefix and not prompt.continues_text
-        # The arguments of `_emit_text` for a chunk that is held back because it may be EOS.
-        self._pending_delta: tuple[str, Sequence[SampledTokenLogprob], int, int] | None = None
+        self._held_token: _HeldToken | None = None
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
         self._output_bytes: list[int] = []
         self._grammar: Grammar | None = None
@@ -190,27 +195,28 @@ class Request:
         outputs = list[ParsedOutput]()
         if checkpoint is None or not checkpoint.tokens:
             return outputs
-        self._record_prompt_usage(checkpoint.prompt_tokens, 0)
+        self._record_prompt_usage(checkpoint.prompt_tokens, cached_tokens=0)
         for token in checkpoint.tokens:
             self._update_segment()
             logprobs = (token.logprob,) if token.logprob else ()
-            outputs += self._emit_text(token.text, logprobs, self._usage.tokens + token.n_tokens, token.token_id)
+            num_generated = self._usage.tokens + token.n_tokens
+            outputs += self._emit_text(token.text, logprobs, num_generated, token.token_id)
         self._unreported_tokens.clear()  # The checkpoint already has them.
+        total_tokens = checkpoint.prompt_tokens + self._usage.tokens
         if self._usage.tokens == self._sampling.max_tokens:
             self._finish_reason = self._finish_reason or "length"
-        elif checkpoint.prompt_tokens + self._usage.tokens > self._context_tokens:
-            raise ContextOverflowError(checkpoint.prompt_tokens + self._usage.tokens, self._context_tokens)
+        elif total_tokens > self._context_tokens:
+            raise ContextOverflowError(total_tokens, self._context_tokens)
         return merge_replayed(outputs)
 
     def _update_segment(self) -> None:
         """Start the first segment, or a new one, whose prompt includes the output so far, if the constraint changed."""
-        if not self._segment_prompt:
-            validate_strict_tools(self._params.enabled_tools)
-            if (schema := build_response_schema(self._params)) is not None:
-                to_llamacpp_grammar(schema, {})  # This only validates the schema.
-            self._segment_prompt = self._prompt
-        elif self._needed_constraint is self._constraint:
+        has_segment = bool(self._segment_prompt)
+        if has_segment and self._needed_constraint is self._constraint:
             return
+        if not has_segment:
+            _validate_schemas(self._params)
+            self._segment_prompt = self._prompt
         else:
             *head, last_text = self._prompt
             output = "".join(self._output_texts)
@@ -233,7 +239,9 @@ class Request:
         has_diverged = self._has_diverged
         self._has_diverged = False
         is_seeded = self._params.sampling.seed is not None and bool(self._sampling.temperature)
-        if (self._constraint is not None or is_seeded) and not has_diverged:
+        # The server cannot start its grammar or its random generator in the middle of a segment.
+        needs_decoding = self._constraint is not None or is_seeded
+        if needs_decoding and not has_diverged:
             self._expected = deque(self.segment)
             return []
         self._resumed_tokens = self._usage.tokens
@@ -246,7 +254,10 @@ class Request:
     @property
     def resumed_output(self) -> Sequence[GeneratedToken]:
         """The tokens that the last payload's prompt leaves out, because its penalties must count them."""
-        return self.segment.copy() if self._constraint is None and _has_occurrence_penalty(self._sampling) else ()
+        return self.segment.copy() if self._penalties_count_segment() else ()
+
+    def _penalties_count_segment(self) -> bool:
+        return self._constraint is None and _has_occurrence_penalty(self._sampling)
 
     def count_prompt(self, backend: Backend) -> None:
         """Finish the request with only its prompt's length."""
@@ -258,7 +269,9 @@ class Request:
         """Tokenize the prompt, and return its request for a slot, with the turn boundaries at which to cache it."""
 
         def encode(text: str) -> list[int]:
-            parts = self._metadata.split_prompt(text.replace(BREAK, ZERO_WIDTH_SPACE) if self._images else text)
+            if self._images:  # Match the prompt, in which `_prepare_text` has made the same replacement.
+                text = text.replace(BREAK, ZERO_WIDTH_SPACE)
+            parts = self._metadata.split_prompt(text)
             return backend.tokenize({"prompt": parts, "images": self._images}, add_special_tokens=False)
 
         params = self._rendered_params
@@ -280,12 +293,13 @@ class Request:
             EngineError: The schema is invalid. The server would silently ignore it.
         """
         self._update_segment()
-        self._draft_counts.append((0, 0))
+        self._draft_counts.append((0, 0))  # The completion's chunks update this entry.
+        self._held_token = None
+        prompt = self._segment_prompt.copy()
+        if not self._penalties_count_segment():  # Otherwise, `Completion` gets the segment as `resumed_output`.
+            prompt += self._resume_segment()
         sampling = self._sampling
-        self._pending_delta = None
-        # Penalties must count the segment's tokens, so `Completion` then gets those as `resumed_output` instead.
-        omits_segment = self._constraint is None and _has_occurrence_penalty(sampling)
-        prompt = self._segment_prompt + ([] if omits_segment else self._resume_segment())
+        completion_seed = self._seed ^ self._resumed_tokens  # Each starting position gets its own random numbers.
         payload: Payload = {
             "prompt": as_single_prompt(prompt),
             "logit_bias": self._params.logit_bias,
@@ -296,7 +310,7 @@ class Request:
             "top_p": sampling.top_p,
             "min_p": sampling.min_p,
             "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
-            "seed": min(self._seed ^ self._resumed_tokens, _RANDOM_SEED_SENTINEL - 1),
+            "seed": min(completion_seed, _RANDOM_SEED_SENTINEL - 1),
             "n_predict": -1 if sampling.max_tokens is None else sampling.max_tokens - self._resumed_tokens,
             "stream": True,
             "return_progress": True,
@@ -331,15 +345,7 @@ class Request:
             self._finish_reason = "cancelled"
             return ()
         if (progress := chunk.get("prompt_progress")) is not None:
-            reports_prompt_usage = self._params.report_prompt and not self._usage.prompt_tokens
-            if not self._usage.tokens:
-                self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
-            prefill = PrefillProgress(
-                prefilled_tokens=int(progress["processed"]),
-                prompt_tokens=int(progress["total"]),
-                cached_tokens=int(progress["cache"]),
-            )
-            return (TextDelta("", 0, prompt_usage=self._usage if reports_prompt_usage else None, prefill=prefill),)
+            return (self._process_prefill_progress(progress),)
 
         timings = chunk.get("timings") or {}
         if "draft_n" in timings:
@@ -357,6 +363,18 @@ class Request:
             self._has_diverged = True
             self._expected.clear()
         return ()
+
+    def _process_prefill_progress(self, progress: Chunk) -> TextDelta:
+        """Return an empty delta with the prefill's progress. On request, the first one also has the prompt's usage."""
+        reports_prompt_usage = self._params.report_prompt and not self._usage.prompt_tokens
+        if not self._usage.tokens:  # After that, the server's prompt may include output tokens.
+            self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
+        prefill = PrefillProgress(
+            prefilled_tokens=int(progress["processed"]),
+            prompt_tokens=int(progress["total"]),
+            cached_tokens=int(progress["cache"]),
+        )
+        return TextDelta("", 0, prompt_usage=self._usage if reports_prompt_usage else None, prefill=prefill)
 
     def finish(self) -> Iterator[ParsedOutput | GenerationResult]:
         """Yield any buffered output, then the result. Raise the stored error if the request failed."""
@@ -386,22 +404,22 @@ class Request:
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
         """Emit a chunk's text and handle its finish reason. Text that may be EOS is held back until the next chunk."""
-        pending = self._pending_delta
-        self._pending_delta = None
+        held = self._held_token
+        self._held_token = None
         reason = choice.get("finish_reason")
-        if pending and reason in (None, "length"):  # The held-back token was not EOS.
-            yield from self._emit_text(*pending)
+        if held and reason in (None, "length"):  # The model did not stop, so the held token was not EOS.
+            yield from self._emit_text(*held)
         if reason is None:
             text = choice["text"]
-            delta = text, _parse_logprobs(choice, self._params.top_logprobs), num_generated, token_id
-            if text.endswith(self._special_tokens):
-                self._pending_delta = delta
-            elif not self.is_finished and not self.must_resume:
-                yield from self._emit_text(*delta)
+            logprobs = _parse_logprobs(choice, self._params.top_logprobs)
+            may_be_eos = text.endswith(self._special_tokens)
+            if may_be_eos:
+                self._held_token = _HeldToken(text, logprobs, num_generated, token_id)
+            elif not self.is_finished and not self.must_resume:  # The held token may have ended this completion.
+                yield from self._emit_text(text, logprobs, num_generated, token_id)
             return
-        if reason != "length":
-            # Drop the EOS token from both the text and the count.
-            held_text = pending[0] if pending else ""
+        if reason != "length":  # The model stopped. Drop its EOS token from both the text and the count.
+            held_text = held.text if held else ""
             eos_text = next(filter(held_text.endswith, self._special_tokens), "")
             num_generated -= 1
             yield from self._emit_text(held_text.removesuffix(eos_text), (), num_generated)
@@ -428,22 +446,12 @@ class Request:
     ) -> Iterator[ParsedOutput]:
         """Parse `text`, yield its outputs, and update usage, logprobs and stop conditions.
 
-        `num_generated` is cumulative. Text that violates a step of a tool call is dropped, to be generated again under
-        that step's grammar. Only text with a `token_id` is recorded for a checkpoint.
+        `num_generated` is cumulative.
         """
         if not self._parser.allows(text) and self._enforce_step():
-            return
+            return  # The text violates a step of a tool call. The next completion replaces it under a grammar.
         n_new_tokens = max(0, num_generated - self._usage.tokens)
-        first_token_seconds = self._usage.first_token_seconds or time.perf_counter() - self._start_time
-        self._usage = self._usage.model_copy(
-            update={"tokens": self._usage.tokens + n_new_tokens, "first_token_seconds": first_token_seconds}
-        )
-        self._output_texts.append(text)
-        if self._params.checkpoint and token_id >= 0:
-            logprob = token_logprobs[0] if token_logprobs else None
-            token = GeneratedToken(token_id, logprob, text, n_new_tokens)
-            self.segment.append(token)
-            self._unreported_tokens.append(token)
+        self._record_output(text, token_logprobs, n_new_tokens, token_id)
         if text and self._strip_leading_space:
             text = text.removeprefix(" ")
             self._strip_leading_space = False
@@ -457,7 +465,19 @@ class Request:
         if is_complete:
             self._finish_reason = "stop"
         elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
-            self._finish_reason = "length"
+            self._finish_reason = "length"  # No tokens are left for another completion.
+
+    def _record_output(self, text: str, logprobs: Sequence[SampledTokenLogprob], n_tokens: int, token_id: int) -> None:
+        """Add generated text to the usage and the output, and to any checkpoint unless `token_id` is -1 (unknown)."""
+        first_token_seconds = self._usage.first_token_seconds or time.perf_counter() - self._start_time
+        self._usage = self._usage.model_copy(
+            update={"tokens": self._usage.tokens + n_tokens, "first_token_seconds": first_token_seconds}
+        )
+        self._output_texts.append(text)
+        if self._params.checkpoint and token_id >= 0:
+            token = GeneratedToken(token_id, logprobs[0] if logprobs else None, text, n_tokens)
+            self.segment.append(token)
+            self._unreported_tokens.append(token)
 
     def _align_logprobs(self, entries: Sequence[SampledTokenLogprob], text: str) -> tuple[SampledTokenLogprob, ...]:
         """Buffer the logprobs of `text`, and return those of all tokens whose text the parser no longer holds back."""
@@ -501,6 +521,20 @@ def _prepare_text(text: str, n_images: int) -> str:
     return text.replace(BREAK, ZERO_WIDTH_SPACE)
 
 
+def _reject_huge_prompt(prompt: Sequence[int | str], context_tokens: int, max_token_characters: int) -> None:
+    """Raise EngineError, without tokenizing, if even the longest tokens could not make a huge prompt fit."""
+    characters = sum(len(part) for part in prompt if isinstance(part, str))
+    if characters > max(LONG_PROMPT_CHARACTERS, context_tokens * max_token_characters):
+        reason = f"the prompt has {characters} characters; the context length is {context_tokens} tokens"
+        raise EngineError(reason, "context_overflow")
+
+
+def _validate_schemas(params: ChatParams) -> None:
+    validate_strict_tools(params.enabled_tools)
+    if (schema := build_response_schema(params)) is not None:
+        to_llamacpp_grammar(schema, {})  # This raises EngineError for an invalid schema.
+
+
 def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) -> Sampling:
     """Clamp sampling values to what llama.cpp's int32 and float32 can hold, and to what it can run efficiently."""
     values = sampling.model_dump(exclude_none=True)
@@ -512,7 +546,8 @@ def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) ->
         values[name] = max(values[name], MIN_SAMPLING_VALUE)
     if values["temperature"] < MIN_SAMPLING_VALUE:
         values["temperature"] = 0.0
-    # Without any filter, the server would compute a softmax over the whole vocabulary for each token.
+    # Without any filter, the server would compute a softmax over the whole vocabulary for each token. This floor drops
+    # only the tokens whose logit, divided by the temperature, is more than `SAMPLING_RANGE` below the best.
     values["min_p"] = max(values["min_p"], math.exp(-SAMPLING_RANGE * values["temperature"]))
     return sampling.model_copy(update=values)
 

@@ -6,7 +6,6 @@ cache outside any decode batch, stored by ID. A frame packs the activations that
 
 import math
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -194,13 +193,12 @@ class LocalModelRunner:
         self._model.image_inputs = inputs
 
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
-        """Prefill a chunk [B, L], optionally returning the last position's logits [B, V]."""
         cache = self.kv_caches.get(cache_id)
         hidden = self._model.forward_prompt(tokens, cache)
         if return_logits:
             return self._model.compute_logits(hidden)
-        mx.eval(cache_state(cache))
-        del hidden
+        mx.eval(cache_state(cache))  # Without logits, only the cache has to be computed.
+        del hidden  # Return its buffers to the pool before that is emptied.
         release_prefill_buffers()
         return None
 
@@ -258,19 +256,18 @@ class Stage(ModelAdapter):
         incoming = dataflow.list_live(layers.start)
         outgoing = dataflow.list_live(layers.stop)
         final = dataflow.list_live(end)
-        self._token_pass = PartialPass(model, layers, [], outgoing)
-        self._frame_pass = PartialPass(model, layers, incoming, outgoing)
-        self._embedding_pass = PartialPass(model, range(0), [], incoming)
-        self._head_pass = PartialPass(model, range(end, end), final, [])
+        # Two passes run the local layers, from tokens or from a frame. The embedding and head passes run no layers.
+        self._token_pass = PartialPass(model, layers, incoming=[], outgoing=outgoing)
+        self._frame_pass = PartialPass(model, layers, incoming=incoming, outgoing=outgoing)
+        self._embedding_pass = PartialPass(model, range(0), incoming=[], outgoing=incoming)
+        self._head_pass = PartialPass(model, range(end, end), incoming=final, outgoing=[])
 
         received = final if stage_spec.is_first_rank else incoming  # The last stage sends to the first, for the head.
         self.hidden_size = sum(activation.width for activation in received)
         owners = enumerate(dataflow.cache_owners)
         self.placeholders = frozenset(index for index, owner in owners if owner is not None and owner not in layers)
         # MLA applies its mask to the scores as the most negative float, which can overflow to NaN in a padded position.
-        self.allows_padded_prefill = is_listed(model) and not hasattr(
-            get_model_parts(model).language_model.args, "kv_lora_rank"
-        )
+        self.allows_padded_prefill = is_listed(model) and not _uses_mla(model)
         self._stand_ins = list_outer_stand_ins(model)  # They replace rank 0's embedding and head, and return zeros.
         self._compute_dtype = _find_norm_dtype(model.layers[layers.start])
         # A CPU stage sends float32, which would double the KV cache of a GPU stage after it.
@@ -292,9 +289,11 @@ class Stage(ModelAdapter):
         """Run a frame from another rank through the local layers."""
         arrays = self._unpack(self._frame_pass, hidden, narrows=self._narrows_input)
         # The model derives the dtype of masks and scales from its embeddings, so their stand-ins take the frame's.
+        # An activation has no `dtype` of its own if it has the type that the model computes in.
+        compute_dtypes = (array.dtype for activation, array in arrays.items() if activation.dtype is None)
+        frame_dtype = next(compute_dtypes, hidden.dtype)
         for module in self._stand_ins:
-            compute_dtypes = (array.dtype for activation, array in arrays.items() if activation.dtype is None)
-            module.dtype = next(compute_dtypes, hidden.dtype)
+            module.dtype = frame_dtype
         dummy_tokens = mx.zeros(hidden.shape[:2], mx.int32)
         return self._run_layers(self._frame_pass, dummy_tokens, cache, arrays)
 
@@ -322,9 +321,9 @@ class Stage(ModelAdapter):
         """Run a partial pass with the pending image inputs, which it consumes, and return the outgoing frame."""
         images = self.image_inputs
         self.image_inputs = None
-        layers = get_model_parts(self._model).backbone.layers if images else []
-        image_context = images.applied_to(layers, self._local_layers) if images else nullcontext()
-        with image_context:
+        if not images:
+            return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
+        with images.applied_to(get_model_parts(self._model).backbone.layers, self._local_layers):
             return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
 
 
@@ -333,6 +332,10 @@ def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
     prune_layers(model, stage_spec.layers)
     if not stage_spec.is_first_rank:
         prune_outer_modules(model)
+
+
+def _uses_mla(model: Any) -> bool:
+    return hasattr(get_model_parts(model).language_model.args, "kv_lora_rank")
 
 
 def _find_norm_dtype(layer: Any) -> mx.Dtype | None:

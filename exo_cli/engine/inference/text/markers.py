@@ -15,11 +15,11 @@ class MarkerFinder:
     """Searches for the leftmost of several markers."""
 
     def __init__(self, markers: Iterable[str]) -> None:
-        """Index the markers and their proper prefixes. The longest match wins, and `(?!)` matches nothing."""
-        longest_first = sorted(set(markers) - {""}, key=len, reverse=True)
-        self._markers = re.compile("|".join(map(re.escape, longest_first)) or "(?!)")
+        longest_first = sorted(set(markers) - {""}, key=len, reverse=True)  # The first alternative that matches wins.
+        never_matches = "(?!)"  # An empty pattern would match everywhere.
+        self._markers = re.compile("|".join(map(re.escape, longest_first)) or never_matches)
         first_characters = sorted({re.escape(marker[0]) for marker in longest_first})
-        self._first_characters = re.compile("|".join(first_characters) or "(?!)")
+        self._first_characters = re.compile("|".join(first_characters) or never_matches)
         self._prefixes = {marker[:length] for marker in longest_first for length in range(1, len(marker))}
         self._max_length = len(longest_first[0]) if longest_first else 0
 
@@ -59,19 +59,26 @@ class QuoteTracker:
             return
         *lines, self.line = (self.line + text).split("\n")
         for line in lines:
-            fence = _FENCE.fullmatch(line)
-            if self._fence is None:
-                self._fence = Quote(fence["delimiter"], is_empty=True) if fence else None
-                continue
-            if fence and fence["delimiter"].startswith(self._fence.delimiter):
-                language = fence["language"].strip()
-                if not language and not self._n_nested_fences:
-                    self._fence = None
-                    continue
-                # Unlike Markdown, models nest equally long fences. One with a language opens, and one without closes.
-                self._n_nested_fences += 1 if language else -1
-            if line.strip():
-                self._fence = self._fence._replace(is_empty=False)
+            self._update_fence(line)
+
+    def _update_fence(self, line: str) -> None:
+        """Open or close a code fence if the complete `line` is one. Note when the open fence gets any content."""
+        match = _FENCE.fullmatch(line)
+        if self._fence is None:
+            if match:
+                self._fence = Quote(match["delimiter"], is_empty=True)
+            return
+        if match and match["delimiter"].startswith(self._fence.delimiter):  # A shorter fence is only content.
+            # Unlike Markdown, models nest equally long fences. One with a language opens, and one without closes.
+            if match["language"].strip():
+                self._n_nested_fences += 1
+            elif self._n_nested_fences:
+                self._n_nested_fences -= 1
+            else:
+                self._fence = None
+                return
+        if line.strip():
+            self._fence = self._fence._replace(is_empty=False)
 
     @property
     def inline_quote(self) -> Quote | None:

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Protocol
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -73,23 +74,19 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
 
-    # Normalize the request. A final empty assistant message has nothing to continue.
-    params = params.model_copy(update={"think": _resolve_think(params), "json_schema": build_response_schema(params)})
-    empty_answer = ChatMessage(role="assistant", content="")
-    if len(params.messages) > 1 and params.messages[-1] == empty_answer:
-        params = params.model_copy(update={"messages": params.messages[:-1]})
+    params = _normalize_request(params)
     prefill = _get_prefill(params)
 
-    # Render the prompt.
-    get_tool_format = partial(detect_tool_format, formats.template)
-    is_output_marker = partial(_is_output_marker, formats.reasoning_markers, get_tool_format)
+    # Render the prompt from a copy of the request whose text cannot become control tokens.
+    get_tool_format = partial(detect_tool_format, formats.template)  # Detection runs only if something needs it.
+    markers = formats.reasoning_markers
     render = partial(_render, formats)
-    escaped = formats.control_tokens.escape_request(params, is_output_marker)
+    escaped = formats.control_tokens.escape_request(params, partial(_is_output_marker, markers, get_tool_format))
     escaped = preserve_reasoning(escaped, formats.template)
-    text = render(inline_reasoning(escaped, formats.reasoning_markers, render), prefill=bool(prefill))
+    with_inline_reasoning = inline_reasoning(escaped, markers, render)
+    text = render(with_inline_reasoning, prefill=bool(prefill))
 
     # Create the parser, in the state in which the prompt leaves the response.
-    markers = formats.reasoning_markers
     prompt_end, prefilled_content = _find_open_section(text, prefill, markers)
     request_id = params.checkpoint.request_id if params.checkpoint else task_id
     forced_start, parser = create_output_parser(
@@ -106,6 +103,15 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     if params.think and not params.count_only:
         parser.expect_reasoning(partial(explain_missing_reasoning, escaped, markers, render, has_prefill=bool(prefill)))
     return Prompt(text + forced_start, continues_text=bool(prefill)), parser
+
+
+def _normalize_request(params: ChatParams) -> ChatParams:
+    """Resolve `think` and the schema, and drop a final empty assistant message, which has nothing to continue."""
+    params = params.model_copy(update={"think": _resolve_think(params), "json_schema": build_response_schema(params)})
+    empty_answer = ChatMessage(role="assistant", content="")
+    if len(params.messages) > 1 and params.messages[-1] == empty_answer:
+        return params.model_copy(update={"messages": params.messages[:-1]})
+    return params
 
 
 def _find_open_section(text: str, prefill: str, markers: ReasoningMarkers | None) -> tuple[str, str]:
@@ -125,11 +131,10 @@ def _find_open_section(text: str, prefill: str, markers: ReasoningMarkers | None
 
 def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False) -> str:
     """Render a request with the chat template, after turning any tools that it cannot render into plain messages."""
-    template_params = inline_tools(
-        params,
-        partial(detect_tool_format, formats.template),
-        partial(find_default_system_prompt, formats.template, params, partial(_render, formats)),
-    )
+    get_tool_format = partial(detect_tool_format, formats.template)
+    # The default system prompt is found by rendering probe conversations with this same function.
+    get_default_system_prompt = partial(find_default_system_prompt, formats.template, params, partial(_render, formats))
+    template_params = inline_tools(params, get_tool_format, get_default_system_prompt)
     return formats.template.render(
         template_params.messages,
         template_params.listed_tools,
@@ -167,11 +172,9 @@ def _get_prefill(params: ChatParams) -> str:
     asks_for_new_turn = (params.template_kwargs or {}).get("add_generation_prompt")
     if needs_grammar or asks_for_new_turn:
         return ""
-    for message in reversed(params.messages):  # An assistant turn with tool calls cannot be continued.
-        if message.role != "assistant":
-            break
-        if message.calls:
-            return ""
+    final_turn = takewhile(lambda message: message.role == "assistant", reversed(params.messages))
+    if any(message.calls for message in final_turn):  # A turn with tool calls cannot be continued.
+        return ""
     return params.messages[-1].content if params.messages[-1].role == "assistant" else ""
 
 

@@ -38,27 +38,31 @@ def inline_reasoning(
 ) -> ChatParams:
     """Move the reasoning of earlier tool calls into their content, for templates that ignore the reasoning field.
 
-    This covers the calls since the last user message, or all calls if a template variable keeps reasoning. A template
-    that removes reasoning from the content too, or adds an empty section of its own, is left alone.
+    A template that removes reasoning from the content too, or adds an empty section of its own, is left alone.
     """
     if markers is None or markers.wrappers:  # Such a format wraps the content, so reasoning cannot go inside it.
         return params
     messages = list(params.messages)
-    start = max((index for index, message in enumerate(messages) if message.role == "user"), default=0)
-    template_kwargs = params.template_kwargs or {}
-    keeps_all_turns = any(item in _PRESERVING_VALUES.items() for item in template_kwargs.items())
-    if keeps_all_turns:
-        start = 0
+    start = _find_kept_reasoning_start(params)
     # A layout is the text before and after the reasoning. Probe once for calls with text, and once for those without.
     layout_by_has_text = dict[bool, tuple[str, str] | None]()
+    render_turn = partial(_render_probe, params, render)
     for index, message in enumerate(messages[start:], start):
         if message.calls and message.reasoning:
             has_text = bool(message.content)
             if has_text not in layout_by_has_text:
-                layout_by_has_text[has_text] = _select_layout(markers, partial(_render_probe, params, render), message)
+                layout_by_has_text[has_text] = _select_layout(markers, render_turn, message)
             if layout := layout_by_has_text[has_text]:
                 messages[index] = _move_reasoning(message, *layout)
     return params.model_copy(update={"messages": tuple(messages)})
+
+
+def _find_kept_reasoning_start(params: ChatParams) -> int:
+    """Return the index of the last user message, or 0 if a template variable keeps the reasoning of all turns."""
+    template_kwargs = params.template_kwargs or {}
+    if any(item in _PRESERVING_VALUES.items() for item in template_kwargs.items()):
+        return 0
+    return max((index for index, message in enumerate(params.messages) if message.role == "user"), default=0)
 
 
 def _select_layout(
@@ -66,18 +70,21 @@ def _select_layout(
 ) -> tuple[str, str] | None:
     """Return the texts to put before and after reasoning in a call's content, so that it renders as reasoning.
 
-    Return None if the template renders the reasoning field itself, or if no layout works. The layout without markers
-    is for gpt-oss, whose template writes a call's content as reasoning.
+    Return None if the template renders the reasoning field itself, or if no layout works.
     """
     call = message.calls[0].model_copy(update={"arguments": "{}"})
     content = "text" if message.content else ""
     probe = ChatMessage(role="assistant", content=content, reasoning=_REASONING, calls=(call,))
     if _REASONING in render_turn(probe):
         return None
-    for layout in ((f"{markers.start}\n", f"\n{markers.end}\n"), ("", "\n\n")):
-        before, found, after = render_turn(_move_reasoning(probe, *layout)).partition(_REASONING)
-        is_inside_markers = before.count(markers.start) == 1 and markers.end not in before.partition(markers.start)[2]
-        if found and is_inside_markers and markers.end in after:
+    with_markers = f"{markers.start}\n", f"\n{markers.end}\n"
+    without_markers = "", "\n\n"  # For gpt-oss, whose template writes a call's content as reasoning.
+    for layout in (with_markers, without_markers):
+        turn = render_turn(_move_reasoning(probe, *layout))
+        before, found, after = turn.partition(_REASONING)
+        _, _, since_start_marker = before.partition(markers.start)
+        is_in_first_section = before.count(markers.start) == 1 and markers.end not in since_start_marker
+        if found and is_in_first_section and markers.end in after:
             return layout
     return None
 

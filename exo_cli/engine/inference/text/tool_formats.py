@@ -110,9 +110,10 @@ def _collect_formats() -> dict[str, ToolCallFormat]:
     # A format without a start marker could match the calls of others, so it comes last.
     for name in sorted(syntaxes, key=lambda name: syntaxes[name].start == ""):
         syntax = syntaxes[name]
-        parse = partial(_PARSERS[syntax.parser], *syntax.parser_arguments) if syntax.parser in _PARSERS else None
-        values = {field.name: getattr(syntax, field.name) for field in fields(syntax)}
-        formats[name] = ToolCallFormat(**values, parse=parse)
+        parser = _PARSERS.get(syntax.parser)  # The "arguments" syntaxes have none, because a `CallReader` parses them.
+        parse = None if parser is None else partial(parser, *syntax.parser_arguments)
+        syntax_fields = {field.name: getattr(syntax, field.name) for field in fields(syntax)}
+        formats[name] = ToolCallFormat(**syntax_fields, parse=parse)
     return formats
 
 
@@ -139,28 +140,32 @@ _PROBE_QUESTION = ChatMessage(role="user", content="Probe question")
 
 @lru_cache(1)
 def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
-    """Render a tool call with a chat template and return the format that parses it back.
-
-    Return the generic format if none does, or if the template omits the result. If the template omits the tool's
-    definition, exo's own prompt must describe the format, which it can only for those with a `call_start`.
-    """
+    """Return the format in which a chat template renders tool calls, or else the generic format."""
     try:
         prompt = template.render([_PROBE_QUESTION], [_PROBE_TOOL], normalize=False)
     except EngineError:
         return GENERIC_FORMAT
-    generation_prompt = prompt.partition(_PROBE_QUESTION.content)[2]
-    render_turn = cache(partial(_render_probe_turn, template))
+    _, _, generation_prompt = prompt.partition(_PROBE_QUESTION.content)
+    tool_format = _find_round_trip_format(template, generation_prompt)
+    if tool_format is None:
+        # SmolLM3's template asks for calls in the generic format, but does not render them.
+        describes_format = all(text in prompt for text in (_PROBE_TOOL.name, GENERIC_FORMAT.start, '"arguments"'))
+        return replace(GENERIC_FORMAT, needs_tool_prompt=False) if describes_format else GENERIC_FORMAT
+    if _PROBE_TOOL.name in prompt:
+        return tool_format
+    # The template omits the tool's definition, so exo's own prompt must describe the format. That takes a `call_start`.
+    return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT
+
+
+def _find_round_trip_format(template: "ChatTemplate", generation_prompt: str) -> ToolCallFormat | None:
+    """Render a probe call with the template, and return the first format that parses it back, if any."""
+    render_turn = cache(partial(_render_probe_turn, template))  # Most formats share a call ID.
     for tool_format in TOOL_FORMATS.values():
-        turn = render_turn(tool_format.format_call_id(_PROBE_CALL, 0))
-        for text in _find_calls(turn.removeprefix(generation_prompt), tool_format):
-            if not _is_probe_call(text + tool_format.end, tool_format):
-                continue
-            if _PROBE_TOOL.name in prompt:
-                return tool_format
-            return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT
-    # SmolLM3's template asks for calls in the generic format, but does not render them.
-    describes_format = all(text in prompt for text in (_PROBE_TOOL.name, GENERIC_FORMAT.start, '"arguments"'))
-    return replace(GENERIC_FORMAT, needs_tool_prompt=False) if describes_format else GENERIC_FORMAT
+        call_id = tool_format.format_call_id(_PROBE_CALL, 0)
+        turn = render_turn(call_id).removeprefix(generation_prompt)
+        if any(_is_probe_call(text + tool_format.end, tool_format) for text in _find_calls(turn, tool_format)):
+            return tool_format
+    return None
 
 
 def _is_probe_call(text: str, tool_format: ToolCallFormat) -> bool:
@@ -192,6 +197,7 @@ def _find_calls(turn: str, tool_format: ToolCallFormat) -> Iterator[str]:
     start = TO_FUNCTIONS if tool_format is TOOL_FORMATS["harmony"] else tool_format.start
     if start not in turn:
         return
+    # The call follows the last start marker. In a format without one, it opens the turn, after an optional tag.
     text = turn.rpartition(start)[2] if start else turn.lstrip().removeprefix(PYTHON_TAG)
     if tool_format.end:
         yield text.partition(tool_format.end)[0]

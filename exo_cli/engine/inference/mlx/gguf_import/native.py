@@ -39,6 +39,7 @@ class NativeWeights:
         plan = plan_conversion(list(headers.values()), native=True)
         weights = [weight for weight in plan.weights if weight.is_native and is_needed_by(weight.name, layers)]
         self.placeholders = {weight.name: _create_placeholder(weight) for weight in weights}
+        # The model may rename or move a placeholder, so its weight is found by the array's identity.
         self._weights = {id(self.placeholders[weight.name]): weight for weight in weights}
         self._reader = TensorReader(headers, min(_MAX_THREADS, usable_cpu_count()))
         self._loaded: dict[str, mx.array | GgmlMatrix] = {}
@@ -46,8 +47,8 @@ class NativeWeights:
         arena_floats = 0
         for weight in weights:
             if weight.tensor.type.name not in _FLOAT_TYPES:
-                padded_bytes = weight.size_bytes + PANEL_ROWS * _count_row_bytes(weight)
-                arena_floats += padded_bytes // 4 + _CACHE_LINE_FLOATS
+                padded_bytes = weight.size_bytes + PANEL_ROWS * _count_row_bytes(weight)  # To fill the last panel.
+                arena_floats += padded_bytes // 4 + _CACHE_LINE_FLOATS  # 4 bytes a float, and room for alignment.
         self._arena = aligned_zeros(arena_floats)
 
     def check_unchanged(self, sanitized: Mapping[str, mx.array]) -> None:
@@ -71,14 +72,8 @@ class NativeWeights:
             loaded = self._loaded[weight.name]
             if isinstance(loaded, mx.array):
                 module.weight = loaded
-                continue
-            module.ggml_matrix = loaded
-            del module["weight"]
-            # This takes no memory, but counts the blocks among the parameters' bytes.
-            module.ggml_bytes = mx.broadcast_to(mx.array(0, mx.uint8), (*weight.shape[:-1], loaded.row_bytes))
-            has_permuted_columns = 1 not in weight.swapped_columns  # Swapping with an axis of size 1 changes nothing.
-            if has_permuted_columns:
-                vars(module)["swapped_columns"] = weight.swapped_columns
+            else:
+                _install_matrix(module, loaded, weight)
         parameters: Any = tree_flatten(root.parameters())
         if unread := [name for name, value in parameters if id(value) in self._weights]:
             message = f"the parameter {unread[0]} cannot be read from a GGUF file: use --engine llamacpp"
@@ -109,6 +104,16 @@ class NativeWeights:
 
         self._reader.visit_rows(weight, _count_chunk_rows(weight), store)
         return array
+
+
+def _install_matrix(module: Any, matrix: GgmlMatrix, weight: Weight) -> None:
+    module.ggml_matrix = matrix
+    del module["weight"]
+    # This takes no memory, but counts the blocks among the parameters' bytes.
+    module.ggml_bytes = mx.broadcast_to(mx.array(0, mx.uint8), (*weight.shape[:-1], matrix.row_bytes))
+    has_permuted_columns = 1 not in weight.swapped_columns  # Swapping with an axis of size 1 changes nothing.
+    if has_permuted_columns:  # Bypass `Module.__setattr__`, which would store a tuple in the parameter tree.
+        vars(module)["swapped_columns"] = weight.swapped_columns
 
 
 def _create_placeholder(weight: Weight) -> mx.array:

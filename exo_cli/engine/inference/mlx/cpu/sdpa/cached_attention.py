@@ -50,8 +50,7 @@ def cached_attention(
     the values, and `values` are the RoPE keys. If `is_shared`, an earlier layer has just appended these positions.
     If `is_chunked`, windows do not slide, but start at the multiples of their size.
     """
-    n_kv_heads = keys.shape[1]
-    key_width = keys.shape[3]
+    _, n_kv_heads, _, key_width = keys.shape
     if is_latent:
         rope_width, value_width = values.shape[3], key_width
     else:
@@ -61,15 +60,17 @@ def cached_attention(
     group_size = queries.shape[1] // n_kv_heads
     kind = AttentionKind(group_size, key_width, rope_width, value_width, dtype, scale, softcap, bits=bits)
     if bits:  # `quantize` applies a Hadamard rotation, so the queries need it too.
-        words, scales = zip(quantize(keys, bits), quantize(values, bits), strict=True)
-        inputs = [rotate(queries), *words, *scales]
+        key_words, key_scales = quantize(keys, bits)
+        value_words, value_scales = quantize(values, bits)
+        inputs = [rotate(queries), key_words, value_words, key_scales, value_scales]
     else:
         inputs = [array.astype(mx.float32) for array in (queries, keys, values)]
     if sinks is not None:
         inputs.append(sinks.astype(mx.float32))
     operation = CachedAttention(kind, n_kv_heads, window or _NO_WINDOW, is_shared, is_chunked)
-    bounds_spec = (queries.shape[0], queries.shape[2], 4), mx.int32
-    out = apply(operation, inputs, [*operation.output_specs(queries), bounds_spec], layer_cache)[0]
+    bounds_spec = (queries.shape[0], queries.shape[2], 4), mx.int32  # [B, L, 4]: each query's `KeyRanges` bounds.
+    output_specs = [*operation.output_specs(queries), bounds_spec]
+    out = apply(operation, inputs, output_specs, layer_cache)[0]  # The other outputs are scratch.
     if bits:
         out = rotate(out)  # The rotation is its own inverse.
     return out.swapaxes(1, 2)
@@ -116,14 +117,17 @@ class CachedAttention(AttentionOperation):
         self._buffers = []
         batch_size, n_kv_heads, length = self._shape
         self._cursor = np.zeros(_PADDING + 2 * batch_size, np.int32)
-        self._append_table = describe_arrays(bounds, self._cursor, *new_arrays, *[None] * n_arrays)
+        cache_placeholders = [None] * n_arrays
+        self._append_table = describe_arrays(bounds, self._cursor, *new_arrays, *cache_placeholders)
+        # A task appends up to `_TASK_POSITIONS` positions of one batch row.
         row, first = index_grid(range(batch_size), range(0, length, _TASK_POSITIONS))
         count = np.minimum(_TASK_POSITIONS, length - first)
         kernel = _compile_append(tuple((array.dtype.name, array.shape[3]) for array in new_arrays), self._is_chunked)
-        return [
-            build_tasks(kernel, buffer_address(self._append_table), row, first, count, n_kv_heads, length),
-            *self.plan_attention(queries, sinks[0] if sinks else None, outputs, (bounds, None), *[None] * 4),
-        ]
+        append = build_tasks(kernel, buffer_address(self._append_table), row, first, count, n_kv_heads, length)
+        key_ranges = bounds, None  # The scores have no bias.
+        kv_placeholders = [None] * 4  # Keys, values, and two arrays of scales or RoPE keys.
+        attention = self.plan_attention(queries, sinks[0] if sinks else None, outputs, key_ranges, *kv_placeholders)
+        return [append, *attention]
 
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
         """Reserve the new positions in the cache, then point the kernels' tables at its buffers and set the cursor."""
@@ -131,31 +135,36 @@ class CachedAttention(AttentionOperation):
         parts = cache.parts if self.kind.bits else (cache,)
         if not self._is_shared:
             for index, part in enumerate(parts):
-                key_shape = batch_size, n_kv_heads, length - n_fillers, self._widths[2 * index]
-                reserve_positions(part, key_shape, self._widths[2 * index + 1], self._dtypes[index])
-        cache = parts[0]
-        buffers = parts[0].buffers
+                key_width, value_width = self._widths[2 * index], self._widths[2 * index + 1]
+                key_shape = batch_size, n_kv_heads, length - n_fillers, key_width
+                reserve_positions(part, key_shape, value_width, self._dtypes[index])
+        first_part = parts[0]  # All parts hold the same positions.
         current_buffers = [part.buffers for part in parts]
         if current_buffers != self._buffers:  # This is another cache, or it has been reallocated.
-            self._buffers = current_buffers
-            rows = np.concatenate([part_buffers.rows for part_buffers in current_buffers])
-            self._append_table[-len(rows) :] = rows
-            # The attention table ends with the keys, the values, and two rows for scales or RoPE keys.
-            if self.kind.bits:
-                self.table[-4:] = rows
-            elif self.kind.rope_width:  # Latent keys are also the values, and the cache's values are the RoPE keys.
-                self.table[-4:] = rows[[0, 0, 1, 1]]
-            else:
-                self.table[-4:] = rows[[0, 1, 1, 1]]
-            self._cursor[_PADDING:] = 0
-            window = min(self._window, getattr(cache, "max_size", _NO_WINDOW))
-            self._cursor[_CAPACITY : _WINDOW + 1] = buffers.capacity, window
-        self._cursor[_START] = buffers.start
-        self._cursor[_OLDEST] = buffers.oldest
+            self._switch_buffers(current_buffers, max_window=getattr(first_part, "max_size", _NO_WINDOW))
+        self._cursor[_START] = first_part.buffers.start
+        self._cursor[_OLDEST] = first_part.buffers.oldest
         self._cursor[_N_FILLERS] = n_fillers
-        if hasattr(cache, "left_padding"):
-            self._cursor[_PADDING::2] = np.asarray(cache.left_padding)
-        self._cursor[_N_POSITIONS::2] = np.asarray(cache.offset)
+        # These two fields alternate, with one pair for each batch row.
+        if hasattr(first_part, "left_padding"):
+            self._cursor[_PADDING::2] = np.asarray(first_part.left_padding)
+        self._cursor[_N_POSITIONS::2] = np.asarray(first_part.offset)
+
+    def _switch_buffers(self, buffers: list[Buffers], max_window: int) -> None:
+        """Point both kernel tables at the buffers of a cache's parts, and reset the cursor's fields for that cache."""
+        self._buffers = buffers
+        rows = np.concatenate([part_buffers.rows for part_buffers in buffers])  # Each part's keys, then its values.
+        self._append_table[-len(rows) :] = rows
+        # The attention table ends with the keys, the values, and two rows for scales or RoPE keys.
+        if self.kind.bits:
+            self.table[-4:] = rows
+        elif self.kind.rope_width:  # Latent keys are also the values, and the cache's values are the RoPE keys.
+            self.table[-4:] = rows[[0, 0, 1, 1]]
+        else:
+            self.table[-4:] = rows[[0, 1, 1, 1]]
+        self._cursor[_PADDING:] = 0
+        self._cursor[_CAPACITY] = buffers[0].capacity
+        self._cursor[_WINDOW] = min(self._window, max_window)
 
 
 @cache
@@ -175,6 +184,7 @@ def _compile_append(arrays: tuple[tuple[str, int], ...], is_chunked: bool) -> Co
             for field in (_START, _OLDEST, _N_FILLERS, _CAPACITY, _WINDOW, row * 2 + _PADDING, row * 2 + _N_POSITIONS)
         )
         origin = start + length - n_fillers - n_positions  # The cache index of the sequence's first position.
+        # Store each query's bounds. It sees back to the start of its window or chunk, but not into the left padding.
         with emitter.loop(count) as offset:
             position = first + offset
             index = start + position - n_fillers
@@ -183,10 +193,11 @@ def _compile_append(arrays: tuple[tuple[str, int], ...], is_chunked: bool) -> Co
             end = (index + 1).replace(position.less_than(n_fillers), 0)  # A filler sees no keys.
             for field, value in enumerate((first_key, end, capacity, origin)):
                 (bounds.at(row, position) + field).store(value.convert("trunc", INT))
+        # Copy the positions after the fillers. The table has the bounds, the cursor, the sources, then the targets.
         with emitter.loop_between(first.at_least(n_fillers), first + count) as position:
             index = start + position - n_fillers
-            slot = (index - capacity).replace(index.less_than(capacity), index)
-            for table_row, (dtype, width) in enumerate(arrays, 2):
+            slot = (index - capacity).replace(index.less_than(capacity), index)  # Indices wrap around at `capacity`.
+            for table_row, (dtype, width) in enumerate(arrays, start=2):
                 load_dtype, store_dtype = _COPY_TYPES[dtype]
                 source = StridedArray(emitter, table_row, load_dtype)
                 target = StridedArray(emitter, table_row + len(arrays), store_dtype)
