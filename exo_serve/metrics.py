@@ -85,7 +85,6 @@ class Metrics:
         self._requests.labels(path, str(status)).inc()
 
     def record_usage(self, results: Sequence[ChoiceResult]) -> None:
-        """Record the cache misses, token counts, tool call issues and timings of finished choices."""
         for result in results:
             if miss := result.item.get("cache_miss"):
                 self._misses.labels(miss["cause"]).inc()

@@ -134,7 +134,6 @@ class Dashboard:
         self._pending_delete: TopEntry | None = None
 
     def run(self) -> None:
-        """Redraw the screen and handle keys until the user quits."""
         try:
             with Screen() as screen:
                 while True:
@@ -150,7 +149,6 @@ class Dashboard:
             self._poller.stop()
 
     def _draw(self, screen: Screen) -> None:
-        """Draw the open detail page, or else the overview, from the latest snapshot."""
         from exo_cli.ui.rich_console import RichConsole
         from exo_cli.ui.top_screen import KEY_HELP, render_detail_page, render_top
 

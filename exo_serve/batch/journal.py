@@ -43,8 +43,7 @@ class Journal:
             names = [f"input_{name}" if name in _RESULT_COLUMNS else name for name in input_columns]
             # Without the byte order mark, Excel assumes a legacy encoding.
             self._header = "\ufeff".encode() + _format_csv([*names, *_RESULT_COLUMNS])
-        is_special = path.exists() and not path.is_file()
-        if is_special or (path.exists() and not self._is_batch_output()):
+        if path.exists() and not self._is_batch_output():
             raise ConflictError(
                 f"{path} is not an output file of exo batch; not overwriting it",
                 Hint(f"ls -l {quote(path)}", "remove it, or choose another --out"),
@@ -54,14 +53,17 @@ class Journal:
 
     def _is_batch_output(self) -> bool:
         """Whether the file starts like our output: with a CSV header or a JSONL row key, perhaps partly written."""
+        if not self._path.is_file():
+            return False
         with self._path.open("rb") as file:
             first_line = file.readline(1 << 20)
         if self._columns is not None:
             is_current_header = self._header.startswith(first_line)
             # A header with other input columns still ends in the result columns.
             return is_current_header or first_line.endswith(_format_csv(_RESULT_COLUMNS))
-        prefix = first_line[: len(_JSONL_START)]
-        digits = first_line[len(_JSONL_START) :][:KEY_DIGITS]
+        digits_start = len(_JSONL_START)
+        prefix = first_line[:digits_start]
+        digits = first_line[digits_start : digits_start + KEY_DIGITS]
         is_digest = re.fullmatch(rb"[0-9a-f]*", digits) is not None  # Unlike a user's own IDs, such as `row_1`.
         return _JSONL_START.startswith(prefix) and is_digest
 
@@ -76,12 +78,14 @@ class Journal:
         """
         file_size = self._path.stat().st_size
         stored_header = self._read(Extent(0, len(self._header)))
-        if self._header.startswith(stored_header):
+        has_same_columns = self._header.startswith(stored_header)  # The stored header may be partly written.
+        if has_same_columns:
             for record in self._split_records():
                 if key := self._parse_key(record):
                     yield key, Extent(self._size, len(record))
                 self._size += len(record)
 
+        # `_size` is now the end of the records to keep.
         tail = Extent(self._size, file_size - self._size)
         tail_has_csv_records = self._columns is not None and _CSV_KEY.search(self._read(tail)) is not None
         if tail_has_csv_records:
@@ -108,9 +112,9 @@ class Journal:
         """Return the key of a record that holds a result, or None if it holds an error or is damaged."""
         if self._columns is not None:
             last_cells = _CSV_END.search(record)
-            if last_cells is None or last_cells["reason"] == b"error" or b"\0" in record:
+            if last_cells is None or b"\0" in record:  # It is damaged: `_format_csv` never writes a NUL.
                 return None
-            return last_cells["key"].decode()
+            return None if last_cells["reason"] == b"error" else last_cells["key"].decode()
         try:
             fields = json.loads(record)
             return str(fields["id"]) if fields["error"] is None else None
@@ -118,7 +122,6 @@ class Journal:
             return None
 
     def append(self, record: JsonObject) -> Extent:
-        """Write a record at the end of the file, as JSONL or CSV, and return where it is."""
         if self._columns is None:
             return self._write(f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace"))
         cells = [record["input"].get(name) for name in self._columns]

@@ -120,7 +120,7 @@ def start(
     remembered = {} if solo else recall_options(host, cli_options, reset=reset)
     with suggest_restart(has_other_options=bool(remembered)):
         options = parse_node_options(ctx.params | remembered)
-        if detach:
+        if detach:  # The background process recalls the remembered options itself, so pass only the typed ones.
             check_no_node_running()
             check_typed_server(host, options, cli_options)
             reset_flag = ["--reset"] if reset else []
@@ -171,7 +171,7 @@ def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> No
     if node.get("chaos"):
         host.console.info(f"warning: --chaos {node['chaos']} is on: this node drops or delays messages")
     if host.allows_summary:
-        _print_ready(host, node | {"log_dir": None})
+        _print_ready(host, node | {"log_dir": None})  # Leave out the line about the event log.
     fields: JsonObject = {key: node.get(key) for key in _STARTUP_FIELDS}
     if "server" in node:
         with Client(local_endpoint()) as client:

@@ -41,7 +41,8 @@ def validate_html_target(file: str, logs: Sequence[str]) -> None:
                 f"{quote_path(target)} is a directory", f"exo replay LOG --html {quote_path(target / 'log.html')}"
             )
         check_outside_log_dir(target)
-        if not (target.is_file() and _is_replay_page(target)):
+        may_overwrite = target.is_file() and _is_replay_page(target)
+        if not may_overwrite:
             check_new_file(target, _OTHER_FILE_HINT, " and is not an exo replay page")
     except OSError as error:
         raise write_error(target, error.strerror or str(error)) from None
@@ -68,13 +69,14 @@ def run_stepper(args: ReplayArgs) -> int:
     """Open the interactive stepper at the --at record and run it until the user quits."""
     if not Screen.is_supported():
         raise UsageError("--step requires stdin and stdout to be a terminal", "exo replay LOG --events")
-    index, _, _ = resolve_negative_indexes(args.path, args.stop_point, None, None)
+    index, _, _ = resolve_negative_indexes(args.path, args.stop_point, first=None, last=None)
     if isinstance(index, str):  # --at is a time.
         index = find_last_index(args.path, parse_timestamp(index))
     log, names = debug_modes.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
     if not log.placed:
         raise BadDataError(f"{args.path} contains no records", "exo replay --help")
-    cursor = LogCursor(log, log.check_invariants(log.placed).sorted_by_index())
+    findings = log.check_invariants(log.placed).sorted_by_index()
+    cursor = LogCursor(log, findings)
     position = 0 if index is None else cursor.find_position(index)
     if position is None:
         last = log.placed[-1].index
@@ -84,9 +86,8 @@ def run_stepper(args: ReplayArgs) -> int:
     console = args.host.console
     console.end_progress()
     with Screen() as screen:
-        _run_stepper_loop(
-            screen, cursor, position, names, color=should_use_color(console.out, console.color, os.environ)
-        )
+        color = should_use_color(console.out, console.color, os.environ)
+        _run_stepper_loop(screen, cursor, position, names, color=color)
     return 0
 
 
@@ -97,7 +98,8 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: N
     status_note = ""
     while True:
         columns, lines = screen.measure()
-        view = cursor.view_at(position, min(CONTEXT_ROWS, max(1, lines // 6)))
+        context_rows = min(CONTEXT_ROWS, max(1, lines // 6))  # Fewer on a short terminal.
+        view = cursor.view_at(position, context_rows)
         index = view.rows[view.selected_row]["index"]
         status_line = f"record {index} ({position + 1} of {len(cursor)}){status_note}"
         screen.draw(render_stepper(view, status_line, columns, lines, prompt, names.substitute, color=color))
@@ -108,9 +110,11 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: N
             return
         if prompt is not None:
             prompt, search_text, direction = _handle_search_key(prompt, search_text, key)
+        elif key == "/":
+            prompt = ""
+        elif key in {"n", "N"} and search_text:  # Repeat the last search.
+            direction = 1 if key == "n" else -1
         else:
-            prompt = "" if key == "/" else None
-            direction = {"n": 1, "N": -1}.get(key) if search_text else None
             position = _move_position(position, key, last=len(cursor) - 1)
         if direction is not None:
             match_position = cursor.search(search_text, position, direction, names.substitute)
@@ -121,7 +125,6 @@ def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: N
 
 
 def _move_position(position: int, key: str, *, last: int) -> int:
-    """Return the position after a navigation key, clamped to the log."""
     if key in {"home", "g"}:
         position = 0
     elif key in {"end", "G"}:
@@ -165,13 +168,7 @@ def run_timeline(args: ReplayArgs) -> int:
     item = result["item"]
     timeline = query.build_timeline(item, path)
     named_timeline = query.names.substitute_prose(timeline)
-    end = item["last_index"] if query.last is None else query.last
-    is_range_empty = query.first is not None and query.first > min(end, item["last_index"])
-    if is_range_empty:
-        raise NotFoundError(
-            f"the log {path} has no records from {query.first} to {end}; the last record is {item['last_index']}",
-            f"exo replay {quote(path)}",
-        )
+    _check_range(query, path, item["last_index"])
 
     if args.html is not None:
         _output_html(args, args.html, replay_timeline.render_html_timeline(_get_display_name(path), named_timeline))
@@ -185,6 +182,16 @@ def run_timeline(args: ReplayArgs) -> int:
     return result["exit_code"]
 
 
+def _check_range(query: ReplayQuery, path: str, last_index: int) -> None:
+    """Raise NotFoundError if the query's range starts after its own end, or after the log's last record."""
+    end = last_index if query.last is None else query.last
+    if query.first is not None and query.first > min(end, last_index):
+        raise NotFoundError(
+            f"the log {path} has no records from {query.first} to {end}; the last record is {last_index}",
+            f"exo replay {quote(path)}",
+        )
+
+
 def _validate_output_options(args: ReplayArgs) -> None:
     if args.html is not None and not args.timeline and args.output is not ReplayFormat.TEXT:
         raise UsageError("--output applies to --timeline, not to --html", "exo replay LOG --timeline -o json")
@@ -195,7 +202,6 @@ def _validate_output_options(args: ReplayArgs) -> None:
 
 
 def _get_display_name(path: str) -> str:
-    """Return a log's title: its file or directory name, its URL, or "standard input"."""
     if path == STANDARD_INPUT:
         return "standard input"
     if is_url(path):

@@ -41,7 +41,9 @@ def build_model(config: Mapping[str, Any], *, checks_settings: bool = True) -> A
     if checks_settings and (reason := find_unsupported_setting(normalized)):
         raise EngineError(reason, "unsupported_model")
     model_type = str(normalized.get("model_type"))
-    implementation = None if model_type in ARCHITECTURES else find_implementation(model_type)
+    if model_type in ARCHITECTURES:
+        return _build_with_mlx_lm(normalized)
+    implementation = find_implementation(model_type)
     if implementation and implementation.model_type != model_type:
         # This is a text-only checkpoint of a model that the libraries know only by its multimodal type.
         normalized = wrap_text_half(normalized)

@@ -94,11 +94,12 @@ def rendezvous(ring: Sequence[str], rank: int) -> None:
     deadline = time.monotonic() + _RENDEZVOUS_TIMEOUT_SECONDS
     family = socket.AF_INET6 if ":" in addresses[rank][0] else socket.AF_INET
     with socket.create_server(addresses[rank], family=family, backlog=len(ring)) as server:
+        # All ranks can dial before any accepts, because the connections wait in the backlog.
         for peer_rank, peer in enumerate(addresses):
             if peer_rank != rank:
                 _dial_rank(peer, deadline)
         for _ in range(len(ring) - 1):  # Accept one connection from each other rank.
-            server.settimeout(max(0.001, deadline - time.monotonic()))
+            server.settimeout(max(0.001, deadline - time.monotonic()))  # 0 would make it non-blocking.
             try:
                 connection, _address = server.accept()
                 connection.close()
@@ -152,8 +153,9 @@ class Script:
 def parse_script(lines: Iterable[str], rank: int) -> Script:
     """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
     script = Script()
+    # The current section. One for another rank is still parsed, but its directives are dropped.
+    directives = script.requests.setdefault(0, [])
     applies_to_rank = True
-    directives = script.requests.setdefault(0, [])  # Those of the current section.
     for line_number, raw in enumerate(lines, 1):
         line = raw.strip()
         if not line or line.startswith("#"):
@@ -173,10 +175,7 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
                 seats = _parse_number("seats", line.removeprefix("seats ").strip())
                 script.max_concurrent_requests = max(1, int(seats))
             elif line.startswith("on "):
-                phase, _, rest = line.removeprefix("on ").strip().partition(" ")
-                if phase not in PHASES:
-                    raise ValueError(f"unknown phase {phase!r} (known: {', '.join(PHASES)})")
-                directive = _parse_directive(rest)
+                phase, directive = _parse_phase_directive(line.removeprefix("on ").strip())
                 if applies_to_rank:
                     script.phases.setdefault(phase, []).append(directive)
             else:
@@ -197,6 +196,13 @@ def _parse_section(kind: str, number: str | None, rank: int) -> tuple[int, bool]
     if kind == "rank":
         return 0, int(number or 0) == rank
     return int(number or 0), True
+
+
+def _parse_phase_directive(text: str) -> tuple[str, Directive]:
+    phase, _, rest = text.partition(" ")
+    if phase not in PHASES:
+        raise ValueError(f"unknown phase {phase!r} (known: {', '.join(PHASES)})")
+    return phase, _parse_directive(rest)
 
 
 def _parse_directive(line: str) -> Directive:
@@ -316,7 +322,6 @@ class ScriptedEngine:
     cache_bytes = 0
 
     def __init__(self, setting: EngineConfig, argument: str) -> None:
-        """Load the script at the path `argument`."""
         self._config = setting
         path = Path(argument)
         if not argument or not path.is_file():
@@ -379,7 +384,7 @@ class ScriptedEngine:
 
         A request with a `checkpoint` can migrate: it reports each new token, and replays those of earlier attempts.
         """
-        interpreter = _Interpreter(_build_script_request(params), cancelled, None)
+        interpreter = _Interpreter(_build_script_request(params), cancelled, on_layers=None)
         checkpoint = params.checkpoint if isinstance(params, ChatParams) else None
         parser = _create_parser(checkpoint.request_id if checkpoint else task_id, params)
         if isinstance(params, ChatParams) and params.report_prompt:
@@ -387,7 +392,7 @@ class ScriptedEngine:
         reason: FinishReason = "stop"
         try:
             for output in interpreter.run(body):
-                if not isinstance(output, str):
+                if not isinstance(output, str):  # An image or a delay needs no parsing.
                     yield output
                 elif interpreter.is_replaying:
                     yield from merge_replayed(parser.feed(output))
@@ -399,10 +404,11 @@ class ScriptedEngine:
                 interpreter.record_output(output)
                 if parser.is_finished:
                     break
-        except _RequestFinishedError as finished:
+        except _RequestFinishedError as finished:  # A `finish` directive, cancellation or the request's limit.
             reason = finished.reason
         yield from parser.close(is_complete=reason == "stop")
-        reason = "stop" if parser.is_finished else reason
+        if parser.is_finished:  # The parser ended the response itself, e.g. at a stop string.
+            reason = "stop"
         usage = interpreter.usage().model_copy(update={"call_issues": parser.call_issues})
         yield GenerationResult(reason, usage, interpreter.request.seed, stopped_by=parser.stopped_by)
 
@@ -413,7 +419,7 @@ class ScriptedEngine:
         interpreter = _Interpreter(_ScriptRequest(), cancelled, on_layers)
         try:
             for output in interpreter.run(self._script.phases.get(phase, [])):
-                if isinstance(output, float):
+                if isinstance(output, float):  # The rest of a wait, repeated until it is over or cancelled.
                     time.sleep(min(output, _POLL_SECONDS))
         except _RequestFinishedError as finished:
             if finished.reason == "cancelled":
@@ -508,8 +514,7 @@ class _Interpreter:
             raise _RequestFinishedError(self.request.limit_reason)
 
     def usage(self) -> Usage:
-        """Return the usage so far, counting one prompt token per word."""
-        words = len(self.request.prompt.split())
+        words = len(self.request.prompt.split())  # Each counts as one prompt token.
         seconds = time.perf_counter() - self._start_time
         return Usage(
             prompt_tokens=words, tokens=self._n_tokens, first_token_seconds=self._first_token_seconds, seconds=seconds
@@ -532,9 +537,7 @@ class _Interpreter:
                     self._check_cancelled()
                     yield from self._throttle(word)
             case "rate":
-                self._rate = directive.number
-                # Align to a common clock so that requests with equal rates emit in the same step, like a batch.
-                self._next_emit_time = time.perf_counter() // (1 / self._rate) / self._rate if self._rate else 0.0
+                self._set_rate(directive.number)
             case "repeat" if directive.inner:
                 repetitions = repeat(None) if directive.count is None else range(directive.count)
                 for _ in repetitions:
@@ -572,6 +575,15 @@ class _Interpreter:
                 sys.stdout.flush()
             case verb:
                 raise AssertionError(f"unhandled directive {verb}")
+
+    def _set_rate(self, rate: float) -> None:
+        self._rate = rate
+        if not rate:
+            self._next_emit_time = 0.0
+            return
+        # Round down to a whole token interval, so that requests with equal rates emit in the same step, like a batch.
+        n_intervals = time.perf_counter() // (1 / rate)
+        self._next_emit_time = n_intervals / rate
 
     def _throttle(self, output: ScriptOutput) -> Iterator[ScriptOutput]:
         """Yield the delays that the `rate` directive requires, and then `output`."""

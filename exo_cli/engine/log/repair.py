@@ -61,12 +61,13 @@ def verify_repair(log: EventLog, repair: LogRepair, header: SegmentHeader) -> li
 
 def _iter_term_ends(log: EventLog) -> Iterator[tuple[int, int]]:
     """Yield (term, last index), newest first. Terms never decrease, so each boundary takes a binary search."""
-    first = max(0, log.first_index - 1)
+    first = max(0, log.first_index - 1)  # The log also knows the term of the snapshot that it starts from.
     index = log.last_index
     while index >= first:
         term = log.term_at(index)
         if term is None:
             return
         yield term, index
+        # Find this term's first index. The one before it ends the previous term.
         term_start = bisect_left(range(index), term, lo=first, key=lambda probe: log.term_at(probe) or 0)
         index = term_start - 1

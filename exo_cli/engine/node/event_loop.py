@@ -70,7 +70,6 @@ WARNINGS = {
     "joined another cluster": "this node {why}; its log is kept in abandoned/",
     "snapshot refused": "rejected the master's snapshot: {why}",
 }
-_DEDUPLICATED_KIND = "hello refused"
 _MAX_TRACKED_WARNINGS = 256
 _LOG = logging.getLogger(__name__)
 
@@ -106,11 +105,11 @@ class Diagnostics:
         """
         if len(self._last_warnings) >= _MAX_TRACKED_WARNINGS:
             self._last_warnings.clear()
-        is_repeat = kind == _DEDUPLICATED_KIND and self._last_warnings.get(address) == reason
-        if is_repeat:
+        if kind == "hello refused" and self._last_warnings.get(address) == reason:
             return
         self._last_warnings[address] = reason
-        escaped = repr(template.format(address=address, why=reason))[1:-1]
+        message = template.format(address=address, why=reason)
+        escaped = repr(message)[1:-1]  # without the quotes
         _LOG.warning("%s", escaped)
 
 
@@ -190,7 +189,6 @@ class EventLoop:
         await self._send_input.send(event)
 
     async def submit(self, submission: Submission) -> CommandResult:
-        """Submit a command to the master and wait for its result."""
         future = ResponseFuture()
         await self.enqueue(CommandSubmitted(submission, future, SUBMIT_TIMEOUT_SECONDS))
         await future.done.wait()
@@ -225,7 +223,7 @@ class EventLoop:
                 records = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
             except OSError as error:
                 raise BadDataError(f"cannot read the event log: {error}", "exo status") from error
-        return [record for record in records if record.index <= last_index]
+        return [record for record in records if record.index <= last_index]  # The log may be ahead of the state.
 
     async def _apply_effects(self, initial: Effects) -> None:
         """Perform a step's effects, then those that its append causes, and finally rotate the log if that is due."""
@@ -236,10 +234,7 @@ class EventLoop:
                 self.diagnostics.record(entry)
             vote_is_durable = effects.vote is None or await self._try_write(partial(self._persist_vote, effects.vote))
             if effects.reset_log is not None:
-                # If an earlier reset failed, the log on disk may still be another cluster's, and cannot be repaired.
-                self._pending_repair = effects.log_repair if self._pending_reset is None else None
-                self._pending_reset = effects.reset_log
-                await self._try_write(self._apply_pending_reset)
+                await self._reset_log(effects.reset_log, effects.log_repair)
             if effects.records:
                 outcome = await self._append(effects) if vote_is_durable else AppendFailed(self.write_error)
                 pending.append(self._state_machine.step(outcome, self.now()))
@@ -252,10 +247,20 @@ class EventLoop:
             if effects.stop is not None:
                 self._on_stop(effects.stop)
         self.network.sync()
-        rotation_due = self.log.is_full and trio.current_time() >= self._next_rotation
-        # A new segment starts with a snapshot, which must be of the state at the log's last record.
-        if rotation_due and self.replica.state.index == self.log.last_index:
+        if self._is_ready_to_rotate():
             await self._rotate()
+
+    async def _reset_log(self, header: SegmentHeader, repair: LogRepair | None) -> None:
+        """Move the log to the snapshot in `header`. If that fails, it stays pending until the next append."""
+        # If an earlier reset failed, the log on disk may still be another cluster's, and cannot be repaired.
+        self._pending_repair = repair if self._pending_reset is None else None
+        self._pending_reset = header
+        await self._try_write(self._apply_pending_reset)
+
+    def _is_ready_to_rotate(self) -> bool:
+        is_due = self.log.is_full and trio.current_time() >= self._next_rotation
+        # A new segment starts with a snapshot, which must be of the state at the log's last record.
+        return is_due and self.replica.state.index == self.log.last_index
 
     async def _append(self, effects: Effects) -> Appended | AppendFailed:
         """Append a step's records to the log, and return the outcome as the replica's next input."""
@@ -290,15 +295,20 @@ class EventLoop:
             return
         repair = self._pending_repair
         self._pending_repair = None  # a retry restarts the log, which needs less space and works from any state
-        records = None
-        if repair is not None:
-            with suppress(BadDataError):
-                records = verify_repair(self.log, repair, header)
-        if repair is None or records is None:
+        is_repaired = repair is not None and self._try_repair(repair, header)
+        if not is_repaired:
             self.log.restart(header)
-        else:
-            self.log.repair(repair.index, records, header)
         self._pending_reset = None
+
+    def _try_repair(self, repair: LogRepair, header: SegmentHeader) -> bool:
+        try:
+            records = verify_repair(self.log, repair, header)
+        except BadDataError:
+            return False
+        if records is None:  # This log lacks the position at which the repair starts.
+            return False
+        self.log.repair(repair.index, records, header)
+        return True
 
     async def _try_write(self, operation: Callable[[], None]) -> bool:
         """Run a disk write and return whether it succeeded. A failure makes the node read-only until a success."""
@@ -374,16 +384,17 @@ class EventLoop:
         """Fill a `LogTail` or `Snapshot` response with log records; return any other response unchanged."""
         assert isinstance(reply.reply_to, ResponseFuture), "reply_to must be a future"
         request = reply.reply_to.envelope.body if reply.reply_to.envelope else None
-        if isinstance(reply.message, Snapshot) and isinstance(request, GetSnapshot) and request.term_ends:
+        response = reply.message
+        if isinstance(request, GetSnapshot) and isinstance(response, Snapshot) and request.term_ends:
             with suppress(BadDataError, OSError):  # The snapshot is usable without a repair.
-                return attach_repair(self.log, request, reply.message)
-        if not isinstance(reply.message, LogTail) or not isinstance(request, GetLogTail):
-            return reply.message
-        try:
-            return self._read_tail(request, reply.message)
-        except (BadDataError, OSError) as error:
-            _LOG.error("cannot read the event log, sending the follower a snapshot instead: %s", error)
-            return copy_with(reply.message, {"snapshot_needed": True})
+                return attach_repair(self.log, request, response)
+        if isinstance(request, GetLogTail) and isinstance(response, LogTail):
+            try:
+                return self._read_tail(request, response)
+            except (BadDataError, OSError) as error:
+                _LOG.error("cannot read the event log, sending the follower a snapshot instead: %s", error)
+                return copy_with(response, {"snapshot_needed": True})
+        return response
 
     def _read_tail(self, request: GetLogTail, tail: LogTail) -> LogTail:
         """Fill a tail with the requested records, or tell a follower whose log does not match to get a snapshot."""
@@ -395,7 +406,6 @@ class EventLoop:
         return copy_with(tail, {"lines": lines})
 
     async def listen(self) -> None:
-        """Queue the messages that peers publish, until cancelled."""
         while True:
             for message in await self.transport.receive():
                 try:
@@ -412,10 +422,11 @@ class EventLoop:
         await self.enqueue(RequestReceived(envelope, future))
         with trio.move_on_after(RESPONSE_TIMEOUT_SECONDS):
             await future.done.wait()
-        if isinstance(future.result, CommandResult) or future.result is None:
+        response = future.result
+        if response is None or isinstance(response, CommandResult):  # Only local commands get a CommandResult.
             return ErrorResponse(code="timeout", reason="request timed out")
         # Record the addresses in a handshake, unless its sender uses another node's ID.
-        has_duplicate_id = isinstance(future.result, ErrorResponse) and future.result.code == "duplicate_id"
+        has_duplicate_id = isinstance(response, ErrorResponse) and response.code == "duplicate_id"
         if isinstance(envelope.body, Hello) and not has_duplicate_id:
             self.network.learn(envelope)
-        return future.result
+        return response

@@ -39,7 +39,7 @@ class HubSource:
         return card.commit in self._looked_up_commits
 
     async def read_card(self, name: str) -> ModelCard:
-        card, _ = await self._look_up(name, name)
+        card, _ = await self._look_up(name, reference=name)
         return card
 
     async def read_gguf_headers(self, card: ModelCard) -> list[Header]:
@@ -77,18 +77,18 @@ class HubSource:
         """Download the files needed for `layers`, resuming any partial download."""
         name = self._lookup.expand_name(card.model_id)
         import_hint = Hint(f"exo models import PATH {quote(name)}", "on this machine too")
-        if card.commit is None and "/" not in name:
+        if card.commit is None and "/" not in name:  # It cannot be a hub repository.
             raise NotFoundError(f"{name} is a local model of another machine", import_hint, details=PERMANENT)
         self._require_online(card.model_id)
 
         folder = self._lookup.download_folder(card)
         copies = self._find_other_copies(card, name, folder)
-        if card.commit:
-            name = f"{name.partition('@')[0]}@{card.commit}"
+        repository = name.partition("@")[0]
+        reference = f"{repository}@{card.commit}" if card.commit else name
         arguments: list[str | Path] = [file_selection(card, layers).argument, folder, *copies]
         try:
             await client.call_hub(
-                "files", name, self._environment, *arguments, on_progress=client.monotonic_progress(on_progress)
+                "files", reference, self._environment, *arguments, on_progress=client.monotonic_progress(on_progress)
             )
         except (AuthError, NotFoundError) as error:
             if card.commit:
@@ -98,7 +98,7 @@ class HubSource:
             raise type(error)(message, import_hint, *error.hints, details=error.details) from None
 
         if not await trio.to_thread.run_sync(self._lookup.find, card, layers):
-            # The download does not match the card. That needs a card without a commit, from another program's copy.
+            # This happens only if the card was made from another program's copy, and so has no commit to pin.
             message = f"the hub's weights for {card.model_id} differ from the copy that was placed"
             raise BadDataError(
                 message, Hint.advice("copy the directory to each machine and place its path"), details=PERMANENT

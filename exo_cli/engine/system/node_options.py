@@ -43,27 +43,31 @@ def parse_device_option(values: Iterable[str]) -> list[tuple[str, int | None]]:
     devices: list[tuple[str, int | None]] = []
     for entry in entries:
         name, equals_sign, size = entry.partition("=")
-        has_cap = bool(equals_sign)
-        cap = parse_bytes(size) if has_cap else None
+        has_size = bool(equals_sign)
         if not name:
             raise UsageError(
                 f"--device: {','.join(entries)!a} has an empty name", Hint("exo doctor", "lists the devices")
             )
-        if name.lower() in NO_GPU_NAMES:
-            if has_cap:
-                raise UsageError(
-                    f"--device: {name} takes no size", f"exo node start --device {quote(name)} --max-memory 8GB"
-                )
-            if len(entries) > 1:
-                raise UsageError(
-                    f"--device: {name} selects no GPU, so it cannot be listed with one; a node always uses its CPU",
-                    "exo node start --device cpu",
-                )
-        elif has_cap and (cap is None or not _MIN_CAP_BYTES <= cap < _MAX_CAP_BYTES):
-            raise UsageError(f"--device: invalid size {size!a} (e.g. 800MB or 24GB)", "exo node start --device ID=8GB")
-        else:
-            devices.append((name, cap))
+        is_gpu = name.lower() not in NO_GPU_NAMES
+        if is_gpu:
+            devices.append((name, _parse_memory_cap(size) if has_size else None))
+        elif has_size:
+            raise UsageError(
+                f"--device: {name} takes no size", f"exo node start --device {quote(name)} --max-memory 8GB"
+            )
+        elif len(entries) > 1:
+            raise UsageError(
+                f"--device: {name} selects no GPU, so it cannot be listed with one; a node always uses its CPU",
+                "exo node start --device cpu",
+            )
     return devices
+
+
+def _parse_memory_cap(size: str) -> int:
+    cap = parse_bytes(size)
+    if cap is None or not _MIN_CAP_BYTES <= cap < _MAX_CAP_BYTES:
+        raise UsageError(f"--device: invalid size {size!a} (e.g. 800MB or 24GB)", "exo node start --device ID=8GB")
+    return cap
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,8 @@ class RoleTransitions:
         """Start a term as master and decide all pending commands. `sole_voter` removes the other voters."""
         context = self._context
         if not context.is_master:
-            context.master_since_term = context.follower.master_since_term = self._choose_seniority(term, sole_voter)
+            context.master_since_term = self._choose_seniority(term, sole_voter)
+            context.follower.master_since_term = context.master_since_term  # It sends this node's `Hello`.
         context.log.become_master(term)
         context.discard_tentative()
         self._is_sole_voter = sole_voter
@@ -40,8 +41,11 @@ class RoleTransitions:
         context.membership.track(peers, now.seconds)
         effects.messages += [Subscribe(address, "gossip") for address in peers.values()]
         self.propose_term_start(now, effects)
+        self._decide_pending_commands(now, effects)
 
-        # Decide the reports and commands that were waiting for the previous master.
+    def _decide_pending_commands(self, now: Now, effects: Effects) -> None:
+        """Decide the reports and commands that were waiting for the previous master, each only once."""
+        context = self._context
         self._proposals.discard_results_after(context.state.index)
         pending = [*self._reopen_reports(context.state.index), *context.follower.outbox]
         context.follower.outbox = []
@@ -53,13 +57,16 @@ class RoleTransitions:
         """Return the term since which this node claims to be master. The lower one wins a tie between two masters."""
         context = self._context
         has_woken = context.state.term == self._suspended_term
-        has_restarted = context.protocol_version >= 4 and not context.is_member and len(context.state.nodes) > 1
+        if not has_woken and context.protocol_version < 4:  # Version 4 added the rules for the other cases.
+            return term
+        has_restarted = not context.is_member and len(context.state.nodes) > 1  # The log lacks this incarnation.
         is_unopposed = sole_voter or len(context.state.voters) == 1
         if has_woken or (has_restarted and is_unopposed):
             # The network may not be up yet, and another node may have taken over in the next epoch.
             # Claim the epoch after that, so that this node loses the tie.
-            return next_epoch_term(next_epoch_term(term, context.node_id), context.node_id)
-        if context.protocol_version >= 4 and context.state.master == context.node_id:
+            takeover_term = next_epoch_term(term, context.node_id)
+            return next_epoch_term(takeover_term, context.node_id)
+        if context.state.master == context.node_id:
             # This node stepped down but has not reached the winner yet, so it must not gain seniority.
             return max(term, context.master_since_term)
         return term
@@ -74,7 +81,7 @@ class RoleTransitions:
         context.propose([TermStarted(master=context.node_id, cluster_id=cluster_id)], by, now, effects)
         if self._is_sole_voter and context.tentative.voters != (context.node_id,):
             context.propose([VotersChanged(voters=(context.node_id,))], by, now, effects)
-        if context.facts.founds_strict and not context.tentative.is_strict:
+        if context.facts.founds_strict and not context.tentative.is_strict:  # This node was started with --strict.
             if len(context.tentative.nodes) < 2:  # no other node has joined yet
                 context.propose([MajorityRequired()], by, now, effects)
             else:
@@ -90,7 +97,7 @@ class RoleTransitions:
         context.log.step_down()
         context.record_master_contact(now.seconds)
         peers = context.membership.peer_addresses(context.state, context.node_id)
-        context.follower.step_down(peers.values(), context.state.index + 1)
+        context.follower.step_down(peers.values(), next_index=context.state.index + 1)
         context.reports.take_postponed()  # drop the retry queue; the reports are resubmitted to the new master
         self._master_role.step_down()
         context.follower.outbox = self._proposals.step_down(effects)

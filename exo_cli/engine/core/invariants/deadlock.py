@@ -50,13 +50,13 @@ def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterat
 
 def _explain_deadlock(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:
     """Explain a stuck instance: by a partial restart, else by what its runners wait for, else by their statuses."""
-    reason = None if timed else _explain_partial_restart(state, instance)
-    if reason is not None:
+    is_upstream_log = not timed
+    if is_upstream_log and (reason := _explain_partial_restart(state, instance)):
         return f"instance {instance.instance_id} is not serving: {reason}"
     waits = [
         f"{runner_id} {verdict.reason}"
         for runner_id in instance.runner_ids
-        for verdict in explain_runner(state, runner_id, at, upstream=not timed)
+        for verdict in explain_runner(state, runner_id, at, upstream=is_upstream_log)
         if "waits for" in verdict.reason
     ]
     statuses: list[str] = []

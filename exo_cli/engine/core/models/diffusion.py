@@ -35,7 +35,8 @@ def card_from_pipeline_config(model_id: str, config: Mapping[str, object], stora
     n_layers = transformer_size("num_layers", "n_layers", default=1)
     default_heads = 32 if n_layers == KLEIN_9B_LAYERS else 24  # FLUX.2 klein 9B, or else 4B.
     n_heads = transformer_size("num_attention_heads", "n_heads", default=default_heads)
-    hidden_size = transformer_size("dim", default=n_heads * transformer_size("attention_head_dim", default=128))
+    head_dim = transformer_size("attention_head_dim", default=128)
+    hidden_size = transformer_size("dim", default=n_heads * head_dim)
     channels = component_config(config, "vae").get("block_out_channels")
     vae_channels = parse_optional_size(channels[1]) if isinstance(channels, list) and len(channels) > 1 else None
     return ModelCard(
@@ -59,10 +60,15 @@ def card_from_pipeline_config(model_id: str, config: Mapping[str, object], stora
 def diffusion_workspace_bytes(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> int:
     """Estimate the peak size of the activations for one image: the largest stage, in float32."""
     # A FLUX.2 edit also attends to the tokens of the source image.
-    n_tokens = (2 if card.family == FLUX2 else 1) * image_tokens + MAX_PROMPT_TOKENS
-    # Only the CPU backend materializes the transformer's attention scores, and unfolds the input of 3x3 convolutions.
-    score_values = 2 * card.n_heads * n_tokens**2 if on_cpu else 0
-    transformer_values = 24 * n_tokens * card.hidden_size + score_values
-    vae_conv_values = (14 if on_cpu else 5) * (card.inner_size or 1) * image_tokens * PATCH_SIZE**2
-    vae_attention_values = 2 * (4 * image_tokens) ** 2
+    n_images = 2 if card.family == FLUX2 else 1
+    n_tokens = n_images * image_tokens + MAX_PROMPT_TOKENS
+    # Each stage holds several arrays of its largest size at once. The leading factors estimate how many.
+    transformer_values = 24 * n_tokens * card.hidden_size
+    feature_map_values = (card.inner_size or 1) * image_tokens * PATCH_SIZE**2  # the VAE's channels times the pixels
+    vae_conv_values = 5 * feature_map_values
+    if on_cpu:  # Only this backend materializes the transformer's scores, and unfolds the input of 3x3 convolutions.
+        transformer_values += 2 * card.n_heads * n_tokens**2
+        vae_conv_values += 3 * 3 * feature_map_values
+    latent_pixels = 4 * image_tokens  # A token is a 2x2 patch of the latent image.
+    vae_attention_values = 2 * latent_pixels**2
     return 4 * max(transformer_values, vae_conv_values, vae_attention_values)

@@ -70,7 +70,8 @@ def paused_runner_items(state: State) -> list[rpc.Runner]:
         for shard, incarnation in zip(pending.instance.shards, pending.incarnations, strict=False):
             node = state.nodes.get(shard.node_id)
             has_same_process = node is not None and node.incarnation == incarnation
-            if has_same_process and shard.runner_id not in state.runners:
+            has_row_already = shard.runner_id in state.runners  # from `runner_items`
+            if has_same_process and not has_row_already:
                 item = runner_item(state, shard.runner_id, pending.instance)
                 items.append({**item, "since": format_rfc3339(pending.since), "process": "paused"})
     return items
@@ -86,7 +87,7 @@ def add_process_findings(items: list[rpc.Runner], conditions: Iterable[Condition
             items.append({**item, "node_id": condition.node_id, "since": since, "error": error, "process": "untracked"})
         elif condition.kind is ConditionKind.RUNNER_MISSING:
             for item in items:
-                if item["runner_id"] == condition.subject and item["status"]:
+                if item["runner_id"] == condition.subject and item["status"]:  # A placeholder row has no status.
                     item["error"] = error
                     item["process"] = "missing"
 
@@ -132,7 +133,6 @@ def runner_item(state: State, runner_id: str, instance: Instance | None) -> rpc.
 
 
 def _add_shard_fields(item: rpc.Runner, state: State, instance: Instance, shard: Shard) -> None:
-    """Add a runner's node, rank and layers, and any GPU reservations and fallbacks (degraded modes)."""
     item["node_id"] = shard.node_id
     item["rank"] = shard.rank
     item["world_size"] = shard.world_size
@@ -216,7 +216,6 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
 
 
 def _add_layout_fields(item: rpc.Instance, instance: Instance) -> None:
-    """Add where the instance runs, and what it reserves there."""
     item["runners"] = list(instance.runner_ids)
     item["nodes"] = list(instance.node_ids)
     if instance.shares:
@@ -275,7 +274,7 @@ def _download_error(state: State, progress: DownloadProgress) -> str | None:
     """Return the message for a failed download, or None if it has not failed."""
     if progress.kind != DownloadKind.FAILED:
         return None
-    if progress.cause:  # Nothing was being downloaded.
+    if progress.cause:  # Only a local model has a cause: its files are missing, unreadable or changed.
         node = state.nodes.get(progress.node_id)
         return f"on {node.facts.name if node else progress.node_id}, {progress.error_message}"
     return f"download on {progress.node_id} failed: {progress.error_message}"

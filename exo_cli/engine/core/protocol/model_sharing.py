@@ -107,13 +107,15 @@ class DownloadCoordinator:
         It should not while a peer is fetching any of `missing_files`. Of the nodes that wait for the same files, the
         one with the lowest ID fetches.
         """
-        if self._filter_overlapping_peers(self._active_peers("fetching", now), missing_files):
+        fetching = self._active_peers("fetching", now)
+        if self._filter_overlapping_peers(fetching, missing_files):
             return False
         if self._is_offline:
             # The hub request will fail, so give peers that also need the model time to start.
             return now - self._last_peer_activity >= PEER_STALL_SECONDS / 4
-        waiting = self._filter_overlapping_peers(self._requesters | self._active_peers("waiting", now), missing_files)
-        return all(self._node_id < node_id for node_id in waiting)
+        waiting = self._requesters | self._active_peers("waiting", now)
+        rivals = self._filter_overlapping_peers(waiting, missing_files)
+        return all(self._node_id < node_id for node_id in rivals)
 
     def _filter_overlapping_peers(self, node_ids: set[str], missing_files: Collection[str]) -> set[str]:
         """Return the peers that may download any of `missing_files`. An empty collection matches every peer."""

@@ -35,7 +35,6 @@ class LogCursor:
     _checkpoints: list[State] = field(default_factory=list[State])
 
     def __post_init__(self) -> None:
-        """Replay the log once to build the checkpoints."""
         state = self.log.base.copy()
         for position, entry in enumerate(self.log.placed):
             if position % CHECKPOINT_INTERVAL == 0:
@@ -43,7 +42,6 @@ class LogCursor:
             state = self.log.apply_event(state, entry)
 
     def __len__(self) -> int:
-        """Return the number of records."""
         return len(self.log.placed)
 
     def view_at(self, position: int, context_rows: int) -> CursorView:
@@ -57,11 +55,12 @@ class LogCursor:
         for row_position in range(first, last + 1):
             entry = self.log.placed[row_position]
             rows.append(build_event_row(state, entry))
-            if row_position == position:
+            is_selected = row_position == position
+            if is_selected:
                 related_ids = frozenset(entity_id for _, entity_id in iter_related_entities(state, entry.event))
             state = self.log.apply_event(state, entry)
-            if row_position == position:
-                state_after = state.copy()
+            if is_selected:
+                state_after = state.copy()  # The following rows change `state` in place.
         findings = self._get_active_findings(state_after.index)
         return CursorView(rows, position - first, state_after, related_ids, findings)
 

@@ -26,16 +26,20 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
     try:
         default_head = render_before_question(PROBE_QUESTION)
         custom_head = render_before_question(PROBE_SYSTEM, PROBE_QUESTION)
-        system_prefix, has_system, system_suffix = custom_head.partition(PROBE_SYSTEM.content)
     except EngineError:
         return ""
-    if not has_system or not default_head.startswith(system_prefix):
+    if PROBE_SYSTEM.content not in custom_head:  # The template drops system messages.
         return ""
-    # Strip the template's markup around a system message.
-    text = default_head.removeprefix(system_prefix)
-    common_suffix = commonprefix((text[::-1], system_suffix[::-1]))[::-1]  # noqa: RUF071  # text, not paths
-    text = text.removesuffix(common_suffix).strip()
+    opening_markup, _, closing_markup = custom_head.partition(PROBE_SYSTEM.content)
+    if not default_head.startswith(opening_markup):  # The template writes no system message of its own.
+        return ""
+    text = default_head.removeprefix(opening_markup)
+    text = text.removesuffix(_common_suffix(text, closing_markup)).strip()
     return text if " " in text else ""  # A single word is what remains of a marker.
+
+
+def _common_suffix(first: str, second: str) -> str:
+    return commonprefix((first[::-1], second[::-1]))[::-1]  # noqa: RUF071  # text, not paths
 
 
 def _ignores_switch_with_tools(template: ChatTemplate, params: ChatParams) -> bool:

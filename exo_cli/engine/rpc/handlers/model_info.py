@@ -43,18 +43,14 @@ class ModelInfoHandlers:
         name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
         card = instance.model_card if instance else await self._resolve_stored_model(name)
-        rank0_shard = instance.shards[0] if instance else None
+        rank0 = instance.shards[0] if instance else None
         base_capabilities = (
             instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
         )
-        layers = rank0_shard.layers if rank0_shard else None
         is_brief = params.get("brief")
-        file_capabilities: list[str] | None = []  # None if this node cannot read them.
+        file_capabilities: list[str] = []
         if "completion" in base_capabilities and not is_brief:
-            file_capabilities = await self._read_capabilities(card, layers)
-        may_ask_peer = file_capabilities is None and not params.get("local")
-        if may_ask_peer and rank0_shard and rank0_shard.node_id != self._node.node_id:
-            file_capabilities = await self._query_peer(rank0_shard.node_id, card)
+            file_capabilities = await self._find_file_capabilities(card, rank0, may_ask_peer=not params.get("local"))
         item: rpc.ModelInfo = {
             "storage_bytes": card.storage_bytes,
             "bits": card.bits,
@@ -63,7 +59,7 @@ class ModelInfoHandlers:
             "parameters": estimate_parameter_count(card),
         }
         if not is_brief:
-            item["capabilities"] = list(dict.fromkeys([*(file_capabilities or ()), *base_capabilities]))
+            item["capabilities"] = list(dict.fromkeys([*file_capabilities, *base_capabilities]))  # deduplicated
         if instance:
             item = {**item, **describe_residency(self._node.state, instance)}
         return {"item": item}
@@ -74,6 +70,15 @@ class ModelInfoHandlers:
         if not any(model.is_complete for model in stored):
             raise NotFoundError(f"model {name!a} is neither placed nor stored on this node", "exo models")
         return await self._node.store.resolve(name)
+
+    async def _find_file_capabilities(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> list[str]:
+        """Return the capabilities that a model's files show, on this node or else on that of rank 0."""
+        capabilities = await self._read_capabilities(card, rank0.layers if rank0 else None)
+        if capabilities is not None:
+            return capabilities
+        if may_ask_peer and rank0 and rank0.node_id != self._node.node_id:
+            return await self._query_peer(rank0.node_id, card) or []
+        return []
 
     async def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
         """Inspect a model's files in a subprocess, and cache the result until they change. Return None on failure."""
@@ -113,9 +118,9 @@ def describe_residency(state: State, instance: Instance) -> rpc.Residency:
     gpu_node_ids = {node_id for node_id, node in state.nodes.items() if not runs_on_cpu(instance.engine, node.facts)}
 
     def count_gpu_bytes(shard: Shard) -> int:
-        if shard.devices or shard.offload:
+        if shard.devices or shard.offload:  # A llama.cpp shard (`offload`) without devices is all in RAM.
             return sum(reservation.memory_bytes for reservation in shard.devices)
-        if shard.node_id in gpu_node_ids:
+        if shard.node_id in gpu_node_ids:  # Shards in older logs list no devices.
             return shard.memory_bytes or 0
         return 0
 

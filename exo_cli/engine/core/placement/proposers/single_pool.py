@@ -42,7 +42,9 @@ _MAX_ORDERS_FOR_CUTS = 120
 def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
     """Return why the strategy cannot shard the model across `n_nodes`, regardless of memory, or None."""
     profile = engine_profile(command.engine)
-    if n_nodes > 1 and (not profile.can_shard or command.engine == "llamacpp"):
+    # llama.cpp gets here only with a card that lacks the GGUF layout, which its own proposer needs for a split.
+    can_shard = profile.can_shard and command.engine != "llamacpp"
+    if n_nodes > 1 and not can_shard:
         return f"the {command.engine} engine cannot split a model"
     if command.transport == "rdma" and (strategy != "tensor" or n_nodes > MAX_RDMA_RANKS):
         return f"RDMA requires the tensor strategy and at most {MAX_RDMA_RANKS} nodes"
@@ -53,19 +55,22 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
 
 
 def _validate_architecture(card: ModelCard, strategy: str) -> str | None:
-    """Return why a model's architecture cannot be split with a strategy, or None."""
     if card.split_refusal is not None and strategy == "pipeline":
         return f"{card.model_id} cannot be split by layer: {card.split_refusal}"
+    unsupported = f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
     # A card without `splittable`, as from 0.1.0, is limited to the architectures that 0.1.0 could split.
-    is_known = card.splittable is not None or card.family in BASELINE_ARCHITECTURES
-    is_supported = card.family in load_strategy(strategy).architectures or (strategy == "pipeline" and card.splittable)
-    if not is_known or not is_supported:
-        return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
-    if card.splittable is False and card.own_code:
-        return f"{card.model_id} cannot be split, because it runs remote code"
-    if card.splittable is False and strategy != "tensor":  # In a tensor split, every rank has every layer.
-        cause = "its layers share KV caches, attention indexers or per-layer embeddings"
-        return f"{card.model_id} cannot be split by layer, because {cause}"
+    if card.splittable is None and card.family not in BASELINE_ARCHITECTURES:
+        return unsupported
+    is_listed = card.family in load_strategy(strategy).architectures
+    has_generic_pipeline = strategy == "pipeline" and card.splittable
+    if not (is_listed or has_generic_pipeline):
+        return unsupported
+    if card.splittable is False:
+        if card.own_code:
+            return f"{card.model_id} cannot be split, because it runs remote code"
+        if strategy != "tensor":  # In a tensor split, every rank has every layer.
+            cause = "its layers share KV caches, attention indexers or per-layer embeddings"
+            return f"{card.model_id} cannot be split by layer, because {cause}"
     return None
 
 
@@ -184,8 +189,10 @@ class SinglePoolProposer:
         best_case = self._list_capacities(members, has_rank0=False)  # Without the extra memory that rank 0 needs.
         if not can_hold_model(best_case, self._card.n_layers, self._problem.rules):
             return
-        for first in sorted(members, key=lambda member: member.node_id not in self._vision_ids):
-            yield [first, *(member for member in members if member is not first)]
+        vision_first = sorted(members, key=lambda member: member.node_id not in self._vision_ids)
+        for rank0 in vision_first:
+            others = [member for member in members if member is not rank0]
+            yield [rank0, *others]
         if self._problem.cuts is not None:  # The blocks between cuts differ in size, so the whole order matters.
             yield from islice(permutations(members), _MAX_ORDERS_FOR_CUTS)
 
@@ -203,10 +210,13 @@ class SinglePoolProposer:
         max_layers = [capacity.max_layers for capacity in capacities]
         speeds = problem.speed.list_distinct_speeds(node_ids)
         shares = split_shares(problem, capacities)
+        is_pipeline = not shares
         divisions = [split_layers(capacities, speeds, n_layers, problem.rules)]
-        if problem.is_auto and not shares:
+        if problem.is_auto and is_pipeline:
             divisions.append(self._fill_fastest_first(node_ids, max_layers))
-        for division in filter(None, divisions):
+        for division in divisions:
+            if not division:  # `split_layers` found none.
+                continue
             if layers := align_to_cuts(division, problem.cuts, max_layers):
                 yield self._build_plan(order, layers, shares)
 
@@ -226,16 +236,23 @@ class SinglePoolProposer:
         """
         problem = self._problem
         n_layers = self._card.n_layers
-        members = sorted(self._list_members(group, context_tokens), key=lambda member: -member.usable_bytes)
-        n_usable = sum(self._get_capacity(member, sizes[0], is_first=False).max_layers > 0 for member in members)
-        n_nodes = max((size for size in sizes if size <= n_usable), default=sizes[0])
-        order = self._list_members(tuple(member.node_id for member in members[:n_nodes]), context_tokens)
+        largest_first = sorted(self._list_members(group, context_tokens), key=lambda member: -member.usable_bytes)
+        n_nodes = self._choose_node_count(largest_first, sizes)
+        node_ids = tuple(member.node_id for member in largest_first[:n_nodes])
+        order = self._list_members(node_ids, context_tokens)  # A member's budget depends on the other ranks.
         # Lift each rank's layer limit, since the model is not expected to fit.
         ranks = [replace(rank, max_layers=n_layers) for rank in self._list_capacities(order)]
-        division = split_layers(ranks, None, n_layers, problem.rules)
-        layers = division and align_to_cuts(division, problem.cuts, [n_layers] * n_nodes)
+        division = split_layers(ranks, speeds=None, n_layers=n_layers, rules=problem.rules)
+        layers = align_to_cuts(division, problem.cuts, limits=[n_layers] * n_nodes) if division else None
         assert layers, "`check_node_count` allows only sizes for which a split exists"
         return self._build_plan(order, layers, split_shares(problem, ranks))
+
+    def _choose_node_count(self, members: Sequence[_Member], sizes: Sequence[int]) -> int:
+        """Return the largest of `sizes` for which enough members can hold a layer, or else the smallest."""
+        min_size = sizes[0]
+        capacities = [self._get_capacity(member, min_size, is_first=False) for member in members]
+        n_usable = sum(capacity.max_layers > 0 for capacity in capacities)
+        return max((size for size in sizes if size <= n_usable), default=min_size)
 
     def build(self, layout: Layout, context_tokens: int) -> Plan:
         return self._build_plan(self._list_members(layout.node_ids, context_tokens), layout.layers, layout.shares)
@@ -264,7 +281,8 @@ class SinglePoolProposer:
             return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
 
         precision: Precision | None = None
-        if member.runner.on_cpu and engine == "mlx" and facts.widens:
+        upcasts_weights = member.runner.on_cpu and engine == "mlx" and facts.widens
+        if upcasts_weights:
             precision = "float32" if count_bytes("float32") <= member.usable_bytes else "stored"
         memory_bytes = count_bytes(precision)
         devices = list[DeviceReservation]()
@@ -299,19 +317,19 @@ class SinglePoolProposer:
 
     def _list_capacities(self, order: Sequence[_Member], *, has_rank0: bool = True) -> list[RankCapacity]:
         """Return what each member can hold. Unless `has_rank0` is false, the first also has rank 0's extra costs."""
-        # Only in an even tensor split does a capacity depend on the node count. Otherwise cap it, to reuse the cache.
-        is_even_split = self._problem.is_sliced(len(order)) and not self._card.tensor_units
-        n_nodes = len(order) if is_even_split else min(2, len(order))
+        n_nodes = len(order)
+        is_even_tensor_split = self._problem.is_sliced(n_nodes) and not self._card.tensor_units
+        if not is_even_tensor_split:  # Capacities are then the same for two or more nodes, so share one cache entry.
+            n_nodes = min(2, n_nodes)
         return [
             self._get_capacity(member, n_nodes, is_first=has_rank0 and rank == 0) for rank, member in enumerate(order)
         ]
 
     def _find_capacity(self, member: _Member, n_nodes: int, *, is_first: bool) -> RankCapacity:
         """Return how many layers a member can hold, and in an uneven tensor split how large a share of each."""
-        card = self._card
         runner = member.runner
         is_sliced = self._problem.is_sliced(n_nodes)
-        units = card.tensor_units if is_sliced else None
+        units = self._card.tensor_units if is_sliced else None
         if units:  # An uneven tensor split. Count the layers that fit with the smallest share.
             cost = self._get_share_cost(runner, 1)
         elif is_sliced:
@@ -323,13 +341,18 @@ class SinglePoolProposer:
         max_layers = min(member.max_layers, cost.max_layers(member.usable_bytes, is_first=is_first))
         if units is None:
             return RankCapacity(member.node_id, spare_bytes, max_layers)
+        max_share = self._find_max_share(member, units.total_share, is_first=is_first)
+        return RankCapacity(member.node_id, spare_bytes, max_layers, max_share)
+
+    def _find_max_share(self, member: _Member, total_share: int, *, is_first: bool) -> Fraction:
+        """Return the largest fraction of every layer that fits in a member's memory."""
 
         def count_bytes(share: int) -> int:
-            return self._get_share_cost(runner, share).total_bytes(card.n_layers, is_first=is_first)
+            return self._get_share_cost(member.runner, share).total_bytes(self._card.n_layers, is_first=is_first)
 
-        possible_shares = range(1, units.total_share)  # The other ranks hold at least one.
-        max_share = Fraction(bisect_right(possible_shares, member.usable_bytes, key=count_bytes), units.total_share)
-        return RankCapacity(member.node_id, spare_bytes, max_layers, max_share)
+        shares = range(1, total_share)  # The other ranks hold at least one.
+        # The shares start at 1, so the number that fit is also the largest one.
+        return Fraction(bisect_right(shares, member.usable_bytes, key=count_bytes), total_share)
 
     def _estimate_share_cost(self, runner: _Runner, share: int) -> MemoryCost:
         """Return the most that a rank with this share of an uneven tensor split can cost."""
@@ -357,6 +380,7 @@ class SinglePoolProposer:
         return replace(
             cost,
             runner_bytes=cost.runner_bytes + adapter_bytes,
+            # Only rank 0 is charged `embedding_bytes`, and only it loads the draft.
             embedding_bytes=cost.embedding_bytes + self._estimate_draft_bytes(card, runner),
         )
 

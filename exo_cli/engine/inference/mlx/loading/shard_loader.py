@@ -88,8 +88,10 @@ class ShardLoader:
         self._stage_spec = StageSpec(
             config.shard.layers, is_first_rank=config.shard.rank == 0, is_split=ring is not None
         )
-        # Tensor ranks cut rows within blocks, so they need converted weights.
-        self._native_gguf = not self._is_tensor_parallel and loader.has_gguf_kernels(negotiate_precision(config, None))
+        if self._is_tensor_parallel:  # Its ranks cut rows within GGUF blocks, so they need converted weights.
+            self._native_gguf = False
+        else:
+            self._native_gguf = loader.has_gguf_kernels(negotiate_precision(config, tensor_ring=None))
         self._open(on_progress)
         self._negotiate()
         self._load(on_progress, cancelled)
@@ -127,7 +129,7 @@ class ShardLoader:
             self._mtp_head = open_mtp_head(folder) if config.instance.draft == "mtp" else None
 
     def _check_split(self) -> None:
-        """Raise EngineError unless the model can be split as the instance requires."""
+        """Raise EngineError unless the model can be split as required. A trial split also sets `_supports_batching`."""
         folder = self._folder
         is_supported = folder.is_native if self._is_tensor_parallel else is_splittable(folder.config)
         if not is_supported:
@@ -142,12 +144,16 @@ class ShardLoader:
         """Agree with the other ranks on precision, devices and the disk cache. All must vote in the same order."""
         tensor_ring = self._ring if self._is_tensor_parallel else None
         self.precision = negotiate_precision(self._config, tensor_ring)
-        headers = list(read_gguf_headers(self._path).values()) if self._is_gguf else None
-        if headers and (types := list_requantized_types(headers, native=self._native_gguf)):
-            self._add_note(f"requantized from the GGUF file: {', '.join(types)}")
+        if self._is_gguf:
+            self._note_requantized_types()
         self._all_on_gpu = self._all_agree(device.on_gpu())
         self._uses_disk = self._negotiate_disk_cache()
         self._all_have_fast_kernels = self._all_agree(device.on_gpu() or self.precision.fast_kernels)
+
+    def _note_requantized_types(self) -> None:
+        headers = list(read_gguf_headers(self._path).values())
+        if headers and (types := list_requantized_types(headers, native=self._native_gguf)):
+            self._add_note(f"requantized from the GGUF file: {', '.join(types)}")
 
     def _negotiate_disk_cache(self) -> bool:
         """Return whether prefixes are saved to disk, which all ranks must request. Report why a request is refused."""
@@ -174,7 +180,6 @@ class ShardLoader:
         self.precision = replace(self.precision, note=f"{self.precision.note}; {note}")
 
     def _load(self, on_progress: Progress, cancelled: Cancelled) -> None:
-        """Read this rank's weights at the negotiated precision."""
         self._model = loader.load_model(
             self._folder, self._stage_spec, self.precision, on_progress, cancelled, self._shard_weights
         )
@@ -195,7 +200,9 @@ class ShardLoader:
             self.model_bytes += self._adapter.size_bytes
         self._all_reduce = None
         if self._ring and self._is_tensor_parallel and precision.float32_activations:
-            self._all_reduce = self._ring.open_all_reduce(precision.fast_kernels, self._config.resources.ring_key)
+            # These are CPU ranks. They sum over direct sockets if all of them have the fast kernels.
+            key = self._config.resources.ring_key
+            self._all_reduce = self._ring.open_all_reduce(is_usable=precision.fast_kernels, key=key)
         if instance.kv_bits:
             card = instance.model_card
             if card.layout is None or card.layout.kv_group_size is None:
@@ -206,7 +213,6 @@ class ShardLoader:
     # The roles of a loaded shard
 
     def create_follower(self, ring: "Ring") -> "FollowerRank":
-        """Return the shard as a rank that executes rank 0's commands."""
         follower = self._strategy.Follower(self._create_stage(self._model, self._stage_spec), ring)
         follower.rank_cache.files = self._open_cache_files()
         return follower
@@ -214,11 +220,11 @@ class ShardLoader:
     def create_leader(self, cancelled: Cancelled) -> LeaderShard:
         """Return what rank 0 serves requests with: the model runner, the tokenizer and the scheduler's config."""
         config = self._config
-        instance = self._config.instance
+        instance = config.instance
         folder = self._folder
 
         # Load the parts that only rank 0 has: speculation and image input.
-        speculation = vision = profiler = None
+        speculation = vision = None
         mtp = self._load_mtp_drafter()
         if instance.effective_draft != "none":
             speculation = SpeculationConfig(draft_model=mtp or self._load_draft_model(cancelled))
@@ -227,21 +233,7 @@ class ShardLoader:
 
             vision = VisionEncoder(folder, self._kernel_thread_count())
 
-        # Wrap the model: as a black box if its architecture is unknown and it is unsplit, else as a stage.
-        runner: ModelRunner
-        if not folder.is_native and self._ring is None:
-            generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
-            runner = LocalModelRunner(self._capture(generic, self._model), eager=self._is_eager)
-        else:
-            stage = self._create_stage(self._model, self._stage_spec)
-            if mtp is not None:
-                mtp.hidden_states.attach(stage)
-            if self._ring is None:
-                runner = LocalModelRunner(stage, eager=self._is_eager)
-            else:
-                leader = self._strategy.Leader(stage, self._ring)
-                runner = leader
-                profiler = RankProfiler(leader)
+        runner, profiler = self._create_model_runner(mtp)
         runner.rank_cache.files = self._open_cache_files()
         legacy_prefixes: Iterable[tuple[list[int], PromptCache]] = ()
         if config.prefixes_folder is not None and self._ring is None:
@@ -276,12 +268,25 @@ class ShardLoader:
             folder.suppressed_tokens,
         )
 
+    def _create_model_runner(self, mtp: MtpDrafter | None) -> tuple[ModelRunner, RankProfiler | None]:
+        """Wrap the model in rank 0's runner. Only a split model has a profiler."""
+        if not self._folder.is_native and self._ring is None:  # An unknown architecture runs as a black box.
+            generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
+            return LocalModelRunner(self._capture(generic, self._model), eager=self._is_eager), None
+        stage = self._create_stage(self._model, self._stage_spec)
+        if mtp is not None:
+            mtp.hidden_states.attach(stage)
+        if self._ring is None:
+            return LocalModelRunner(stage, eager=self._is_eager), None
+        leader = self._strategy.Leader(stage, self._ring)
+        return leader, RankProfiler(leader)
+
     def _open_cache_files(self) -> CacheFiles | None:
         """Open the disk prefix cache for this model, compute mode and tensor slice. Return None if it is disabled."""
         config = self._config
         if config.prefixes_folder is None or not self._uses_disk:
             return None
-        mode = f"{self._compute_mode}, in blocks"
+        mode = f"{self._compute_mode}, in blocks"  # Older releases saved whole sequences instead.
         shares = config.instance.shares
         if shares:
             mode += f", slice {config.shard.rank} of {len(shares)}"
@@ -308,7 +313,8 @@ class ShardLoader:
             )
         stage_spec = StageSpec(range(card.n_layers))
         model = loader.load_model(folder, stage_spec, self.precision, lambda *_: None, cancelled)
-        if path.is_file() and device.on_gpu():
+        is_gguf = path.is_file()
+        if is_gguf and device.on_gpu():  # GGUF's float32 norms would promote the activations.
             loader.compute_in_weight_dtype(model)
         self.model_bytes += loader.model_bytes(model)
         self._install_cpu_kernels(model)
@@ -354,7 +360,8 @@ class ShardLoader:
         """
         precision = self.precision
         compute_mode = "float32" if precision.float32 else "stored"
-        if not precision.float32_activations or not device.has_cpu_kernels():
+        uses_kernels = precision.float32_activations and device.has_cpu_kernels()
+        if not uses_kernels:
             absorb_latent_attention(model, has_kernels=False)
             if adapter is not None:
                 adapter.attach(model)
@@ -391,18 +398,20 @@ def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loa
     if requested == "auto" and config.cpu_dtype is not None and not device.on_gpu():
         requested = config.cpu_dtype
     precision = loader.select_precision(requested)
-    float32_activations = not device.on_gpu()
-    if tensor_ring is not None:
-        all_use_float32 = tensor_ring.all_agree(precision.float32)
-        if precision.float32 and not all_use_float32:
-            precision = loader.Precision(False, "weights as stored: to match another rank")
-        # Activations are float32 only if every rank has the CPU kernels.
-        float32_activations = tensor_ring.all_agree(device.has_cpu_kernels())
-        if device.has_cpu_kernels() and not float32_activations:
-            cause = "another tensor rank has a GPU or lacks the CPU kernels, and all ranks must sum the same type"
-            report_fallback(FallbackKind.MATMUL_KERNELS, cause, Hint.advice("place it with --strategy pipeline"))
-            precision = loader.Precision(precision.float32, "weights computed by mlx: to match another rank")
-    return replace(precision, float32_activations=float32_activations)
+    if tensor_ring is None:
+        return replace(precision, float32_activations=not device.on_gpu())
+
+    # Weights are float32 only if every rank selected that.
+    all_use_float32 = tensor_ring.all_agree(precision.float32)
+    if precision.float32 and not all_use_float32:
+        precision = loader.Precision(float32=False, note="weights as stored: to match another rank")
+    # Activations are float32 only if every rank has the CPU kernels.
+    all_have_kernels = tensor_ring.all_agree(device.has_cpu_kernels())
+    if device.has_cpu_kernels() and not all_have_kernels:
+        cause = "another tensor rank has a GPU or lacks the CPU kernels, and all ranks must sum the same type"
+        report_fallback(FallbackKind.MATMUL_KERNELS, cause, Hint.advice("place it with --strategy pipeline"))
+        precision = loader.Precision(float32=precision.float32, note="weights computed by mlx: to match another rank")
+    return replace(precision, float32_activations=all_have_kernels)
 
 
 def reserved_cache_budget(instance: Instance, *, on_cpu: bool, fast_kernels: bool = False) -> CacheBudget:

@@ -27,15 +27,15 @@ def push_down_slice(graph: Graph) -> Graph:
     nodes = []
     already_narrowed = set[Variable]()
     for node in graph.nodes:
-        narrows_input = flags_by_node.get(id(node))
-        if not narrows_input:
+        input_flags = flags_by_node.get(id(node))
+        if not input_flags:  # The node still computes every position.
             nodes.append(node)
             continue
-        sources = list(compress(node.inputs, narrows_input))
-        nodes += [_slice_last(variable) for variable in sources if variable not in already_narrowed]
-        already_narrowed.update(sources, node.outputs)
-        inputs = [_narrow(variable) if variable in sources else variable for variable in node.inputs]
-        if node is output_node:
+        inputs_to_narrow = list(compress(node.inputs, input_flags))
+        nodes += [_slice_last(variable) for variable in inputs_to_narrow if variable not in already_narrowed]
+        already_narrowed.update(inputs_to_narrow, node.outputs)
+        inputs = [_narrow(variable) if variable in inputs_to_narrow else variable for variable in node.inputs]
+        if node is output_node:  # Its input is narrowed now, so there is nothing left to slice.
             nodes.append(Node("Copy", (), inputs, node.outputs))
         else:
             nodes.append(node._replace(inputs=inputs, outputs=list(map(_narrow, node.outputs))))
@@ -56,11 +56,14 @@ def _plan_narrowing(graph: Graph, last: Node) -> dict[int, list[bool]]:
     The search runs backwards from the slice `last`. A node is narrowed only if nothing needs one of its outputs whole.
     """
     _, sliced_shape, _ = last.inputs[0]
-    needed_whole = {name for name, _, _ in filter(None, graph.new_states)}
+    batch_and_length = sliced_shape[:2]
+    needed_whole = {name for name, _, _ in filter(None, graph.new_states)}  # State is kept for later passes.
     flags_by_node = {id(last): [True]}
     for node in reversed(graph.nodes):
-        if node is not last and not any(name in needed_whole for name, _, _ in node.outputs):
-            flags_by_node[id(node)] = _select_narrowed_inputs(node, sliced_shape[:2])
+        has_whole_output = any(name in needed_whole for name, _, _ in node.outputs)
+        if node is not last and not has_whole_output:
+            flags_by_node[id(node)] = _select_narrowed_inputs(node, batch_and_length)
+        # Every input that this node does not narrow must be computed whole.
         flags = flags_by_node.get(id(node)) or [False] * len(node.inputs)
         for (name, _, _), is_narrowed in zip(node.inputs, flags, strict=True):
             if not is_narrowed:
@@ -90,12 +93,14 @@ def _select_narrowed_inputs(node: Node, batch_and_length: tuple[int, ...]) -> li
     if any(shape[:2] != batch_and_length for _, shape, _ in node.outputs):
         return []
     if node.name == "Broadcast":
-        padded_shape = (1,) * (len(out_shape) - len(shapes[0])) + shapes[0]
+        n_new_axes = len(out_shape) - len(shapes[0])
+        padded_shape = (1,) * n_new_axes + shapes[0]
         if padded_shape[1] == 1:  # All positions share the input.
             return [False]
-        return [True] if padded_shape == shapes[0] else []
+        return [] if n_new_axes > 0 else [True]  # New leading axes move the input's positions off axis 1.
     if node.name == "Gather":  # Only the indices are sliced.
-        return [False, *has_positions[1:]] if all(has_positions[1:]) else []
+        _table, *index_flags = has_positions
+        return [False, *index_flags] if all(index_flags) else []
     if isinstance(node.operation, RowOperation):  # Such as RMSNorm, whose weight vector stays whole.
         others_are_vectors = all(len(shape) == 1 for shape in shapes[1:])
         return has_positions if len(out_shape) > 2 and others_are_vectors else []

@@ -14,7 +14,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, buffer_address
 from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, describe_arrays, index_grid, vector_lanes
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, apply
@@ -70,7 +70,7 @@ def mamba_scan(
     if lengths is not None:  # Only mlx-lm's own batching pads on the right.
         return _mlx_ssm(x, log_rate, k, q, skip, dt, dt_bias, state, time_step_limit, mask, lengths)
     dt = import_model_module("ssm").compute_dt(dt, dt_bias, time_step_limit)
-    if mask is not None:
+    if mask is not None:  # A time step of 0 leaves the state unchanged.
         dt = mx.where(mask[..., None], dt, 0)
     decay = mx.exp(-mx.exp(log_rate) * dt)[..., None]
     out, state = _scan(q, k, x, decay, dt, state, is_delta=False)
@@ -99,7 +99,6 @@ class _Scan(Operation):
         self._is_delta = is_delta
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        """Plan one task for each batch row and head."""
         _, k, v, decay, *_ = inputs
         batch_size, length, n_heads, value_width = v.shape
         n_key_heads, key_width = k.shape[2:]
@@ -108,6 +107,44 @@ class _Scan(Operation):
         row, head = index_grid(range(batch_size), range(n_heads))
         key_head = head // (n_heads // n_key_heads)
         return [build_tasks(kernel, buffer_address(self._table), row, head, key_head, length)]
+
+
+class _StateBlock:
+    """Emits accesses to `lanes` rows of one head's state, which are held in the scratch buffer."""
+
+    def __init__(self, emitter: Emitter, lanes: int, key_width: int, has_vector_decay: bool) -> None:
+        self._emitter = emitter
+        self._lanes = lanes
+        self._key_width = key_width
+        self._has_vector_decay = has_vector_decay
+
+    def at(self, feature: Value | int, column: Value) -> Pointer:
+        return self._emitter.scratch + feature * self._key_width + column
+
+    def load_decay(self, gate: Pointer, column: Value) -> Value:
+        return (gate + column).load(self._lanes) if self._has_vector_decay else gate.load()
+
+    def copy_from(self, state: StridedArray, row: Value, head: Value, first: Value) -> None:
+        with self._emitter.loop(self._lanes) as feature, self._emitter.loop(self._key_width, self._lanes) as column:
+            source = state.at(row, head, first + feature) + column
+            (source + self._lanes * self._key_width).prefetch()  # the next block
+            self.at(feature, column).store(source.load(self._lanes))
+
+    def copy_to(self, state: StridedArray, row: Value, head: Value, first: Value) -> None:
+        with self._emitter.loop(self._lanes) as feature, self._emitter.loop(self._key_width, self._lanes) as column:
+            target = state.at(row, head, first + feature) + column
+            target.store(self.at(feature, column).load(self._lanes))
+
+    def look_up(self, key: Pointer, gate: Pointer) -> Value:
+        """Return the dot product of each decayed row with `key`, one row per lane."""
+        dots = [self._emitter.accumulator(self._lanes) for _ in range(self._lanes)]
+        with self._emitter.loop(self._key_width, self._lanes) as column:
+            factor = self.load_decay(gate, column)
+            decayed_key = (key + column).load(self._lanes) * factor
+            for feature, dot in enumerate(dots):
+                old = self.at(feature, column).load(self._lanes)
+                dot.value = old.multiply_add(decayed_key, dot.value)
+        return sum_each([dot.value for dot in dots])
 
 
 @cache
@@ -123,13 +160,10 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
         row, head, key_head, length = emitter.integers
         q, k, v, decay, beta, state, out, new_state = (StridedArray(emitter, index) for index in range(8))
         # The state's rows are independent. Take `lanes` of them at a time, so that they stay in L1 for all steps.
-        state_block = emitter.scratch
-        updates = emitter.scratch + lanes * key_width
+        block = _StateBlock(emitter, lanes, key_width, has_vector_decay)
+        updates = emitter.scratch + lanes * key_width  # After the block: one update for each of its rows.
         with emitter.loop(value_width, lanes) as first:
-            with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
-                source = state.at(row, head, first + feature) + column
-                (source + lanes * key_width).prefetch()
-                (state_block + feature * key_width + column).store(source.load(lanes))
+            block.copy_from(state, row, head, first)
             with emitter.loop(length) as step:
                 query = q.at(row, step, key_head)
                 key = k.at(row, step, key_head)
@@ -138,32 +172,23 @@ def _compile_scan(key_width: int, value_width: int, *, is_delta: bool, has_vecto
                 for upcoming in (v.at(row, step + 4, head) + first, out.at(row, step + 4, head) + first):
                     upcoming.prefetch()
                 if is_delta:  # Subtract from v what the decayed state holds for this key.
-                    dots = [emitter.accumulator(lanes) for _ in range(lanes)]
-                    with emitter.loop(key_width, lanes) as column:
-                        factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
-                        decayed_key = (key + column).load(lanes) * factor
-                        for index, dot in enumerate(dots):
-                            old = (state_block + index * key_width + column).load(lanes)
-                            dot.value = old.multiply_add(decayed_key, dot.value)
-                    update -= sum_each([dot.value for dot in dots])
+                    update -= block.look_up(key, gate)
                 updates.store(update * beta.at(row, step, head).load())
                 # Decay the state, add the outer product of the update and the key, and multiply by the query.
                 dots = [emitter.accumulator(lanes) for _ in range(lanes)]
                 with emitter.loop(key_width, lanes) as column:
                     for array in (q, k):
                         (array.at(row, step + 2, key_head) + column).prefetch()
-                    factor = (gate + column).load(lanes) if has_vector_decay else gate.load()
+                    factor = block.load_decay(gate, column)
                     key_part = (key + column).load(lanes)
                     query_part = (query + column).load(lanes)
-                    for index, dot in enumerate(dots):
-                        target = state_block + index * key_width + column
-                        new = key_part.multiply_add((updates + index).load(), target.load(lanes) * factor)
+                    for feature, dot in enumerate(dots):
+                        target = block.at(feature, column)
+                        new = key_part.multiply_add((updates + feature).load(), target.load(lanes) * factor)
                         target.store(new)
                         dot.value = new.multiply_add(query_part, dot.value)
                 (out.at(row, step, head) + first).store(sum_each([dot.value for dot in dots]))
-            with emitter.loop(lanes) as feature, emitter.loop(key_width, lanes) as column:
-                target = new_state.at(row, head, first + feature) + column
-                target.store((state_block + feature * key_width + column).load(lanes))
+            block.copy_to(new_state, row, head, first)
 
     return kernel
 
@@ -178,10 +203,13 @@ def conv1d(
     **options: Any,
 ) -> Any:
     """Compute `mx.conv1d`, using the kernel for a depthwise convolution of float32 input without padding."""
-    is_depthwise = x.ndim == 3 and x.shape[2] == groups == weight.shape[0] and x.shape[1] >= weight.shape[1]
-    if x.dtype != mx.float32 or not is_depthwise or (stride, padding, dilation) != (1, 0, 1):
+    is_depthwise = x.ndim == 3 and x.shape[2] == groups == weight.shape[0]  # x is [B, L, C], and the weight [C, K, 1].
+    is_plain = (stride, padding, dilation) == (1, 0, 1)
+    uses_kernel = is_depthwise and x.shape[1] >= weight.shape[1] and is_plain and x.dtype == mx.float32
+    if not uses_kernel:
         return _mlx_conv1d(x, weight, stride, padding, dilation, groups, **options)
-    out_shape = x.shape[0], x.shape[1] - weight.shape[1] + 1, groups
+    batch_size, length, channels = x.shape
+    out_shape = batch_size, length - weight.shape[1] + 1, channels
     return apply(_DepthwiseConv(), [x, weight.astype(mx.float32).reshape(-1)], [(out_shape, mx.float32)])[0]
 
 
@@ -191,12 +219,13 @@ class _DepthwiseConv(Operation):
     accepts_strides = True
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        """Plan one task for each batch row and run of `count` positions from `first`."""
+        _, weight = inputs
         batch_size, length, channels = outputs[0].shape
         self._table = describe_arrays(*inputs, *outputs)
+        kernel = _compile_conv(weight.size // channels, vector_lanes(channels))
         positions_per_task = max(1, _CONV_TASK_OUTPUTS // channels)
         row, first = index_grid(range(batch_size), range(0, length, positions_per_task))
-        kernel_size = inputs[1].size // channels
-        kernel = _compile_conv(kernel_size, vector_lanes(channels))
         count = np.minimum(positions_per_task, length - first)
         return [build_tasks(kernel, buffer_address(self._table), row, first, count, channels)]
 
@@ -210,11 +239,12 @@ def _compile_conv(size: int, lanes: int) -> CompiledKernel:
         row, first, count, channels = emitter.integers
         x, weight, out = (StridedArray(emitter, index) for index in range(3))
         with emitter.loop(count) as index, emitter.loop(channels, lanes) as channel:
-            taps = (weight.at() + channel * size).load(lanes * size)
+            taps = (weight.at() + channel * size).load(lanes * size)  # [lanes, size], flattened
             total = emitter.accumulator(lanes)
             for tap in range(size):
                 inputs = (x.at(row, first + index + tap) + channel).load(lanes)
-                total.value = inputs.multiply_add(taps.shuffle(range(tap, lanes * size, size)), total.value)
+                tap_weights = taps.shuffle(range(tap, lanes * size, size))  # `taps[:, tap]`
+                total.value = inputs.multiply_add(tap_weights, total.value)
             (out.at(row, first + index) + channel).store(total.value)
 
     return kernel

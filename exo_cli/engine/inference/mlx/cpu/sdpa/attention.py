@@ -55,9 +55,10 @@ class AttentionOperation(Operation):
         The result is [B, L, H, Dv], which is the layout that the output projection reads.
         """
         batch_size, n_heads, length, _ = queries.shape
-        partials = batch_size, length, self._n_parts, n_heads * (PARTIAL_HEADER + self.kind.value_width)
         out_shape = batch_size, length, n_heads, self.kind.value_width
-        scratch_shape = partials if length <= MAX_DECODE_POSITIONS else (1,)
+        floats_per_part = n_heads * (PARTIAL_HEADER + self.kind.value_width)
+        is_decode = length <= MAX_DECODE_POSITIONS
+        scratch_shape = (batch_size, length, self._n_parts, floats_per_part) if is_decode else (1,)
         return [(out_shape, mx.float32), (scratch_shape, mx.float32)]
 
     def plan_attention(
@@ -70,33 +71,42 @@ class AttentionOperation(Operation):
         """
         batch_size, n_heads, length, _ = queries.shape
         out, partials, *_ = outputs
-        sinks = (_NO_SINKS if sinks is None else sinks)[:, None]
-        self.table = describe_arrays(queries, out.swapaxes(1, 2), sinks, partials, *visible, *kv)
-        kind = self.kind
+        sink_column = (_NO_SINKS if sinks is None else sinks)[:, None]
+        out_by_head = out.swapaxes(1, 2)  # [B, H, L, Dv], like the queries
+        self.table = describe_arrays(queries, out_by_head, sink_column, partials, *visible, *kv)
         table = buffer_address(self.table)
-        batch_rows = range(batch_size)
-        kv_heads = range(self.n_kv_heads)
+        if length > MAX_DECODE_POSITIONS:
+            return [self._plan_prefill(table, batch_size, n_heads, length)]
+        return [self._plan_decode(table, batch_size, length), self._plan_merge(table, batch_size, n_heads, length)]
+
+    def _plan_decode(self, table: int, batch_size: int, length: int) -> Step:
+        """Plan tasks that each take some parts of one KV head's keys."""
         min_tasks = _TASKS_PER_THREAD * pool.thread_count
-        if length <= MAX_DECODE_POSITIONS:
-            # A decode task takes some parts of one KV head's keys.
-            n_tasks = min(self._n_parts, _round_up_to_power_of_two(min_tasks / (batch_size * self.n_kv_heads)))
-            decode_grid = index_grid(batch_rows, kv_heads, range(n_tasks))
-            # A merge task takes a range of heads at one position.
-            heads_per_thread = -(-batch_size * length * n_heads // pool.thread_count)
-            heads_per_task = max(heads_per_thread, _MERGE_TASK_FLOATS // (self._n_parts * kind.value_width))
-            *positions, first_head = index_grid(batch_rows, range(length), range(0, n_heads, heads_per_task))
-            head_ranges = first_head, np.minimum(first_head + heads_per_task, n_heads)
-            return [
-                build_tasks(compile_decode_attention(kind), table, *decode_grid, n_tasks, self._n_parts, length),
-                build_tasks(compile_merge_parts(kind), table, *positions, *head_ranges, self._n_parts, length),
-            ]
-        # A prefill task takes a range of the queries that share a KV head.
-        n_queries = length * kind.group_size
-        multiples_per_task = -(-n_heads * length // (min_tasks * _QUERY_MULTIPLE))
-        queries_per_task = min(multiples_per_task * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
-        first, row, kv_head = index_grid(range(0, n_queries, queries_per_task), batch_rows, kv_heads)
+        tasks_per_head = min(self._n_parts, _round_up_to_power_of_two(min_tasks / (batch_size * self.n_kv_heads)))
+        row, kv_head, task = index_grid(range(batch_size), range(self.n_kv_heads), range(tasks_per_head))
+        kernel = compile_decode_attention(self.kind)
+        return build_tasks(kernel, table, row, kv_head, task, tasks_per_head, self._n_parts, length)
+
+    def _plan_merge(self, table: int, batch_size: int, n_heads: int, length: int) -> Step:
+        """Plan tasks that each merge the parts of a range of heads at one position."""
+        heads_per_thread = math.ceil(batch_size * length * n_heads / pool.thread_count)
+        floats_per_head = self._n_parts * self.kind.value_width
+        heads_per_task = max(heads_per_thread, _MERGE_TASK_FLOATS // floats_per_head)  # Avoid tiny tasks.
+        row, position, first_head = index_grid(range(batch_size), range(length), range(0, n_heads, heads_per_task))
+        end_head = np.minimum(first_head + heads_per_task, n_heads)
+        kernel = compile_merge_parts(self.kind)
+        return build_tasks(kernel, table, row, position, first_head, end_head, self._n_parts, length)
+
+    def _plan_prefill(self, table: int, batch_size: int, n_heads: int, length: int) -> Step:
+        """Plan tasks that each take a range of the queries that share a KV head."""
+        min_tasks = _TASKS_PER_THREAD * pool.thread_count
+        rounded_share = math.ceil(n_heads * length / (min_tasks * _QUERY_MULTIPLE)) * _QUERY_MULTIPLE
+        queries_per_task = min(rounded_share, MAX_TASK_QUERIES)
+        n_queries = length * self.kind.group_size  # per KV head
+        task_starts = range(0, n_queries, queries_per_task)
+        first, row, kv_head = index_grid(task_starts, range(batch_size), range(self.n_kv_heads))
         count = np.minimum(queries_per_task, n_queries - first)
-        return [build_tasks(compile_prefill_attention(kind), table, row, kv_head, first, count, self._n_parts)]
+        return build_tasks(compile_prefill_attention(self.kind), table, row, kv_head, first, count, self._n_parts)
 
 
 def _round_up_to_power_of_two(number: float) -> int:
@@ -143,8 +153,9 @@ def quantized_attention(
     queries: mx.array, keys: QuantizedArray, values: QuantizedArray, *, scale: float, mask: Any, sinks: mx.array | None
 ) -> mx.array:
     """Compute `attention` on a quantized cache. The queries and the result have the cache's Hadamard rotation."""
-    widths = keys.shape[3], 0, values.shape[3]
-    kind = AttentionKind(queries.shape[1] // keys.shape[1], *widths, "int8", scale, bits=keys.bits)
+    group_size = queries.shape[1] // keys.shape[1]
+    key_width, rope_width, value_width = keys.shape[3], 0, values.shape[3]
+    kind = AttentionKind(group_size, key_width, rope_width, value_width, "int8", scale, bits=keys.bits)
     return _attend(kind, queries, [keys.words, values.words, keys.scales, values.scales], mask, sinks)
 
 
@@ -160,7 +171,8 @@ def _attend(
     _, bias = visible
     operation = _MaskedAttention(kind._replace(has_bias=bias is not None), n_kv_heads, visible)
     inputs = [queries.astype(mx.float32), *kv, mx.array(_NO_SINKS) if sinks is None else sinks.astype(mx.float32)]
-    return apply(operation, inputs, operation.output_specs(queries))[0].swapaxes(1, 2)
+    out = apply(operation, inputs, operation.output_specs(queries))[0]  # [B, L, H, Dv]. The other output is scratch.
+    return out.swapaxes(1, 2)
 
 
 _ranges_by_mask: dict[tuple[int, int], KeyRanges] = {}
@@ -174,10 +186,11 @@ def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
     """
     length, kv_len = shape[2:]
     if mask is None:
-        return _stack_bounds(0, [[kv_len]], kv_len), None
+        return _bound_all_keys(kv_len), None
     if isinstance(mask, str):  # Causal: the queries are the last L positions, and each sees up to itself.
-        return _stack_bounds(0, [np.arange(kv_len - length, kv_len) + 1], kv_len), None
-    if capture.record is not None:
+        positions = np.arange(kv_len - length, kv_len)
+        return _stack_bounds(first=0, end=[positions + 1], kv_len=kv_len), None
+    if capture.record is not None:  # A recorded program would replay this call's mask in later calls.
         raise CaptureError("attention with an explicit mask")
     if np.broadcast_shapes(mask.shape, shape) != shape:
         raise ValueError(f"a mask of shape {mask.shape} does not broadcast to {shape}")
@@ -196,17 +209,23 @@ def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
     missing_axes = [1] * (4 - mask.ndim)
     mask = mx.broadcast_to(mask, (*missing_axes, *mask.shape[:-1], kv_len))
     mx.eval(mask)
-    if mask.dtype != mx.bool_:
-        return _stack_bounds(0, [[kv_len]], kv_len), np.ascontiguousarray(mask.astype(mx.float32))
+    if mask.dtype != mx.bool_:  # An additive mask is already a bias.
+        return _bound_all_keys(kv_len), np.ascontiguousarray(mask.astype(mx.float32))
     dense = np.ascontiguousarray(mask)
-    is_visible: Any = dense.any(axis=1) if dense.shape[1] > 1 else dense[:, 0]
+    n_mask_heads = dense.shape[1]
+    is_visible: Any = dense.any(axis=1) if n_mask_heads > 1 else dense[:, 0]  # [B, L, S]: to any head
     n_visible = np.array([[np.count_nonzero(keys) for keys in row] for row in is_visible])
+    # `argmax` finds the first True. A query that sees no key gets the empty range [0, 0).
     first = is_visible.argmax(axis=-1)
     n_hidden_at_end = is_visible[..., ::-1].argmax(axis=-1)
     end = np.where(n_visible, kv_len - n_hidden_at_end, 0)
-    is_consecutive = dense.shape[1] == 1 and np.array_equal(end - first, n_visible)
-    bias = None if is_consecutive else np.where(dense, np.float32(0), np.float32(-np.inf))
+    ranges_suffice = n_mask_heads == 1 and np.array_equal(end - first, n_visible)
+    bias = None if ranges_suffice else np.where(dense, np.float32(0), np.float32(-np.inf))
     return _stack_bounds(first, end, kv_len), bias
+
+
+def _bound_all_keys(kv_len: int) -> Array:
+    return _stack_bounds(first=0, end=[[kv_len]], kv_len=kv_len)
 
 
 def _stack_bounds(first: Any, end: Any, kv_len: int) -> Array:
