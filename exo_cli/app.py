@@ -59,7 +59,6 @@ def install_fast_conversion(command: Any) -> Any:
 
 
 def _install_fast_converter(parameter: Any) -> None:
-    """Make a parameter try `convert_value` before typer's own conversion."""
     typer_process_value = parameter.process_value
 
     def process_value(ctx: Any, raw: Any) -> Any:
@@ -81,8 +80,8 @@ def convert_value(parameter: Any, raw: Any) -> Any:
         return () if _is_variadic(parameter) else None
     value_type = parameter.type_descriptor.annotation
     if _is_variadic(parameter):
-        is_nonempty_string_list = value_type == list[str] and raw and not isinstance(raw, str)
-        return tuple(raw) if is_nonempty_string_list else DEFER_TO_TYPER
+        has_items = bool(raw) and not isinstance(raw, str)
+        return tuple(raw) if value_type == list[str] and has_items else DEFER_TO_TYPER
     if value_type is str or value_type is bool:
         return raw if isinstance(raw, value_type) else DEFER_TO_TYPER
     if value_type is int or value_type is float:
@@ -122,7 +121,6 @@ def _parse_seconds(raw: str) -> float:
 
 
 def _parse_choice(raw: Any, choices: tuple[Any, ...]) -> Any:
-    """Return the choice (an enum member or a plain value) that `raw` names, or else `DEFER_TO_TYPER`."""
     for choice in choices:
         if raw == (choice.value if isinstance(choice, enum.Enum) else choice):
             return choice
@@ -223,7 +221,6 @@ class LazyGroup(TyperGroup):
         return [*BUILTIN_COMMANDS, *(plugin.name for plugin in _active_plugins(ctx))]
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """Return a help stub for the command, or None if it is unknown."""
         if cmd_name in BUILTIN_COMMANDS:
             return HelpStub(cmd_name, help=BUILTIN_COMMANDS[cmd_name].summary, rich_markup_mode=None)
         for plugin in _active_plugins(ctx):
@@ -236,6 +233,7 @@ class LazyGroup(TyperGroup):
         name = args[0]
         rest = args[1:]
         check_settings(ctx, name, rest)
+        # `doctor` runs despite a broken config, like the other exempt commands, but is meant to report problems.
         warns_of_unknown_settings = name == "doctor" or name not in CONFIG_EXEMPT_COMMANDS
         if warns_of_unknown_settings:
             warnings = get_settings(ctx).format_warnings(lambda: [plugin.name for plugin in _active_plugins(ctx)])
@@ -247,7 +245,7 @@ class LazyGroup(TyperGroup):
         for plugin in _active_plugins(ctx):
             if plugin.name == name:
                 return name, PluginCommand(plugin), rest
-        if name == "ps":
+        if name == "ps":  # Unlike the aliases, this Ollama command has its own implementation.
             return name, load_builtin_command(name, "exo_cli.commands.ollama.ps:app"), rest
         if name in ALIASES:
             return name, AliasCommand(name, rich_markup_mode=None), rest
@@ -381,30 +379,39 @@ def main(argv: list[str]) -> int:
     except InternalError as error:
         return _report_error(host, attach_crash_report(error, error.__cause__ or error))
     except OSError as error:
-        if _is_cwd_deleted():
-            return _report_error(host, FailedError("the current directory no longer exists", "cd ~"))
-        hint = _write_error_hint(error, argv)
-        if hint is None:  # Not a failed write, so it is a bug.
-            return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
-        _discard_stdout()
-        target = "output" if error.filename is None else str(error.filename)
-        return _report_error(host, FailedError(f"cannot write {target}: {error.strerror}", hint))
+        return _report_error(host, _convert_os_error(error, argv))
     except ExoError as error:
         from exo_cli.cmdutil.typed_arguments import complete_hints
 
         error.hints = complete_hints(error, argv)
         return _report_error(host, error)
     except Exception as error:
-        # Wheels may link system libraries that minimal images lack: pynng needs libatomic on aarch64.
-        if isinstance(error, ImportError) and (match := re.match(r"(lib\S+)\.so\.(\d+): cannot open", str(error))):
-            library, version = match.groups()
-            hint = Hint(f"sudo apt install {library.lower()}{version}", "or your system's package for it")
-            return _report_error(host, FailedError(f"the system library {library}.so.{version} is missing", hint))
-        return _report_error(host, attach_crash_report(InternalError(_format_bug(error)), error))
+        return _report_error(host, _convert_missing_library(error) or _record_bug(error))
 
 
-def _format_bug(error: Exception) -> str:
-    return f"this is a bug in exo: {type(error).__name__}: {error}"
+def _convert_os_error(error: OSError, argv: Sequence[str]) -> ExoError:
+    """Return the error to report for a deleted working directory or a failed write. Any other OSError is a bug."""
+    if _is_cwd_deleted():
+        return FailedError("the current directory no longer exists", "cd ~")
+    hint = _write_error_hint(error, argv)
+    if hint is None:
+        return _record_bug(error)
+    _discard_stdout()  # Flushing its buffer could fail again.
+    target = "output" if error.filename is None else str(error.filename)
+    return FailedError(f"cannot write {target}: {error.strerror}", hint)
+
+
+def _convert_missing_library(error: Exception) -> FailedError | None:
+    """Return the error to report if an import failed for lack of a system library, as pynng does without libatomic."""
+    if isinstance(error, ImportError) and (match := re.match(r"(lib\S+)\.so\.(\d+): cannot open", str(error))):
+        library, version = match.groups()
+        hint = Hint(f"sudo apt install {library.lower()}{version}", "or your system's package for it")
+        return FailedError(f"the system library {library}.so.{version} is missing", hint)
+    return None
+
+
+def _record_bug(error: Exception) -> InternalError:
+    return attach_crash_report(InternalError(f"this is a bug in exo: {type(error).__name__}: {error}"), error)
 
 
 def run_command(host: Host, argv: list[str]) -> int:
@@ -431,15 +438,10 @@ def run_command(host: Host, argv: list[str]) -> int:
 def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     """Convert a typer parse error to a UsageError, naming the config source of the value if it has one."""
     context: Any = getattr(error, "ctx", None)
-    typer_message = error.format_message()
+    message = _reword_typer_message(error.format_message())
     command_path = context.command_path if context else _find_command_path(argv)
-    if typer_message.startswith("Usage:"):  # A group without a subcommand reports its whole help as the error.
-        typer_message = "Missing command"
-    # Drop pydantic's phrasing.
-    typer_message = typer_message.replace("Value error, ", "").replace("Input should be ", "should be ")
     parameter = getattr(error, "param", None)
     setting_source = option_source(context, parameter.name) if context and parameter else None
-    message = typer_message[:1].lower() + typer_message[1:].rstrip(".")
 
     is_unknown_option = hasattr(error, "possibilities")  # Only NoSuchOption has this attribute.
     if context and is_unknown_option:
@@ -452,6 +454,13 @@ def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     if setting_source:
         return UsageError(f"{message} (from {setting_source})", "exo config explain", f"{command_path} --help")
     return UsageError(message, f"{command_path} --help")
+
+
+def _reword_typer_message(message: str) -> str:
+    if message.startswith("Usage:"):  # A group without a subcommand reports its whole help as the error.
+        return "missing command"
+    message = message.replace("Value error, ", "").replace("Input should be ", "should be ")  # pydantic's phrasing
+    return message[:1].lower() + message[1:].rstrip(".")
 
 
 def _find_command_path(argv: Sequence[str]) -> str:

@@ -57,6 +57,7 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
         host.console.data(f"\n  Also accepts the options in: exo {ALIASES[name]} --help")
         return
     if len(arguments.positional) not in alias.n_arguments:
+        # A bare `exo stop` may be meant to stop the node.
         hints = ["exo ps", Hint("exo node stop", "stops the node")] if name == "stop" else [f"exo {name} --help"]
         required_usage = alias.usage.partition(" [-")[0]  # without the optional flags
         raise UsageError(f"usage: exo {name} {required_usage}", *hints)
@@ -90,17 +91,23 @@ def _run(call: Call) -> None:
         call.run("place", *exo_options, "--", model)
         return
 
-    if think := ollama_options.get("--think"):  # true, false or an effort level
-        exo_options.append({"true": "--think", "false": "--no-think"}.get(think, f"--reasoning-effort={think}"))
-    exo_flags = {"--verbose": "--stats", "--nowordwrap": "--raw", "--hidethinking": "--hide-thinking"}
-    exo_options += [flag for ollama_flag, flag in exo_flags.items() if arguments.is_on(ollama_flag)]
+    exo_options += _translate_chat_options(arguments)
     try:
         call.run("chat", f"--model={model}", *exo_options, "--", *prompt)
     except UsageError as error:  # If the model turns out to be an embedding model, embed the prompt instead.
         is_embedding_model = error.details.get("capabilities") == ["embedding"]
-        if not is_embedding_model or _has_piped_input() or not prompt:
+        can_embed_prompt = is_embedding_model and not _has_piped_input() and bool(prompt)
+        if not can_embed_prompt:
             raise
         call.run("embed", f"--model={model}", *arguments.options, "--", " ".join(prompt))
+
+
+def _translate_chat_options(arguments: Arguments) -> list[str]:
+    options = list[str]()
+    if think := arguments.own.get("--think"):  # true, false or an effort level
+        options.append({"true": "--think", "false": "--no-think"}.get(think, f"--reasoning-effort={think}"))
+    exo_flags = {"--verbose": "--stats", "--nowordwrap": "--raw", "--hidethinking": "--hide-thinking"}
+    return options + [flag for ollama_flag, flag in exo_flags.items() if arguments.is_on(ollama_flag)]
 
 
 def _translate_keep_alive(duration: str) -> str:
@@ -142,22 +149,28 @@ def _show(call: Call) -> None:
     """
     [model] = call.arguments.positional
     options = call.arguments.options
-    for flag in call.arguments.own:
-        if flag not in _SHOW_OPTIONS:  # --template or --license
-            hint = f'ls "$(exo models path {quote(model)})"'
-            raise UsageError(f"{flag}: a model's {flag.removeprefix('--')} is among its files", hint)
-    part_flags = [flag for flag in call.arguments.own if flag != "--verbose" and call.arguments.is_on(flag)]
-    if len(part_flags) > 1:
-        raise UsageError(f"{part_flags[0]} cannot be used with {part_flags[1]}", f"exo show {quote(model)} --modelfile")
+    part_flag = _parse_part_flag(call.arguments, model)
     has_format = call.host.json_output or any(word.startswith(("-o", "--output", "--fields")) for word in options)
-    if part_flags and not has_format:
+    if part_flag and not has_format:
         console = call.host.console
         if isinstance(console.out, io.TextIOWrapper) and not console.on_terminal:
             console.out.reconfigure(encoding="utf-8")  # Input files are read as UTF-8 in any locale.
-        console.text(_format_part(call.host, model, part_flags[0]))
+        console.text(_format_part(call.host, model, part_flag))
     else:
-        selection = _SHOW_OPTIONS[part_flags[0]] if part_flags else []
+        selection = _SHOW_OPTIONS[part_flag] if part_flag else []
         call.run("models", "show", *selection, *options, "--", model)
+
+
+def _parse_part_flag(arguments: Arguments, model: str) -> str | None:
+    """Return the flag that selects a part of a preset, if any. Raises UsageError for several, or an unsupported one."""
+    for flag in arguments.own:
+        if flag not in _SHOW_OPTIONS:  # --template or --license
+            hint = f'ls "$(exo models path {quote(model)})"'
+            raise UsageError(f"{flag}: a model's {flag.removeprefix('--')} is among its files", hint)
+    part_flags = [flag for flag in arguments.own if flag != "--verbose" and arguments.is_on(flag)]
+    if len(part_flags) > 1:
+        raise UsageError(f"{part_flags[0]} cannot be used with {part_flags[1]}", f"exo show {quote(model)} --modelfile")
+    return part_flags[0] if part_flags else None
 
 
 def _format_part(host: Host, model: str, flag: str) -> str:
@@ -247,7 +260,7 @@ def _create(call: Call) -> None:
     ollama_options = call.arguments.own
     name = call.arguments.positional[0].removesuffix(":latest")
     file = ollama_options.get("--file") or ollama_options.get("-f") or "Modelfile"
-    if quantization := ollama_options.get("--quantize") or ollama_options.get("-q"):
+    if quantization := ollama_options.get("--quantize") or ollama_options.get("-q"):  # Refuse, with a hint to convert.
         source = load_modelfile(file, call.host.console.info).params["from"]
         target = name.replace(":", "-")  # Only a preset can have a tag.
         bits_option = " --bits 8" if "8" in quantization else ""
@@ -255,7 +268,7 @@ def _create(call: Call) -> None:
         raise UsageError("a preset cannot quantize its model", hint)
 
     old_preset = _find_preset(call.host, name)
-    backup = old_preset and call.host.back_up_preset(old_preset)
+    backup = call.host.back_up_preset(old_preset) if old_preset else None
     call.run("models", "add", "--replace", f"--modelfile={file}", *call.arguments.options, "--", name)
     if backup:
         call.host.console.info(f"replaced the preset {name}")

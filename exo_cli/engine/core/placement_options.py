@@ -257,7 +257,6 @@ def options_of(scope: type) -> Mapping[str, Option]:
 
 
 def _complete_option(annotation: Any, option: Option) -> Option:
-    """Fill in an option's `value_type` and `choices` from its type annotation."""
     if get_origin(annotation) in {Union, UnionType}:
         annotation = get_args(annotation)[0]  # The `T` of `T | None`.
     if get_origin(annotation) is Literal:

@@ -79,8 +79,6 @@ def override_method(instance: object, name: str, override: Override, *, innermos
 
 @cache
 def _create_subclass(base: type, name: str, override: Override) -> type:
-    """Return a subclass of `base`, with the same name, whose method `name` calls `override`."""
-
     @wraps(getattr(base, name))  # `inspect.signature` still shows the library's parameters.
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         inner = getattr(super(subclass, self), name)

@@ -202,15 +202,16 @@ class Node:
                 Diagnostics(journal),
                 self.transport,
                 self._nursery,
-                self._execute,
-                self._stop.handle_stop_effect,
-                partial(persist_vote, self.paths),
+                execute=self._execute,
+                on_stop=self._stop.handle_stop_effect,
+                persist_vote=partial(persist_vote, self.paths),
                 writes_to_disk=isinstance(log, DiskLog),
                 recorder=recorder,
             )
             host = ProcessHost(self.runner_log_dir, environment=environment, command=command, package=self._package)
             self._create_data_plane(host)
-            await self._start_services()
+            dispatcher = self._create_services()
+            await self._start_services(dispatcher)
             self._start_process_monitors()
             if self._on_ready is not None:
                 self._on_ready(local_node_item(self))
@@ -219,7 +220,6 @@ class Node:
             self._nursery.cancel_scope.cancel()
 
     def _create_data_plane(self, host: ProcessHost) -> None:
-        """Create the request manager, the download manager and the executor, and start the runners' monitors."""
         nursery = self._nursery
         enqueue = self.event_loop.enqueue
         self.requests = RequestManager(self.node_id, enqueue, self._request_data, lambda: self.state, nursery)
@@ -245,8 +245,8 @@ class Node:
         nursery.start_soon(run_monitor, StallMonitor(self.replica, board, list_runners).run)
         nursery.start_soon(run_monitor, HostMonitor(board, list_runners).run)
 
-    async def _start_services(self) -> None:
-        """Accept peers, start the replica and the background tasks, and then accept clients."""
+    def _create_services(self) -> RequestDispatcher:
+        """Create discovery, the probes and the RPC servers. Return the dispatcher that handles peers' requests."""
         nursery = self._nursery
         event_loop = self.event_loop
         self.discovery = Discovery(self.options, self.paths, event_loop)
@@ -261,11 +261,17 @@ class Node:
         )
         ensure_private_dir(self.paths.control_socket.parent)
         self.control = ControlServer(self.paths.control_socket, partial(hello_item, self), method_table)
+        return dispatcher
 
+    async def _start_services(self, dispatcher: RequestDispatcher) -> None:
+        """Accept peers, start the replica and the background tasks, and then accept clients."""
+        nursery = self._nursery
+        event_loop = self.event_loop
         await nursery.start(partial(self.transport.serve, dispatcher.handle_control, dispatcher.handle_data))
         await event_loop.start()
-        background_tasks = (self._tick, self._facts_reporter.run, self._link_prober.run, self._stop.watch_signals)
-        for task in (event_loop.run, event_loop.listen, self.discovery.run, *background_tasks):
+        replica_tasks = (event_loop.run, event_loop.listen, self.discovery.run, self._tick)
+        background_tasks = (self._facts_reporter.run, self._link_prober.run, self._stop.watch_signals)
+        for task in (*replica_tasks, *background_tasks):
             nursery.start_soon(task)
         await nursery.start(self.control.serve)
         if self._server is not None:
@@ -293,7 +299,6 @@ class Node:
         return self.discovery.known_peers.missed_names | members
 
     async def _tick(self) -> None:
-        """Send the replica its timer tick and do the periodic housekeeping, every `TICK_SECONDS`."""
         while True:
             self.replica.context.open_streams = self.open_streams
             await self.condition_board.flush(self.event_loop.enqueue)
@@ -387,6 +392,7 @@ class Node:
         known_keys = {condition.key for condition in known}
         # A hung disk blocks the event loop, so its condition never reaches the replica.
         local_only = (condition for condition in self.condition_board.conditions if condition.key not in known_keys)
+        # Placement never uses a client node, so a reason to avoid one is irrelevant.
         relevant = self.replica.context.conditions.without_clients(local_only, self.state)
         return [*known, *(name_hosts(condition, self.state) for condition in relevant)]
 

@@ -41,7 +41,7 @@ def select_weights(names: Collection[str], read: JsonReader) -> list[str]:
     """
     weights = set(filter(_WEIGHT_FILE.fullmatch, names))
     shard_matches = filter(None, map(_SHARD.fullmatch, weights))
-    shard_sets = {match.groups() for match in shard_matches}
+    shard_sets = {match.groups() for match in shard_matches}  # The STEM and COUNT of STEM-I-of-COUNT.safetensors.
     for stem, count in shard_sets:
         weights.update(f"{stem}-{i + 1:05}-of-{count}.safetensors" for i in range(int(count)))
     for component in _WEIGHT_COMPONENTS:
@@ -49,8 +49,7 @@ def select_weights(names: Collection[str], read: JsonReader) -> list[str]:
         if index not in names:
             continue
         indexed = {f"{component}/{file}" for file in _weight_map(read(index)).values()}
-        is_stale = indexed.isdisjoint(weights)
-        if not is_stale:
+        if indexed & weights:  # An index that lists none of the known files is stale.
             weights.update(filter(_WEIGHT_FILE.fullmatch, indexed))
     return sorted(weights)
 

@@ -96,13 +96,14 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
             return _missing_manifest_files(folder, read_json(folder / MANIFEST), selection)
         weights = weight_files(folder)
         if is_diffusion_folder(folder):
-            incomplete = (relative_name(folder, file) for file in weights if not _is_complete_safetensors(file))
-            return [*diffusers_layout.missing_components(list_file_names(folder)), *incomplete]
+            absent = diffusers_layout.missing_components(list_file_names(folder))
+            incomplete_paths = [relative_name(folder, file) for file in weights if not _is_complete_safetensors(file)]
+            return absent + incomplete_paths
     except (OSError, ValueError, KeyError):
         return [MANIFEST]
 
     incomplete_weights = [file.name for file in weights if not _is_complete_safetensors(file)]
-    if is_adapter_folder(folder):
+    if is_adapter_folder(folder):  # It uses the config and vocabulary of its base model.
         return incomplete_weights
     missing_metadata = [] if _is_file(folder / CONFIG) else [CONFIG]
     if not any(_is_file(folder / name) for name in VOCAB_FILES):
@@ -114,13 +115,11 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
 
 def _missing_manifest_files(folder: Path, manifest: Mapping[str, object], selection: FileSelection) -> list[str]:
     """Return the selected files whose size differs from the manifest's, or `[MANIFEST]` if the manifest is invalid."""
-    match manifest:
-        case {"files": dict(sizes), "layers": dict(layers)} if sizes:
-            pass
-        case {"files": dict(sizes)} if sizes:
-            layers = dict[str, list[int]]()
-        case _:
-            return [MANIFEST]
+    sizes = manifest.get("files")
+    if not isinstance(sizes, dict) or not sizes:
+        return [MANIFEST]
+    listed_layers = manifest.get("layers")  # Optional: the layers that each weight file holds.
+    layers = listed_layers if isinstance(listed_layers, dict) else {}
     needed = (str(name) for name in sizes if selection.includes(str(name), layers.get(name)))
     return [name for name in needed if _file_size_or_none(folder / name) != sizes[name]]
 
@@ -166,6 +165,18 @@ def select_weight_files(names: Collection[str], index: Mapping[str, object] | No
     if index is None:
         candidates = sorted(name for name in names if name.startswith("model") and name.endswith(".safetensors"))
         return ["model.safetensors"] if "model.safetensors" in candidates else candidates
+    indexed = _read_indexed_files(index)
+    absent = indexed.difference(names)
+    if not absent:
+        return sorted(indexed)
+    complete_set = _complete_weight_set(names)
+    # An index that lists both files of this set and absent `model*` files is not stale: a shard is missing.
+    lacks_shard = bool(indexed.intersection(complete_set)) and any(name.startswith("model") for name in absent)
+    is_stale = bool(complete_set) and not lacks_shard
+    return complete_set if is_stale else sorted(indexed)
+
+
+def _read_indexed_files(index: Mapping[str, object]) -> set[str]:
     weight_map = index.get("weight_map")
     indexed = {str(name) for name in weight_map.values()} if isinstance(weight_map, dict) else set[str]()
     if not indexed:
@@ -173,26 +184,17 @@ def select_weight_files(names: Collection[str], index: Mapping[str, object] | No
     # Prevent path traversal.
     if any("/" in name or name.startswith(".") or not name.endswith(".safetensors") for name in indexed):
         raise ValueError(f"{INDEX} lists invalid weight file paths")
-
-    absent = indexed.difference(names)
-    complete_set = _complete_weight_set(names) if absent else []
-    if complete_set:
-        # An index that lists both files of this set and absent `model*` files is not stale: a shard is missing.
-        overlaps_index = not indexed.isdisjoint(complete_set)
-        lacks_shard = overlaps_index and any(name.startswith("model") for name in absent)
-        if not lacks_shard:
-            return complete_set
-    return sorted(indexed)
+    return indexed
 
 
 def _complete_weight_set(names: Collection[str]) -> list[str]:
     """Return `model.safetensors`, or the `model-I-of-N.safetensors` files if all N are present, or nothing."""
-    files = select_weight_files(names, None)
+    files = select_weight_files(names, index=None)
     if files == ["model.safetensors"]:
         return files
     matches = filter(None, map(_SHARD.fullmatch, files))
     numbering = sorted((int(match["number"]), int(match["count"])) for match in matches)
-    complete_numbering = [(number, len(numbering)) for number in range(1, len(numbering) + 1)]
+    complete_numbering = [(number, len(numbering)) for number in range(1, len(numbering) + 1)]  # (1, N) to (N, N)
     return files if numbering and numbering == complete_numbering else []
 
 
@@ -227,7 +229,6 @@ def _file_size_or_none(file: Path) -> int | None:
 
 
 def _is_complete_safetensors(file: Path) -> bool:
-    """Return whether a safetensors file has the size that its header implies."""
     try:
         return safetensors_size(file) == file.stat().st_size
     except (OSError, ValueError):
@@ -338,7 +339,6 @@ def _list_gguf_imports(source: Path, projector: Path | None) -> dict[str, Path]:
 
 
 def _list_folder_imports(source: Path, selection: FileSelection) -> dict[str, Path]:
-    """Return the weights and the selected other files of a model directory, by their name after the import."""
     names = list_file_names(source)
     files = weight_files(source)
     for name in names:

@@ -4,7 +4,7 @@ transformers 5 renamed keys, moved the RoPE settings into `rope_parameters`, and
 mlx-lm mostly reads the older keys, and silently takes a default for one that is missing. tests/oracle compares the two.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from exo_cli.engine.core.models.config_fields import (
@@ -46,13 +46,13 @@ def normalize_config(config: Mapping[str, object]) -> Config:
         raise ValueError("it is nested too deeply") from None
     if "model_file" in normalized:  # Remote code defines its own keys.
         return normalized
-    fields = get_text_fields(normalized)
+    fields = get_text_fields(normalized)  # `normalized` itself or its `text_config`. The steps below edit it in place.
     rules = resolve_family(normalized).config
     has_text_config = fields is not normalized
     try:
         if has_text_config:
             _merge_outer_fields(normalized, fields, rules)
-        _apply_rules(fields, rules)
+        _apply_family_rules(fields, rules)
         if not has_text_config and is_text_half(normalized):
             return normalize_config(wrap_text_half(normalized))
     except (TypeError, LookupError, AttributeError, ArithmeticError) as error:
@@ -81,11 +81,11 @@ def _merge_outer_fields(config: Config, fields: Config, rules: ConfigRules) -> N
         config.setdefault("vocab_size", fields["vocab_size"])
 
 
-def _apply_rules(fields: Config, rules: ConfigRules) -> None:
-    """Apply a family's rules to the language model's settings, in place."""
+def _apply_family_rules(fields: Config, rules: ConfigRules) -> None:
     for key, value in rules.implied.items():
         fields.setdefault(key, value)
-    if fields.get("rope_parameters") or (rules.needs_rope_parameters and "rope_theta" in fields):
+    must_build_rope_parameters = rules.needs_rope_parameters and "rope_theta" in fields
+    if fields.get("rope_parameters") or must_build_rope_parameters:
         _flatten_rope(fields)
     for key, saved_key in rules.renamed.items():
         if saved_key in fields:
@@ -104,14 +104,15 @@ def _flatten_rope(fields: Config) -> None:
     """
     rope = get_rope_parameters(fields)
     top_level_keys = ("rope_theta", "partial_rotary_factor")
-    if not has_rope_per_layer_type(fields):
-        fields["rope_parameters"] = rope
-    elif local_base := get_rope_parameters(fields, "sliding_attention").get("rope_theta"):
-        fields["rope_local_base_freq"] = local_base
-    if not has_rope_per_layer_type(fields):
-        fields.update({key: rope[key] for key in top_level_keys if key in rope})
-    elif "rope_theta" in rope:
-        fields["rope_theta"] = rope["rope_theta"]
+    if has_rope_per_layer_type(fields):
+        sliding_rope = get_rope_parameters(fields, "sliding_attention")
+        if sliding_rope.get("rope_theta"):
+            fields["rope_local_base_freq"] = sliding_rope["rope_theta"]
+    else:
+        fields["rope_parameters"] = rope  # This merges in `rope_scaling`, which may itself be keyed by layer type.
+    # A top-level `partial_rotary_factor` would apply to every layer type.
+    copied_keys = ("rope_theta",) if has_rope_per_layer_type(fields) else top_level_keys
+    fields.update({key: rope[key] for key in copied_keys if key in rope})
     is_scaled = rope["rope_type"] != "default" or "mrope_section" in rope
     scaling = {key: value for key, value in rope.items() if key not in top_level_keys}
     fields["rope_scaling"] = scaling if is_scaled else None
@@ -121,10 +122,13 @@ def _flatten_rope(fields: Config) -> None:
 
 def _derive_layer_schedule(fields: Config, rules: ConfigRules) -> None:
     """Turn per-layer lists into the intervals and counts that mlx-lm reads."""
-    # Appending the type that is searched for makes `index` return the list's length if no layer has it.
-    interval_key = rules.layer_interval_key
     layer_types = fields.get("layer_types")
-    if interval_key and layer_types:
-        fields[interval_key] = [*layer_types, "full_attention"].index("full_attention") + 1
+    if rules.layer_interval_key and layer_types:  # With an interval of n, every n-th layer has full attention.
+        fields[rules.layer_interval_key] = _count_layers_before("full_attention", layer_types) + 1
     if mlp_types := fields.get("mlp_layer_types"):
-        fields["first_k_dense_replace"] = [*mlp_types, "sparse"].index("sparse")
+        fields["first_k_dense_replace"] = _count_layers_before("sparse", mlp_types)
+
+
+def _count_layers_before(wanted: str, layer_types: Iterable[str]) -> int:
+    """Return the index of the first layer of the type `wanted`, or the number of layers if there is none."""
+    return [*layer_types, wanted].index(wanted)

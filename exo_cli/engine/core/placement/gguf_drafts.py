@@ -10,6 +10,7 @@ from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 
 LOOKUP_DRAFT_TOKENS = 7
 _MODEL_DRAFT_TOKENS = 3
+_FLOAT32_BYTES = 4
 _FEATURE_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
@@ -33,7 +34,7 @@ def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:
     if not isinstance(source, ModelCard) or source.gguf_layout is None:
         return None
     head = source.gguf_layout.draft_head
-    expects_whole_file = draft != "mtp"
+    expects_whole_file = draft != "mtp"  # A draft file with a built-in head is an ordinary draft model.
     return head if head and head.is_whole_file == expects_whole_file else None
 
 
@@ -51,12 +52,13 @@ def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:
 
 def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
     """Return the RAM for verifying drafts: their logits, a recurrent state to roll back to, and a head's inputs."""
-    state_bytes = 4 * sum(layer.state_size for layer in memory.layout.layers)
-    size = memory.n_slots * (4 * LOOKUP_DRAFT_TOKENS * memory.card.vocab_size + state_bytes)
+    state_bytes = _FLOAT32_BYTES * sum(layer.state_size for layer in memory.layout.layers)
+    logits_bytes = _FLOAT32_BYTES * LOOKUP_DRAFT_TOKENS * memory.card.vocab_size  # No draft is longer than a lookup's.
+    size = memory.n_slots * (logits_bytes + state_bytes)
     if head is not None:
         size += _FEATURE_COPIES * _count_input_bytes(memory, head) + memory.compute_bytes(has_head=False)
     return size
 
 
 def _count_input_bytes(memory: GgufMemory, head: DraftHead) -> int:
-    return 4 * memory.batch_tokens * head.n_inputs * head.hidden_size
+    return _FLOAT32_BYTES * memory.batch_tokens * head.n_inputs * head.hidden_size

@@ -47,6 +47,7 @@ def _rules_out_common_cause(host_fault: Incident, other: Incident) -> bool:
     # A restart without peers ("alone") cannot have affected a host that joined later.
     is_after_lone_restart = host_fault.reason == "alone" and host_fault.start.index < other.start.index
     if _has_local_cause(host_fault) or is_after_lone_restart:
+        # The cause is confined to this host. It can break instances elsewhere, but not stop or move another host.
         return other.kind in _HOST_DOWN_KINDS or other.kind == "address_changed"
     # A master (`peer_id`) would have timed out both nodes together if they had gone silent together.
     has_same_master = host_fault.kind == other.kind == "node_lost" and host_fault.peer_id == other.peer_id
@@ -63,6 +64,7 @@ def _is_new_fault_of_host(host_fault: Incident, other: Incident) -> bool:
     has_returned = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
     if not has_returned or other.kind not in HOST_KINDS:
         return False
+    # A late report can still belong to the old fault, but not if either has a cause of its own, or if the kind repeats.
     return _has_local_cause(host_fault) or other.is_deliberate or other.kind == host_fault.kind
 
 
@@ -99,12 +101,12 @@ def _condition_explains(cause: Incident, condition: Condition, symptom: Incident
     if symptom.condition is not None:
         if _is_same_impairment(cause, symptom, condition, symptom.condition):
             return True
-        return (
-            symptom.condition.kind in _SYMPTOM_CONDITIONS
-            and rank_condition(condition) < rank_condition(symptom.condition)
-            and _obstructs(cause, condition, symptom, instances)
-        )
-    if _loss_explains_condition(symptom, cause, condition):
+        # Of different impairments, only a lack of progress can follow from another condition.
+        if symptom.condition.kind not in _SYMPTOM_CONDITIONS:
+            return False
+        ranks_lower = rank_condition(condition) < rank_condition(symptom.condition)
+        return ranks_lower and _obstructs(cause, condition, symptom, instances)
+    if _loss_explains_condition(loss=symptom, impairment=cause, condition=condition):
         return False  # The supposed symptom caused the condition.
     return _explains_fault(cause, condition, symptom, instances)
 
@@ -118,14 +120,14 @@ def _is_upgrade_step(mismatch: Incident, fault: Incident) -> bool:
     if fault.cleared is None or fault.end is None:
         return False  # An ongoing fault stays separate, because it needs its own remedy.
     if fault.kind in {"node_stopped", "node_restarted"}:  # A restart is a step only if it ended the mismatch.
-        return (
-            mismatch.cleared is not None
-            and mismatch.start.index < fault.start.index <= mismatch.cleared.index
-            and mismatch.cleared.is_within(CONDITION_DETECTION_SECONDS, fault.cleared)
-        )
-    is_later_on_other_node = fault.node_id != mismatch.node_id and fault.detected.index >= mismatch.detected.index
-    if _is_mismatch(fault) and not is_later_on_other_node:
-        return False
+        if mismatch.cleared is None:
+            return False
+        began_during_mismatch = mismatch.start.index < fault.start.index <= mismatch.cleared.index
+        return began_during_mismatch and mismatch.cleared.is_within(CONDITION_DETECTION_SECONDS, fault.cleared)
+    if _is_mismatch(fault):  # Of two mismatches, only a later one on another node is a step of the other.
+        is_later_on_other_node = fault.node_id != mismatch.node_id and fault.detected.index >= mismatch.detected.index
+        if not is_later_on_other_node:
+            return False
     # Any overlapping version fault is a step: a changed package, another upgraded node, or the peer's own report.
     return (
         fault.root_cause == "version"
@@ -139,7 +141,8 @@ def _overlaps(condition: Incident, fault: Incident) -> bool:
     if condition.cleared is not None and fault.start.index > condition.cleared.index:
         # A timeout that the condition started can expire after it.
         return fault.start.is_within(LOST_SECONDS, condition.cleared)
-    needs_long_window = bool(condition.peer_id) or fault.condition is not None  # a link, or two conditions
+    # The fault may have ended before the condition was noticed. Allow more time for a link, or for two conditions.
+    needs_long_window = bool(condition.peer_id) or fault.condition is not None
     slack_seconds = CONDITION_DETECTION_SECONDS if needs_long_window else DETECTION_SECONDS
     return _lasts_until(fault.cleared, condition.start, slack_seconds)
 
@@ -161,34 +164,41 @@ def _is_same_impairment(
     symptom_order = (rank_condition(symptom_condition), symptom.detected.index)
     if cause_order >= symptom_order:
         return False  # Only the report of lower rank, or else the earlier one, explains the other.
-    began_together = _are_close(cause.start, symptom.start, CONDITION_DETECTION_SECONDS)
-    is_same_kind = cause_condition.kind is symptom_condition.kind
+    if cause.peer_id and symptom.peer_id:
+        return _is_same_link_fault(cause, symptom, cause_condition, symptom_condition)
     is_same_node = cause_condition.node_id == symptom_condition.node_id
-    if cause.peer_id and symptom.peer_id:  # Both concern links.
-        cause_ends = {cause_condition.node_id, cause_condition.peer_id}
-        shared_ends = cause_ends & {symptom_condition.node_id, symptom_condition.peer_id}
-        if len(shared_ends) == 2:  # The same link, in either direction.
-            return is_same_kind or began_together
-        # Two links fail for one reason only through a host that they share.
-        if not is_same_kind or not _lasts_until(cause.cleared, symptom.start, slack_seconds=0):
-            return False
-        return is_same_node or (bool(shared_ends) and began_together)
     shares_instance = not cause.exposed.keys().isdisjoint(symptom.exposed)
-    return is_same_kind and (is_same_node or shares_instance)
+    return cause_condition.kind is symptom_condition.kind and (is_same_node or shares_instance)
+
+
+def _is_same_link_fault(cause: Incident, symptom: Incident, cause_link: Condition, symptom_link: Condition) -> bool:
+    """Return whether two link conditions, whose incidents are `cause` and `symptom`, report one fault."""
+    began_together = _are_close(cause.start, symptom.start, CONDITION_DETECTION_SECONDS)
+    is_same_kind = cause_link.kind is symptom_link.kind
+    shared_ends = {cause_link.node_id, cause_link.peer_id} & {symptom_link.node_id, symptom_link.peer_id}
+    if len(shared_ends) == 2:  # The same link, in either direction.
+        return is_same_kind or began_together
+    # Two links fail for one reason only in the same way, at the same time, and through a host that they share.
+    is_same_node = cause_link.node_id == symptom_link.node_id
+    points_to_shared_host = is_same_node or (bool(shared_ends) and began_together)
+    return is_same_kind and _lasts_until(cause.cleared, symptom.start, slack_seconds=0) and points_to_shared_host
 
 
 def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instances: Instances) -> bool:
     """Return whether `condition`, whose incident is `cause`, can block the node, link or instance of `symptom`."""
-    is_harmless_on_host = not cause.peer_id and not cause.runner_id and impact_of(condition) is Impact.NONE
-    if is_harmless_on_host or cause.root_cause == "version":
+    is_runner_condition = bool(cause.runner_id)  # It can block that runner's instance, but no node or link.
+    is_host_condition = not cause.peer_id and not is_runner_condition
+    if is_host_condition and impact_of(condition) is Impact.NONE:
         return False
+    if cause.root_cause == "version":  # `_is_upgrade_step` and `_explains_fault` have the rules for these.
+        return False
+    impaired_ids = {cause.node_id, cause.peer_id}  # Without a peer, `peer_id` is "".
     is_node_fault = symptom.kind in {"node_lost", "master_changed", "download_failed"}
     is_node_condition = symptom.condition is not None and not symptom.runner_id
     if is_node_fault or is_node_condition:
-        return not cause.runner_id and symptom.node_id in {cause.node_id, cause.peer_id}
-    if symptom.kind in _LINK_KINDS:
-        impaired_ids = {cause.node_id, cause.peer_id} - {""}
-        return not cause.runner_id and impaired_ids <= {symptom.node_id, symptom.peer_id}
+        return not is_runner_condition and symptom.node_id in impaired_ids
+    if symptom.kind in _LINK_KINDS:  # The condition must be on that link, or on a host at one of its ends.
+        return not is_runner_condition and impaired_ids - {""} <= {symptom.node_id, symptom.peer_id}
     # Any other symptom is that of instances, one of which must use the impaired runner, link or host.
     affected_ids = [*symptom.exposed, *(outage.instance_ids[0] for outage in symptom.outages)]
     return any(bears_on(cause, instances[instance_id]) for instance_id in affected_ids if instance_id in instances)
@@ -209,8 +219,13 @@ def _explains_fault(cause: Incident, condition: Condition, fault: Incident, inst
         return fault.kind in RUNNER_KINDS
     if is_on_host and _explains_by_resource(cause, condition, fault):
         return True
+    return _explains_by_obstruction(cause, condition, fault, instances)
+
+
+def _explains_by_obstruction(cause: Incident, condition: Condition, fault: Incident, instances: Instances) -> bool:
+    """Return whether a condition, whose incident is `cause`, led to `fault` by blocking a node, link or runner."""
     if fault.kind == "version_mismatch":
-        return False
+        return False  # Being blocked does not change a node's version.
     if fault.kind == "node_lost":
         return _was_unreachable(cause, condition, fault) and _obstructs(cause, condition, fault, instances)
     if fault.kind in {"runner_crashed", "placement_failed", "download_failed"} and not fault.is_timeout:
@@ -223,11 +238,12 @@ def _explains_by_resource(cause: Incident, condition: Condition, fault: Incident
     """Return whether a host's memory or disk condition caused `fault` there, or delays the reload after one crash."""
     if fault.root_cause == cause.root_cause:
         return cause.root_cause in {"memory", "disk"}
-    if condition.kind is not ConditionKind.DISK_SLOW or fault.kind != "runner_crashed" or fault.count > 1:
-        return False
-    # The disk was slow before the crash, but only the reload shows that.
-    was_still_reloading = fault.end is None or fault.end.index > cause.detected.index
-    return fault.start.index < cause.detected.index and was_still_reloading
+    is_single_crash = fault.kind == "runner_crashed" and fault.count <= 1
+    if condition.kind is ConditionKind.DISK_SLOW and is_single_crash:
+        # The disk was slow before the crash, but only the reload shows that.
+        was_still_reloading = fault.end is None or fault.end.index > cause.detected.index
+        return fault.start.index < cause.detected.index and was_still_reloading
+    return False
 
 
 def _explains_restart(cause: Incident, condition: Condition, restart: Incident) -> bool:
@@ -253,20 +269,22 @@ def _was_unreachable(cause: Incident, condition: Condition, loss: Incident) -> b
     return began_together and bool(cause.peer_id) and CONDITION_TYPES[condition.kind].needs_action
 
 
-def _loss_explains_condition(cause: Incident, symptom: Incident, condition: Condition) -> bool:
-    """Return whether `condition`, whose incident is `symptom`, is only a side effect of the lost node or link `cause`.
+def _loss_explains_condition(loss: Incident, impairment: Incident, condition: Condition) -> bool:
+    """Return whether `condition`, whose incident is `impairment`, is only a side effect of a lost node or link.
 
     The loss is detected more slowly, so it may be logged after the condition.
     """
-    if cause.kind not in HOST_KINDS | _LINK_KINDS or cause.reason == "impaired":
+    if loss.kind not in HOST_KINDS | _LINK_KINDS:
         return False
-    began_during_loss = cause.may_precede(symptom.start) and _lasts_until(cause.cleared, symptom.start, slack_seconds=0)
+    if loss.reason == "impaired":  # The master removed the node because of a condition, not the other way around.
+        return False
+    onset = impairment.start
+    began_during_loss = loss.may_precede(onset) and _lasts_until(loss.cleared, onset, slack_seconds=0)
     if condition.kind is ConditionKind.RUNNER_STALLED:  # The loss must have taken down the runner's instance.
-        return began_during_loss and any(outage.instance_ids[0] in symptom.exposed for outage in cause.outages)
+        return began_during_loss and any(outage.instance_ids[0] in impairment.exposed for outage in loss.outages)
     if condition.kind is ConditionKind.LOG_LAGGING:  # The lagging node must be at one end of a lost link.
-        return began_during_loss and cause.kind in _LINK_KINDS and symptom.node_id in {cause.node_id, cause.peer_id}
-    if not symptom.peer_id or CONDITION_TYPES[condition.kind].needs_action:
-        return False
+        return began_during_loss and loss.kind in _LINK_KINDS and impairment.node_id in {loss.node_id, loss.peer_id}
     # A transient link condition arises because probes fail while a node is silent, before it times out.
-    began_in_silence = _are_close(cause.detected, symptom.start, LOST_SECONDS)
-    return began_in_silence and cause.kind in HOST_KINDS and cause.node_id in {symptom.node_id, symptom.peer_id}
+    is_transient_link = bool(impairment.peer_id) and not CONDITION_TYPES[condition.kind].needs_action
+    ends_at_lost_host = loss.kind in HOST_KINDS and loss.node_id in {impairment.node_id, impairment.peer_id}
+    return is_transient_link and ends_at_lost_host and _are_close(loss.detected, onset, LOST_SECONDS)

@@ -54,13 +54,14 @@ def measure_pattern(incident: Incident) -> Pattern:
     occurrences = incident.occurrences or [incident]
     repeats = [fault for occurrence in occurrences for fault in _list_repeats(occurrence)]
     count = sum(fault.count for fault in repeats)
-    first_occurrence = min(map(_find_first_occurrence, repeats), key=lambda position: position.index)
-    first = first_occurrence.earliest(incident.start)  # The incident may start earlier, at a symptom.
+    first = min(map(_find_first_occurrence, repeats), key=lambda position: position.index)
     last = max((fault.detected for fault in repeats), key=lambda position: position.index)
-    elapsed_seconds = None if last.has_clock_step_since(first_occurrence) else last.seconds_since(first_occurrence)
-    lengths = [length for length in map(_measure_length, repeats) if length is not None]
+    elapsed_seconds = None if last.has_clock_step_since(first) else last.seconds_since(first)
     period_seconds = elapsed_seconds / (count - 1) if elapsed_seconds and count > 1 else None
-    return Pattern(count, first, last, period_seconds, typical_seconds=median(lengths) if lengths else None)
+    lengths = [length for length in map(_measure_length, repeats) if length is not None]
+    typical_seconds = median(lengths) if lengths else None
+    start = first.earliest(incident.start)  # The incident may start earlier, at a symptom.
+    return Pattern(count, start, last, period_seconds, typical_seconds)
 
 
 def _find_first_occurrence(fault: Incident) -> Position:
@@ -84,9 +85,10 @@ def _measure_length(fault: Incident) -> float | None:
     """Return how many seconds a fault lasted, or None if that is unknown or zero."""
     # A condition or a lost node lasts until it clears, and any other fault until its models have recovered.
     end = fault.cleared if fault.condition is not None or fault.kind == "node_lost" else fault.end
-    covers_several_occurrences = fault.count > 1 and fault.first_start is None
-    if end is None or end.has_clock_step_since(fault.start) or covers_several_occurrences:
+    if end is None or end.has_clock_step_since(fault.start):
         return None
+    if fault.count > 1 and fault.first_start is None:
+        return None  # `start` is that of the first occurrence, and `end` that of the last.
     seconds = end.seconds_since(fault.start)
     if seconds is not None and fault.reason == "silent":
         # The node had been silent for a whole timeout when its loss was detected.
@@ -113,11 +115,11 @@ def _is_same_fault(old: Incident, new: Incident) -> bool:
         return False
     is_same_pair = {old.node_id, old.peer_id} == {new.node_id, new.peer_id}
     if _is_dropout(old) and (_is_dropout(new) or _is_still_silent(new)):
-        return is_same_pair or old.node_id == new.node_id
+        return is_same_pair or old.node_id == new.node_id  # The same link or the same node, whatever the kind.
     if old.condition is not None and new.condition is not None:
         return is_same_pair and old.condition.kind is new.condition.kind
     if old.condition is not None or new.condition is not None:
-        return False
+        return False  # Only one of them is a condition.
     if (old.node_id, old.root_cause, old.downed_ids) != (new.node_id, new.root_cause, new.downed_ids):
         return False
     if old.root_cause in {"host", "address"}:
@@ -143,7 +145,7 @@ def _is_series(chain: Sequence[Incident]) -> bool:
         return len(chain) >= MIN_OCCURRENCES
     first, second = chain
     is_flap = second.start.is_within(FLAP_SECONDS, first.end or first.detected)
-    return is_flap or _count(first) + _count(second) >= MIN_OCCURRENCES
+    return is_flap or _count(first) + _count(second) >= MIN_OCCURRENCES  # Each may stand for several occurrences.
 
 
 def _merge(chain: Sequence[Incident]) -> Incident:

@@ -156,14 +156,9 @@ class SlotTable:
             if not leader.stops:
                 continue
             shared_tokens = min(common_prefix_length(leader.tokens, claim.tokens), len(claim.tokens) - 1)
-            # The server is already on its way to the first stop, so no earlier one can be added.
-            stop = min(leader.stops)
-            if stop < shared_tokens:
-                # Prefer a planned stop just before the end of the shared prefix to a new one.
-                nearby = (planned for planned in leader.stops if 0 <= shared_tokens - planned < self._min_stop_tokens)
-                stop = next(nearby, shared_tokens)
-            elif stop > shared_tokens and not self.shape.is_trimmable:
-                continue  # A state saved there could not be cut back to the shared prefix.
+            stop = self._choose_shared_stop(leader, shared_tokens)
+            if stop is None:
+                continue
             gained_tokens = min(stop, shared_tokens) - reusable_tokens
             wait_tokens = stop - leader.position
             is_worthwhile = gained_tokens >= self._min_stop_tokens and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
@@ -173,6 +168,17 @@ class SlotTable:
                 return True
         return False
 
+    def _choose_shared_stop(self, leader: SlotClaim, shared_tokens: int) -> int | None:
+        """Return where `leader` can stop to save a state that serves its first `shared_tokens`, or None."""
+        next_stop = min(leader.stops)  # The server is already on its way there, so no earlier stop can be added.
+        if next_stop < shared_tokens:
+            # Prefer a planned stop just before the end of the shared prefix to a new one.
+            nearby = (planned for planned in leader.stops if 0 <= shared_tokens - planned < self._min_stop_tokens)
+            return next(nearby, shared_tokens)
+        if next_stop == shared_tokens or self.shape.is_trimmable:
+            return next_stop
+        return None  # A state saved there could not be cut back to the shared prefix.
+
     def assign(self, claim: SlotClaim) -> Assignment:
         """Give `claim` a slot, plan its stops, and return the saves, erasures and restore that must come first.
 
@@ -181,15 +187,7 @@ class SlotTable:
         is_reuse_unsafe = self._hide_unsafe_prefixes(claim)
         slot, state_to_restore, cached_tokens = self._choose_source(claim)
         branch_position = self._find_branch(claim)
-
-        # Take over the slot. Save the idle sequence in it, unless this prompt continues that conversation.
-        save = dict[int, PrefixEntry]()
-        if (previous := self.idle.pop(slot, None)) is not None:
-            claim.inherited_tokens = len(previous.tokens)
-            if not _continues(claim.tokens, previous) and self._is_worth_saving(previous):
-                save[slot] = previous
-        if state_to_restore is not None:
-            claim.inherited_tokens = len(state_to_restore.entry.tokens)
+        save = self._take_over_slot(claim, slot, state_to_restore)
         self.running[slot] = claim
         claim.position = cached_tokens
         self.refresh(claim)
@@ -201,12 +199,24 @@ class SlotTable:
 
         if claim.uses_cache:
             claim.stops = self._plan_stops(claim, branch_position)
-        if self.shape.aborts_on_repeat and state_to_restore is None and cached_tokens:
+        reuses_slot = state_to_restore is None and bool(cached_tokens)
+        if self.shape.aborts_on_repeat and reuses_slot:
             # A stop near the end of the slot's last prompt could send exactly what the slot or its checkpoint holds.
             last_prompt_end = self._last_prompt_tokens[slot]
             for position in range(last_prompt_end - _SERVER_CHECKPOINT_TOKENS, last_prompt_end + 1):
                 claim.stops.pop(position, None)
         return Assignment(slot, other_saves | save, erase, state_to_restore, cached_tokens)
+
+    def _take_over_slot(self, claim: SlotClaim, slot: int, restored: SavedState | None) -> dict[int, PrefixEntry]:
+        """Remove a slot's idle sequence, and set `claim.inherited_tokens`. Return the sequence if it must be saved."""
+        save = dict[int, PrefixEntry]()
+        if (previous := self.idle.pop(slot, None)) is not None:
+            claim.inherited_tokens = len(previous.tokens)
+            if not _continues(claim.tokens, previous) and self._is_worth_saving(previous):
+                save[slot] = previous
+        if restored is not None:
+            claim.inherited_tokens = len(restored.entry.tokens)
+        return save
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> tuple[dict[int, PrefixEntry], list[int]] | None:
         """Grow a reservation. Return the idle slots to save and to erase for it, or None if there is no room."""
@@ -218,15 +228,16 @@ class SlotTable:
     def release(self, slot: int) -> None:
         """Mark a finished request's slot as idle, and record its tokens and the positions to which it can rewind."""
         claim = self.running.pop(slot)
-        # An unfinished prefill was last sent the prompt up to its next stop.
-        self._last_prompt_tokens[slot] = claim.sent_tokens or min(claim.stops, default=len(claim.tokens))
-        tokens = claim.tokens[: claim.position]
-        checkpoints = dict[int, int]()
-        if claim.sent_tokens:
-            # The prefill finished. The last token may not have been decoded, so the position before it is usable too.
+        if claim.sent_tokens:  # The prefill finished.
+            self._last_prompt_tokens[slot] = claim.sent_tokens
             tokens = claim.tokens
             server_checkpoint = max(0, claim.sent_tokens - _SERVER_CHECKPOINT_TOKENS)
-            checkpoints = dict.fromkeys((server_checkpoint, len(tokens) - 1), 0)
+            before_last_token = len(tokens) - 1  # The last token may not have been decoded.
+            checkpoints = {server_checkpoint: 0, before_last_token: 0}  # The values are IDs, which are unused here.
+        else:  # The server was last sent the prompt up to its next stop.
+            self._last_prompt_tokens[slot] = min(claim.stops, default=len(claim.tokens))
+            tokens = claim.tokens[: claim.position]
+            checkpoints = {}
         prompt_length = min(claim.boundaries[-1], len(tokens)) if claim.boundaries else len(tokens)
         self.idle[slot] = PrefixEntry(
             tokens if claim.uses_cache else [], self.shape.is_trimmable, checkpoints, prompt_length
@@ -260,15 +271,7 @@ class SlotTable:
         steps, the two largest are demoted and evicted first, and the rest are dropped now.
         """
         shared_tokens = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
-        needed = set[SavedState]()
-        for position in (*claim.boundaries, len(claim.tokens)):
-            limit = position + BOUNDARY_TOLERANCE_TOKENS
-            served = {state: state.entry.usable_length(min(length, limit)) for state, length in shared_tokens.items()}
-            # The state that serves the most tokens, and of equals the smallest.
-            best = max(served, key=lambda state: (served[state], -len(state.data)), default=None)
-            if best is not None and served[best] >= MIN_PREFIX_TOKENS:
-                needed.add(best)
-
+        needed = _find_needed_states(shared_tokens, (*claim.boundaries, len(claim.tokens)))
         earlier_steps = [
             state
             for state, length in shared_tokens.items()
@@ -281,23 +284,25 @@ class SlotTable:
         for state in needed:
             state.is_demoted = False
         unrelated = [state for state in self.saved if state not in needed and state not in earlier_steps]
-        self.saved = [*demoted, *unrelated, *sorted(needed, key=lambda state: -len(state.entry.tokens))]
+        longest_first = sorted(needed, key=lambda state: -len(state.entry.tokens))
+        self.saved = [*demoted, *unrelated, *longest_first]
 
     def _hide_unsafe_prefixes(self, claim: SlotClaim) -> bool:
         """Forget the prefixes of idle slots whose reuse by `claim` would abort the server (see `CacheShape`).
 
         Return whether any reuse could abort it at present. A slot that is assigned without a reuse must then be erased.
         """
-        may_rewind = not self.shape.rewinds_alone or len(self.running) + len(self.idle) <= 1
+        is_rewind_unsafe = self.shape.rewinds_alone and len(self.running) + len(self.idle) > 1
         for slot, entry in self.idle.items():
             n_decoded = len(entry.tokens) - 1  # The last token may not be in the KV cache.
+            # The prompt is a repeat if it is as long as the slot's last one, and starts with all that the slot holds.
             has_same_length = n_decoded <= len(claim.tokens) and len(claim.tokens) == self._last_prompt_tokens[slot]
             is_repeat = has_same_length and common_prefix_length(entry.tokens, claim.tokens) >= n_decoded
             if self.shape.aborts_on_repeat and is_repeat:
                 self.idle[slot] = replace(entry, tokens=[], checkpoints={})
-            elif not may_rewind:
+            elif is_rewind_unsafe:
                 self.idle[slot] = replace(entry, checkpoints={n_decoded: 0})  # Only its end stays usable.
-        return self.shape.aborts_on_repeat or not may_rewind
+        return self.shape.aborts_on_repeat or is_rewind_unsafe
 
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
         """Return the slot for `claim`, the saved state to restore into it or None, and the tokens that it reuses."""
@@ -305,16 +310,20 @@ class SlotTable:
         spare_slot = next(iter((*empty_slots, *self.idle)))  # Without an empty slot, the one that was idle longest.
         if not claim.uses_cache:
             return spare_slot, None, 0
-        # Take the idle slot with the longest match.
         tokens_by_slot = {slot: match_prompt(entry, claim.tokens) for slot, entry in self.idle.items()}
-        slot = max(tokens_by_slot, key=tokens_by_slot.__getitem__, default=spare_slot)
+        slot = max(tokens_by_slot, key=tokens_by_slot.__getitem__, default=spare_slot)  # The longest match.
         cached_tokens = tokens_by_slot.get(slot, 0)
         # Taking over a slot that cannot be saved would trade a whole conversation for a short prefix.
         if cached_tokens < MIN_PREFIX_TOKENS or self._would_lose(slot, cached_tokens):
             slot = spare_slot
             cached_tokens = tokens_by_slot.get(spare_slot, 0)
+        state = self._choose_state(claim, slot, cached_tokens)
+        if state is None:
+            return slot, None, cached_tokens
+        return slot, state, match_prompt(state.entry, claim.tokens)
 
-        # Restore a saved state into it only if that beats what the slot already holds.
+    def _choose_state(self, claim: SlotClaim, slot: int, cached_tokens: int) -> SavedState | None:
+        """Return the saved state to restore into `slot`, or None if none beats the `cached_tokens` that it serves."""
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
         tokens_to_beat = cached_tokens
         needs_rewind = cached_tokens > 0 and cached_tokens < len(self.idle[slot].tokens) - 1
@@ -324,9 +333,7 @@ class SlotTable:
             tokens_to_beat = 0
         entries = [state.entry for state in states]
         index = find_best_entry(entries, claim.tokens, tokens_to_beat, self.shape.copy_speedup)
-        if index is None:
-            return slot, None, cached_tokens
-        return slot, states[index], match_prompt(states[index].entry, claim.tokens)
+        return None if index is None else states[index]
 
     def _would_lose(self, slot: int, cached_tokens: int) -> bool:
         """Whether reusing `cached_tokens` discards over half of an idle sequence that is too large to save in RAM."""
@@ -344,38 +351,45 @@ class SlotTable:
 
         A candidate must lie ahead, far enough from the saved states and the previous stop, and fit in RAM or on disk.
         """
-        last_position = len(claim.tokens) - 1
-        if self.shape.is_trimmable:
-            # Stop at the end of the system prompt, and before the last token.
-            candidates = {claim.boundaries[0]: StateKind.ANCHOR} if len(claim.boundaries) > 1 else {}
-            candidates[last_position] = StateKind.STEP
-        else:
-            # Stop where the prompt leaves the known sequences, and at each turn boundary.
-            candidates = dict.fromkeys((branch, *claim.boundaries), StateKind.ANCHOR)
-            if claim.boundaries and not claim.starts_turn:
-                candidates[claim.boundaries[-1]] = StateKind.STEP
         stops = dict[int, StateKind]()
         previous_stop = 0
-        for position, kind in sorted(candidates.items()):
-            prefix = claim.tokens[: position + 1]
+        for position, kind in sorted(self._list_stop_candidates(claim, branch).items()):
+            prefix = claim.tokens[: position + 1]  # One token more, because `match_prompt` never serves the last.
             covered_tokens = max((previous_stop, *(match_prompt(state.entry, prefix) for state in self.saved)))
-            is_far_enough = position - covered_tokens >= max(self._min_stop_tokens, position // self.shape.copy_speedup)
-            is_ahead = claim.position < position <= last_position
+            copy_cost = position // self.shape.copy_speedup  # In tokens of prefill time.
+            is_far_enough = position - covered_tokens >= max(self._min_stop_tokens, copy_cost)
+            is_ahead = claim.position < position < len(claim.tokens)
             if is_ahead and is_far_enough and (self._has_disk or self._fits(position)):
                 stops[position] = kind
                 previous_stop = position
         return dict.fromkeys(self._plan_intervals(claim), StateKind.INTERVAL) | stops
 
+    def _list_stop_candidates(self, claim: SlotClaim, branch: int) -> dict[int, StateKind]:
+        if self.shape.is_trimmable:
+            # Stop at the end of the system prompt, which is the first of several boundaries, and before the last token.
+            candidates = {claim.boundaries[0]: StateKind.ANCHOR} if len(claim.boundaries) > 1 else {}
+            candidates[len(claim.tokens) - 1] = StateKind.STEP
+            return candidates
+        # Stop where the prompt leaves the known sequences, and at each turn boundary.
+        candidates = dict.fromkeys((branch, *claim.boundaries), StateKind.ANCHOR)
+        if claim.boundaries and not claim.starts_turn:
+            candidates[claim.boundaries[-1]] = StateKind.STEP
+        return candidates
+
     def _plan_intervals(self, claim: SlotClaim) -> Sequence[int]:
         """Return evenly spaced stops within a new system prompt, as many as half of the unused RAM holds."""
+        if self.shape.is_trimmable:
+            return ()
 
         def is_affordable(positions: range) -> bool:
             system_prompt_end = claim.boundaries[0]
             max_copy_cost = _MAX_INTERVAL_COST * (system_prompt_end - claim.position)  # In tokens of prefill time.
-            fits = 2 * sum(map(self.shape.count_bytes, positions)) <= self.limit_bytes - self.saved_bytes
-            return fits and sum(positions) // self.shape.copy_speedup <= max_copy_cost
+            copy_cost = sum(positions) // self.shape.copy_speedup  # Each copy holds all tokens before its position.
+            copy_bytes = sum(map(self.shape.count_bytes, positions))
+            unused_bytes = self.limit_bytes - self.saved_bytes
+            return 2 * copy_bytes <= unused_bytes and copy_cost <= max_copy_cost
 
-        return () if self.shape.is_trimmable else space_checkpoints(claim.position, claim.boundaries, is_affordable)
+        return space_checkpoints(claim.position, claim.boundaries, is_affordable)
 
     def clear_idle_slots(
         self, pending_bytes: int = 0, *, is_forced: bool = False
@@ -391,9 +405,9 @@ class SlotTable:
         spare_bytes = self.limit_bytes - pending_bytes - kept_bytes
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))
-            is_redundant = not self._adds_prefix(entry)
+            would_evict = self._adds_prefix(entry) and size_bytes > spare_bytes
             must_go = is_forced or self._count_idle_tokens() > self.free_tokens
-            if not (is_redundant or must_go or size_bytes <= spare_bytes):
+            if would_evict and not must_go:
                 continue
             if self._is_worth_saving(entry):
                 save[slot] = entry
@@ -431,6 +445,19 @@ def find_best_entry(
     """
     gains = [match_prompt(entry, prompt) - cached_tokens - len(entry.tokens) // copy_speedup for entry in entries]
     return gains.index(max(gains)) if max(gains, default=0) >= MIN_PREFIX_TOKENS else None
+
+
+def _find_needed_states(shared_tokens: dict[SavedState, int], positions: Sequence[int]) -> set[SavedState]:
+    """Return the best state for each position of a prompt, given how many tokens each state shares with the prompt."""
+    needed = set[SavedState]()
+    for position in positions:
+        limit = position + BOUNDARY_TOLERANCE_TOKENS
+        served = {state: state.entry.usable_length(min(length, limit)) for state, length in shared_tokens.items()}
+        # The state that serves the most tokens, and of equals the smallest.
+        best = max(served, key=lambda state: (served[state], -len(state.data)), default=None)
+        if best is not None and served[best] >= MIN_PREFIX_TOKENS:
+            needed.add(best)
+    return needed
 
 
 def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:

@@ -43,7 +43,9 @@ def _uses_tags(opener: str, closer: str, params: ChatParams, render: Callable[[C
     with suppress(EngineError):
         if prompt_has_opener(_PROBE_ANSWER.content):  # The template asks for the tags, or adds them to earlier answers.
             return True
-        return not prompt_has_opener(f"{opener}{_PROBE_ANSWER.content}{closer}")  # It strips them from earlier answers.
+        # A template that strips the tags from an earlier answer also expects the model to write them.
+        keeps_tags = prompt_has_opener(f"{opener}{_PROBE_ANSWER.content}{closer}")
+        return not keeps_tags
     return False
 
 
@@ -51,7 +53,8 @@ def _uses_tags(opener: str, closer: str, params: ChatParams, render: Callable[[C
 def _find_answer_header(template: ChatTemplate) -> str:
     """Return the fixed text, such as a recipient, between the generation prompt and an answer's content, or ""."""
     with suppress(EngineError):
-        generation_prompt = template.render([PROBE_QUESTION]).partition(PROBE_QUESTION.content)[2]
+        # Compare what follows a question when the model is to answer it, and when it already has an answer.
+        _, _, generation_prompt = template.render([PROBE_QUESTION]).partition(PROBE_QUESTION.content)
         conversation = template.render([PROBE_QUESTION, _PROBE_ANSWER, PROBE_QUESTION])
         _, _, after_question = conversation.partition(PROBE_QUESTION.content)
         before_answer, has_answer, _ = after_question.partition(_PROBE_ANSWER.content)

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count
+from itertools import count, takewhile
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
@@ -53,20 +53,24 @@ def inline_tools(
         return params
     tool_format = select_tool_format(params, get_tool_format())
     tools = params.listed_tools
-    messages = list(_renumber_calls(params.messages, tool_format) if tool_format.call_id else params.messages)
+    messages = list(params.messages)
+    if tool_format.call_id:  # The model writes call IDs in a form of its own.
+        messages = list(_renumber_calls(messages, tool_format))
     if tool_format.is_generic:
         messages = [_inline_message(message) for message in messages]
-    if not tool_format.needs_tool_prompt:
+    if not tool_format.needs_tool_prompt:  # The template describes the tools, so it must still receive them.
         return params.model_copy(update={"messages": tuple(messages)})
     if tools:
-        system_roles = {"system", "developer"}
-        non_system_indexes = (index for index, message in enumerate(messages) if message.role not in system_roles)
-        position = next(non_system_indexes, len(messages))
+        position = _count_leading_system_messages(messages)
         description = _describe_tools(tools, tool_format)
         if position == 0:  # Our system message would replace the template's own.
             description = f"{get_default_system_prompt()}\n\n{description}".lstrip()
         messages.insert(position, ChatMessage(role="system", content=description))
     return params.model_copy(update={"messages": tuple(messages), "tools": ()})
+
+
+def _count_leading_system_messages(messages: Sequence[ChatMessage]) -> int:
+    return len(list(takewhile(lambda message: message.role in {"system", "developer"}, messages)))
 
 
 def _renumber_calls(messages: Sequence[ChatMessage], tool_format: ToolCallFormat) -> Iterator[ChatMessage]:
@@ -83,14 +87,14 @@ def _renumber_calls(messages: Sequence[ChatMessage], tool_format: ToolCallFormat
 
 
 def _describe_tools(tools: Sequence[Tool], tool_format: ToolCallFormat) -> str:
-    """Return the system prompt that lists the tools and shows the format of a call."""
     definitions = to_openai_tools(tools)
     if tool_format.is_generic:
         return _INSTRUCTIONS.format(tools="\n".join(json.dumps(tool, ensure_ascii=False) for tool in definitions))
+    functions = (definition["function"] for definition in definitions)
     sections = (
         f"### {tool['name']}\nDescription: {tool['description']}\n\n"
         f"Parameters: {json.dumps(tool['parameters'], ensure_ascii=False)}"
-        for tool in (definition["function"] for definition in definitions)
+        for tool in functions
     )
     header = tool_format.format_header("tool_call_name")
     return _SECTION_INSTRUCTIONS.format(tools="\n\n".join(sections), format=tool_format, header=header)

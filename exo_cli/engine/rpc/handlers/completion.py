@@ -47,9 +47,11 @@ class CompletionHandlers:
                 for instance in instances:
                     status, _ = instance_status(state, instance)
                     ids.append(f"{instance.instance_id}\t{instance.served_card.model_id} {status}")
+                return [*models, *ids, *_drop_owners(models)]
             case "runner":
                 runners = runner_items_with_logs(self._node, state)
                 ids = [f"{item['runner_id']}\t{item['model']} {item['status']}" for item in runners]
+                return [*models, *ids, *_drop_owners(models)]
             case "node" | "cordoned":
                 nodes = [item for item in node_items(self._node) if kind == "node" or item.get("cordon")]
                 names = [item["name"] for item in nodes]
@@ -63,7 +65,6 @@ class CompletionHandlers:
                 ]
             case _:
                 return []
-        return [*models, *ids, *_drop_owners(models)]
 
     async def _list_models(self, capability: str) -> list[str]:
         """List the placed and stored models that may have `capability` ("" for any), with their short names."""
@@ -93,7 +94,6 @@ class CompletionHandlers:
 
 
 def _add_catalog_names(names: set[str]) -> list[str]:
-    """Sort model names, together with their short names in the catalog."""
     return sorted({*names, *map(shorten_model_name, names)})
 
 

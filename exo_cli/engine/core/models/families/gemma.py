@@ -79,13 +79,13 @@ def _read_gemma4_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) ->
         "sliding_attention": {"rope_type": "default", "rope_theta": metadata.get_number("rope.freq_base_swa", 10000.0)},
     }
     config["enable_moe_block"] = "ffn_gate_inp.weight" in shapes
-    config["vocab_size_per_layer_input"] = shapes.get("per_layer_token_embd.weight", (0,))[0]
+    config["vocab_size_per_layer_input"] = shapes.get("per_layer_token_embd.weight", (0,))[0]  # Its rows, or 0.
 
     # The last layers have no KV cache. Each reuses that of an earlier layer of its attention type, which must exist.
     n_cached_layers = len(is_sliding) - config["num_kv_shared_layers"]
-    if n_cached_layers < 1 or set(is_sliding[:n_cached_layers]) != set(is_sliding):
+    if n_cached_layers < 1 or set(is_sliding[:n_cached_layers]) != set(is_sliding):  # A type has no cached layer.
         raise metadata.refuse("attention.shared_kv_layers")
-    if tensors.ROPE_FREQS not in shapes:
+    if tensors.ROPE_FREQS not in shapes:  # It tells which frequencies proportional RoPE rotates.
         raise UnsupportedGgufError(f"model without the tensor {tensors.ROPE_FREQS}")
     _read_gemma4_mlp_width(metadata, config, shapes, n_cached_layers)
     _read_gemma4_kv_heads(metadata, config, shapes, is_sliding[:n_cached_layers])
@@ -98,12 +98,13 @@ def _count_rows(shapes: Shapes, layer: int, name: str) -> int:
 def _read_gemma4_mlp_width(metadata: GgufMetadata, config: Config, shapes: Shapes, n_cached_layers: int) -> None:
     """Read the MLP width from the tensors. The layers after the first `n_cached_layers` may all be twice as wide."""
     widths = [_count_rows(shapes, layer, "ffn_up") for layer in range(config["num_hidden_layers"])]
-    is_doubled = widths[-1] != widths[0]
-    shared_width = 2 * widths[0] if is_doubled else widths[0]
-    has_uniform_cached_layers = set(widths[:n_cached_layers]) == {widths[0]}
-    if not has_uniform_cached_layers or any(width != shared_width for width in widths[n_cached_layers:]):
+    base_width = widths[0]
+    is_doubled = widths[-1] != base_width
+    later_width = 2 * base_width if is_doubled else base_width
+    expected_widths = [base_width if layer < n_cached_layers else later_width for layer in range(len(widths))]
+    if widths != expected_widths:
         raise metadata.refuse("feed_forward_length")
-    config.update(intermediate_size=widths[0], use_double_wide_mlp=is_doubled)
+    config.update(intermediate_size=base_width, use_double_wide_mlp=is_doubled)
 
 
 def _read_gemma4_kv_heads(metadata: GgufMetadata, config: Config, shapes: Shapes, is_sliding: list[bool]) -> None:
@@ -111,9 +112,9 @@ def _read_gemma4_kv_heads(metadata: GgufMetadata, config: Config, shapes: Shapes
 
     Full attention may use its keys as values, and only then can it have another number of KV heads.
     """
-    if False in is_sliding:
+    if False in is_sliding:  # Some layer has full attention.
         first_full_layer = is_sliding.index(False)
-        config["attention_k_eq_v"] = _count_rows(shapes, first_full_layer, "attn_v") == 0
+        config["attention_k_eq_v"] = _count_rows(shapes, first_full_layer, "attn_v") == 0  # It has no value weights.
         n_key_rows = _count_rows(shapes, first_full_layer, "attn_k")
         config["num_global_key_value_heads"] = max(1, n_key_rows // config["global_head_dim"])
     sliding_shape = HeadShape(config["num_attention_heads"], config["num_key_value_heads"], config["head_dim"])
@@ -136,7 +137,8 @@ def _list_gemma4_cuts(config: Config) -> range:
     layer_types = config["layer_types"]
     n_cached_layers = len(layer_types) - config["num_kv_shared_layers"]
     last_cached_by_type = {kind: layer for layer, kind in enumerate(layer_types[:n_cached_layers])}
-    last_cut = min((last_cached_by_type[kind] for kind in layer_types[n_cached_layers:]), default=len(layer_types) - 1)
+    reused_layers = [last_cached_by_type[kind] for kind in layer_types[n_cached_layers:]]
+    last_cut = min(reused_layers, default=len(layer_types) - 1)  # The last stage must hold all of them.
     return range(1, last_cut + 1)
 
 

@@ -7,7 +7,7 @@ from functools import cache
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, Array, CompiledKernel, buffer_address
 
 _LANES = 16
@@ -34,26 +34,34 @@ def _compile_uniform() -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         [buffer] = emitter.pointers
         count, *size_and_key = emitter.integers
-        size, *key = (word.convert("trunc", INT).broadcast(_LANES) for word in size_and_key)
-        key.append(key[0] ^ key[1] ^ _KEY_PARITY)
-        half = (size + 1) >> 1
+        size, key_high, key_low = (word.convert("trunc", INT).broadcast(_LANES) for word in size_and_key)
+        key_schedule = (key_high, key_low, key_high ^ key_low ^ _KEY_PARITY)
+        half = (size + 1) >> 1  # Rounded up.
         with emitter.loop(count, _LANES) as start:
             # MLX hashes the pair (i, i + half) and puts the two results at those indices. In an array of odd size, the
             # middle index is paired with 0.
             index = (buffer.cast("int32") + start).load(_LANES)
             is_in_first_half = index.less_than(half)
-            counter = (index - half).replace(is_in_first_half, index)
-            partner = index.like(0).replace((counter + half).less_than(size), counter + half)
-            x = counter + key[0]
-            y = partner + key[1]
-            for injection in range(1, _KEY_INJECTIONS + 1):  # The 20 rounds of Threefry, in groups of four.
-                for bits in _ROTATIONS[(injection - 1) % 2]:
-                    x += y
-                    rotated = y << bits | y >> (32 - bits)
-                    y = rotated ^ x
-                x = x + key[injection % 3]
-                y = y + key[(injection + 1) % 3] + injection
-            uniform = y.replace(is_in_first_half, x).convert("uitofp", FLOAT) * 2.0**-32
+            counter = (index - half).replace(is_in_first_half, index)  # The i of this index's pair.
+            has_partner = (counter + half).less_than(size)
+            partner = index.like(0).replace(has_partner, counter + half)
+            first_hash, second_hash = _threefry(counter, partner, key_schedule)
+            bits = second_hash.replace(is_in_first_half, first_hash)
+            uniform = bits.convert("uitofp", FLOAT) * 2.0**-32
             (buffer + start).store(uniform.at_most(1 - 2.0**-24))  # The largest float32 below 1.
 
     return kernel
+
+
+def _threefry(x: Value, y: Value, key_schedule: tuple[Value, Value, Value]) -> tuple[Value, Value]:
+    """Hash two words with the 20 rounds of Threefry, adding the key before them and after every fourth."""
+    x = x + key_schedule[0]
+    y = y + key_schedule[1]
+    for injection in range(1, _KEY_INJECTIONS + 1):
+        for bits in _ROTATIONS[(injection - 1) % 2]:
+            x += y
+            rotated = y << bits | y >> (32 - bits)
+            y = rotated ^ x
+        x = x + key_schedule[injection % 3]
+        y = y + key_schedule[(injection + 1) % 3] + injection
+    return x, y

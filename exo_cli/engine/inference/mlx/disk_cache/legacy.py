@@ -24,10 +24,11 @@ def read_legacy_prefixes(
     If nothing was saved in a fast `compute_mode`, the files of the same mode with exact kernels are read instead.
     """
     files: list[Path] = []
-    for mode in (compute_mode, compute_mode.replace(FAST_KERNELS_MODE, "")):
+    exact_mode = compute_mode.replace(FAST_KERNELS_MODE, "")
+    for mode in (compute_mode, exact_mode):
         with suppress(OSError):
             directory = folder / fingerprint_model(model, mode, adapter, identify_legacy_files)
-            if not files:
+            if not files:  # Use the first mode that has any.
                 files = sorted(directory.glob("*.safetensors"), key=lambda file: file.stat().st_mtime_ns)
     for file in files:
         try:
@@ -41,7 +42,6 @@ def read_legacy_prefixes(
 
 
 def _upgrade_cache(leaf: Any) -> Any:
-    """Convert mlx-lm's quantized cache, and return any other as it is."""
     caches = import_model_module("cache")
     if type(leaf) is not caches.QuantizedKVCache:
         return leaf

@@ -77,16 +77,15 @@ class PromptImages:
         rendered_images = {number for number, _ in occurrences}
         if len(rendered_images) < len(self._images):
             raise EngineError("the chat template dropped an image", "bad_request")
-        for number, n_before in occurrences:
+        for number, n_image_tokens_before in occurrences:
             data, layout = self._images[number]
-            image_indexes = all_image_indexes[n_before : n_before + layout.n_tokens]
+            token_indexes = all_image_indexes[n_image_tokens_before : n_image_tokens_before + layout.n_tokens]
             tile_size = layout.n_tokens // layout.n_tiles
-            if not tile_size or len(image_indexes) != layout.n_tokens:
+            if not tile_size or len(token_indexes) != layout.n_tokens:
                 raise EngineError("the model's tokenizer does not match its image processor", "bad_model")
-            for tile in range(layout.n_tiles):
-                tile_indexes = image_indexes[tile * tile_size : (tile + 1) * tile_size]
-                self._tiles.append(_Tile(data, layout, tile, tile_indexes))
-            for index in image_indexes:
+            for tile in range(layout.n_tiles):  # The tiles divide the image's tokens evenly.
+                self._tiles.append(_Tile(data, layout, tile, token_indexes[tile * tile_size : (tile + 1) * tile_size]))
+            for index in token_indexes:
                 keys[index] = layout.cache_key
         return keys
 
@@ -120,9 +119,9 @@ class PromptImages:
             if features is None:
                 features = self._encoder.encode(tile.data, tile.layout, tile.index)
             tile.features = features if tile.end > end else None  # Keep them only if the next chunk needs them.
-            within = slice(bisect_left(tile.token_indexes, start), bisect_left(tile.token_indexes, end))
-            parts.append(features[:, within])
-            rows += (index - start for index in tile.token_indexes[within])
+            in_chunk = slice(bisect_left(tile.token_indexes, start), bisect_left(tile.token_indexes, end))
+            parts.append(features[:, in_chunk])  # [level, token, hidden]
+            rows += (index - start for index in tile.token_indexes[in_chunk])
         if not rows:  # Only a separator between two rows of an image.
             return inputs
 
@@ -132,7 +131,7 @@ class PromptImages:
         levels[:, mx.array(rows)] = mx.concatenate(parts, axis=1)
         inputs.embeddings = levels[:1]
         inputs.deepstack = levels[1:] if len(levels) > 1 else None
-        inputs.is_image = mx.array(np.isin(np.arange(end - start), rows))[None, :, None]
+        inputs.is_image = mx.array(np.isin(np.arange(end - start), rows))[None, :, None]  # [1, L, 1]
         if self._encoder.is_bidirectional:
             inputs.is_bidirectional = mx.ones((1, 1, 1))
         if self._encoder.family.mrope:
@@ -184,8 +183,9 @@ class PromptImages:
             start = marker.end()
             number = int(marker["index"])
             if marker["kind"] == "text":  # For other markers, the chat template has written the placeholder.
-                segment += family.placeholder.join(family.delimiters)
-            before, placeholder, after = segment.rpartition(family.placeholder)
+                opener, closer = family.delimiters
+                segment += opener + family.placeholder + closer
+            before, placeholder, after = segment.rpartition(family.placeholder)  # The last one is this image's.
             if not placeholder:
                 raise EngineError("the chat template does not support images", "bad_template")
             expanded += before

@@ -27,10 +27,13 @@ def _route_sparse_mixer(moe: Any, _inner: patches.Method, x: mx.array) -> mx.arr
     weights = []
     for _ in range(2):
         best = remaining.max(axis=-1, keepdims=True)
-        is_near = best - scores <= 2 * moe.jitter * mx.maximum(mx.abs(scores), best)
-        weights.append(mx.softmax(mx.where(is_near, remaining, -mx.inf), axis=-1).max(axis=-1))
-        experts.append(remaining.argmax(axis=-1))
-        remaining = mx.where(mx.arange(scores.shape[-1]) == experts[-1][..., None], -mx.inf, remaining)  # Exclude it.
+        tolerance = 2 * moe.jitter * mx.maximum(mx.abs(scores), best)
+        near_scores = mx.where(best - scores <= tolerance, remaining, -mx.inf)
+        weights.append(mx.softmax(near_scores, axis=-1).max(axis=-1))  # The best expert has the largest share.
+        expert = remaining.argmax(axis=-1)
+        experts.append(expert)
+        is_chosen = mx.arange(scores.shape[-1]) == expert[..., None]
+        remaining = mx.where(is_chosen, -mx.inf, remaining)
     return mix_experts(moe, x, mx.stack(experts, axis=-1), mx.stack(weights, axis=-1))
 
 

@@ -133,19 +133,20 @@ def _reshape_strides(shape: Shape, strides: Shape, new_shape: Shape) -> Shape:
 
     From the last axis, it cuts the new axes out of the old ones, joining old axes that are adjacent in memory.
     """
-    axes = [(size, stride) for size, stride in zip(shape, strides, strict=True) if size != 1]
+    old_axes = [(size, stride) for size, stride in zip(shape, strides, strict=True) if size != 1]
     new_strides = []
-    remaining = 1  # The elements of the old axes taken so far that no new axis covers yet.
-    stride = 1
+    # The run is what is left of the old axes taken so far: `run_size` elements that are `run_stride` apart.
+    run_size = 1
+    run_stride = 1
     for size in reversed(new_shape):
-        while remaining % size:
-            outer_size, outer_stride = axes.pop()
-            if remaining == 1:
-                stride = outer_stride
-            elif outer_stride != remaining * stride:
+        while run_size % size:  # Extend the run by old axes until the new axis divides it.
+            outer_size, outer_stride = old_axes.pop()
+            if run_size == 1:  # The run is used up, so a new one can start with any stride.
+                run_stride = outer_stride
+            elif outer_stride != run_size * run_stride:
                 raise ValueError("the axes are not adjacent")
-            remaining *= outer_size
-        new_strides.append(stride)
-        remaining = remaining // size
-        stride = stride * size
+            run_size *= outer_size
+        new_strides.append(run_stride)
+        run_size //= size
+        run_stride *= size
     return tuple(reversed(new_strides))

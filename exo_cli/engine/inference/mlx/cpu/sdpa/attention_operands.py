@@ -19,6 +19,7 @@ NO_KEY = 1 << 30
 _MIN_EXPONENT = -60.0
 _SHUFFLE_LANES = 4
 """Shuffles are fastest within 128 bits."""
+_FIRST, _END, _CAPACITY, _ORIGIN = range(4)  # The fields of a query's bounds.
 
 
 class AttentionKind(NamedTuple):
@@ -69,10 +70,12 @@ class QuantizedRow:
         levels = (self.data + self.column // (8 // self.kind.bits)).load(count * self.kind.bits // 8)
         if self.kind.bits == 8:
             return levels ^ 0x80  # The XOR turns offset binary into two's complement.
-        # Do the same for both nibbles of each byte, then give each a lane, the low nibble first.
-        levels = levels ^ 0x88
-        order = [index + half for index in range(count // 2) for half in (0, count // 2)]
-        return (levels << 4).shuffle(order, levels & 0xF0)
+        levels = levels ^ 0x88  # The same, for both nibbles of each byte.
+        low_nibbles = levels << 4
+        high_nibbles = levels & 0xF0
+        n_bytes = count // 2
+        interleaved = [lane for byte in range(n_bytes) for lane in (byte, n_bytes + byte)]
+        return low_nibbles.shuffle(interleaved, high_nibbles)
 
 
 Row = Pointer | QuantizedRow
@@ -103,12 +106,13 @@ class AttentionOperands:
         self._kind = kind
         self._row = row
         self._kv_head = kv_head
-        self._capacity, self._origin = ((self._bounds.at(row) + field).load() for field in (2, 3))
+        self._capacity = (self._bounds.at(row) + _CAPACITY).load()
+        self._origin = (self._bounds.at(row) + _ORIGIN).load()
 
     def key_range(self, position: Value) -> tuple[Value, Value]:
         """Return the start and end of the sequence positions that a query sees, or (NO_KEY, 0) if it sees none."""
         bounds = self._bounds.at(self._row, position)
-        first, end = (((bounds + field).load() - self._origin).convert("sext", LONG) for field in (0, 1))
+        first, end = (((bounds + field).load() - self._origin).convert("sext", LONG) for field in (_FIRST, _END))
         sees_any = first.less_than(end)
         return first.like(NO_KEY).replace(sees_any, first), end.like(0).replace(sees_any, end)
 
@@ -121,12 +125,10 @@ class AttentionOperands:
         """Return the addresses of the keys in these cache slots, and a second part for separately stored RoPE keys."""
         kind = self._kind
         parts: RowParts = []
-        for arrays, offset, width in (
-            (self._keys, 0, kind.key_width),
-            (self._rope_keys, kind.key_width, kind.rope_width),
-        ):
-            if width:
-                parts.append(([self._locate(arrays, slot) for slot in slots], offset, width))
+        if kind.key_width:
+            parts.append(([self._locate(self._keys, slot) for slot in slots], 0, kind.key_width))
+        if kind.rope_width:
+            parts.append(([self._locate(self._rope_keys, slot) for slot in slots], kind.key_width, kind.rope_width))
         return parts
 
     def value(self, slot: Value) -> Row:
@@ -154,20 +156,26 @@ def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) 
     """
     lanes = len(vectors)
     group_lanes = min(lanes, _SHUFFLE_LANES)
-    # In each group of `group_lanes` lanes, these select the even lanes of one vector, then those of a second.
-    even = []
-    for group in range(0, lanes, group_lanes):
-        even += [*range(group, group + group_lanes, 2), *range(lanes + group, lanes + group + group_lanes, 2)]
+    even = _list_even_lanes(lanes, group_lanes)
     odd = [lane + 1 for lane in even]
     distance = 1
     while len(vectors) > 1:  # Each step halves the number of vectors, first within groups and then across them.
         pairs = zip(vectors[::2], vectors[1::2], strict=True)
-        if distance < group_lanes:
+        if distance < group_lanes:  # Combine neighboring lanes.
             vectors = [combine(a.shuffle(even, b), a.shuffle(odd, b)) for a, b in pairs]
-        else:
+        else:  # Combine neighboring runs of `distance` lanes.
             vectors = [combine(*_swap_runs(a, b, distance)) for a, b in pairs]
         distance *= 2
     return vectors[0]
+
+
+def _list_even_lanes(lanes: int, group_lanes: int) -> list[int]:
+    """Return the shuffle of vectors a and b that gives `a0 a2 b0 b2`, and likewise in each further group of lanes."""
+    order: list[int] = []
+    for group in range(0, lanes, group_lanes):
+        even = range(group, group + group_lanes, 2)
+        order += [*even, *(lanes + lane for lane in even)]
+    return order
 
 
 def transpose(vectors: list[Value]) -> list[Value]:
@@ -178,21 +186,27 @@ def transpose(vectors: list[Value]) -> list[Value]:
     vectors = list(vectors)
     lanes = len(vectors)
     group_lanes = min(lanes, _SHUFFLE_LANES)
-    half = group_lanes // 2
-    lower_lanes = [group + i for group in range(0, lanes, group_lanes) for i in range(half)]
-    interleave_lower = [lane + side for lane in lower_lanes for side in (0, lanes)]
-    interleave_upper = [lane + half for lane in interleave_lower]
     for level in range(lanes.bit_length() - 1):
         distance = 1 << level
         if distance < group_lanes:
-            pairs = [(vectors[index], vectors[index + half]) for index in lower_lanes]
-            vectors = [a.shuffle(order, b) for a, b in pairs for order in (interleave_lower, interleave_upper)]
+            vectors = _interleave_within_groups(vectors, group_lanes)
         else:
             for index in range(lanes):
-                if not index & distance:
+                if not index & distance:  # Visit each pair of rows that are `distance` apart once.
                     partner = index + distance
                     vectors[index], vectors[partner] = _swap_runs(vectors[index], vectors[partner], distance)
     return vectors
+
+
+def _interleave_within_groups(rows: list[Value], group_lanes: int) -> list[Value]:
+    """Turn rows a and b, half a group apart, into `a0 b0 a1 b1` and `a2 b2 a3 b3`, and likewise in each group."""
+    lanes = len(rows)
+    half = group_lanes // 2
+    lower_halves = [group + i for group in range(0, lanes, group_lanes) for i in range(half)]
+    lower_order = [source for lane in lower_halves for source in (lane, lanes + lane)]
+    upper_order = [source + half for source in lower_order]
+    pairs = [(rows[index], rows[index + half]) for index in lower_halves]
+    return [a.shuffle(order, b) for a, b in pairs for order in (lower_order, upper_order)]
 
 
 def _swap_runs(left: Value, right: Value, size: int) -> tuple[Value, Value]:

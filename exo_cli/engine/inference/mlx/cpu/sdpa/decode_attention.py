@@ -38,6 +38,7 @@ MAX_DECODE_POSITIONS = 8
 """Up to this many positions, the decode kernel is the faster one."""
 PARTIAL_HEADER = 16
 """A head's partial result is its highest score and its sum of weights, and from this offset its weighted values."""
+_TOTAL_OFFSET = 1  # The sum of weights within that header.
 
 
 @cache
@@ -68,7 +69,6 @@ class _DecodeEmitter:
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind) -> None:
-        """Read the kernel's arguments, size the tiles for this CPU's registers, and lay out the scratch buffer."""
         self._emitter = emitter
         self._kind = kind
         self._row, kv_head, self._task, self._n_tasks, self._n_parts, self._length = emitter.integers
@@ -78,11 +78,14 @@ class _DecodeEmitter:
         self._blocks = blocks
         self._first_head = kv_head * kind.group_size
         self._lanes = blocks.lanes
-        # A tile's accumulators, one for each of its heads and vectors, fill half of the registers at most.
-        self._n_head_tiles = math.ceil(kind.group_size / (vector_lanes() // 2))
-        self._tile_keys = blocks.lanes * (4 if 4 * kind.group_size <= vector_lanes() else 2)
+        # A tile has an accumulator for each of its heads and vectors of keys. They may fill half of the registers.
+        max_accumulators = vector_lanes()  # 16 of AVX-512's 32 registers, or 8 of AVX2's 16.
+        tile_vectors = 4 if 4 * kind.group_size <= max_accumulators else 2
+        max_tile_heads = max_accumulators // tile_vectors
+        self._n_head_tiles = math.ceil(kind.group_size / max_tile_heads)
+        self._tile_keys = tile_vectors * self._lanes
         self._n_queries = self._length * kind.group_size
-        max_queries = MAX_DECODE_POSITIONS * kind.group_size + self._lanes
+        max_queries = MAX_DECODE_POSITIONS * kind.group_size + self._lanes  # Packing fills whole vectors.
         self._queries = scratch.allocate(max_queries * blocks.key_words)
         self._keys = scratch.allocate(blocks.key_words * self._tile_keys)
         self._values = scratch.allocate(blocks.strip * KEY_BLOCK // blocks.per_word)
@@ -96,17 +99,17 @@ class _DecodeEmitter:
         blocks = self._blocks
         first_key, end_key = _find_visible_keys(emitter, self._operands, self._length)
         task_start, n_blocks = find_blocks(first_key, end_key, self._task, self._n_tasks)
-        with emitter.when(n_blocks.like(0).less_than(n_blocks)):
+        has_blocks = n_blocks.like(0).less_than(n_blocks)
+        with emitter.when(has_blocks):
             self._load_queries()
             with emitter.loop(n_blocks) as index:
                 start = task_start + index * self._n_tasks * KEY_BLOCK
-                part = (start // KEY_BLOCK) & (self._n_parts - 1)
+                part = (start // KEY_BLOCK) & (self._n_parts - 1)  # The block's index modulo `n_parts`.
+                # The task visits each of its `n_parts / n_tasks` parts once before it returns to any.
                 is_first_block_of_part = (index * self._n_tasks).less_than(self._n_parts)
                 with emitter.when(is_first_block_of_part):
                     self._clear_partials(part)
-                # `& -n` rounds down to a multiple of n.
-                low = (first_key - start).at_least(0) & -self._tile_keys
-                high = ((end_key - start).at_most(KEY_BLOCK) + (self._tile_keys - 1)) & -self._tile_keys
+                low, high = self._find_visible_tiles(start, first_key, end_key)
                 blocks.select_block(start, first_key, end_key)
                 self._multiply_keys(low, high)
                 blocks.measure_values(low, high)
@@ -115,8 +118,14 @@ class _DecodeEmitter:
                 next_start = (start + self._n_tasks * KEY_BLOCK).at_most(end_key - 1)
                 self._accumulate_values(part, low, high, next_start)
 
+    def _find_visible_tiles(self, start: Value, first_key: Value, end_key: Value) -> tuple[Value, Value]:
+        """Return the range of visible keys as indices in the block at position `start`, widened to whole tiles."""
+        tile_mask = -self._tile_keys  # `& tile_mask` rounds down to a multiple of the tile size.
+        low = (first_key - start).at_least(0) & tile_mask
+        high = ((end_key - start).at_most(KEY_BLOCK) + (self._tile_keys - 1)) & tile_mask
+        return low, high
+
     def _locate(self, query: Value) -> tuple[Value, Value]:
-        """Return the head and position of a query."""
         return self._first_head + query % self._kind.group_size, query // self._kind.group_size
 
     def _locate_partial(self, query: Value, part: Value) -> Pointer:
@@ -132,7 +141,6 @@ class _DecodeEmitter:
             (self._query_scales + first).store(scales)
 
     def _clear_partials(self, part: Value) -> None:
-        """Reset each query's online softmax for a part."""
         emitter = self._emitter
         with emitter.loop(self._n_queries) as query:
             partial = self._locate_partial(query, part)
@@ -162,15 +170,15 @@ class _DecodeEmitter:
         emitter = self._emitter
         blocks = self._blocks
         lanes = self._lanes
-        key_words = self._blocks.key_words
-        prefetch_more = self._plan_prefetch(blocks.value_row(low), blocks.per_word)
+        prefetch_more = self._plan_prefetch(blocks.value_row(low), packing_passes=blocks.per_word)
+        strides = (self._tile_keys, 1)  # From one word to the next, in the packed keys and in a packed query.
         with emitter.loop_between(low, high, self._tile_keys) as key:
             with emitter.loop(self._tile_keys, lanes) as lane:
                 blocks.pack_keys(key + lane, self._keys + lane, self._tile_keys, prefetch_more)
             for queries in self._loop_over_queries():
                 keys = [self._keys + lane for lane in range(0, self._tile_keys, lanes)]
-                rows = [self._queries + query * key_words for query in queries]
-                products = blocks.multiply(keys, rows, lanes, (self._tile_keys, 1), key_words, prefetch_more)
+                rows = [self._queries + query * blocks.key_words for query in queries]
+                products = blocks.multiply(keys, rows, lanes, strides, depth=blocks.key_words, progress=prefetch_more)
                 for query, vectors in zip(queries, products, strict=True):
                     for index, vector in enumerate(vectors):
                         (self._scores + query * KEY_BLOCK + key + index * lanes).store(vector)
@@ -185,12 +193,7 @@ class _DecodeEmitter:
         lanes = self._lanes
         partial = self._locate_partial(query, part)
         scores = self._scores + query * KEY_BLOCK
-        head, position = self._locate(query)
-        key_range = [bound.convert("trunc", INT) for bound in self._operands.key_range(position)]
-        if self._kind.has_bias:  # Copy the query's additive mask for this block.
-            source = self._operands.bias.at(self._row, head, position)
-            with emitter.loop_between(low, high) as key:
-                (self._bias + key).store((source + (start + key).at_most(end - 1)).load())
+        key_range = self._prepare_mask(query, start, low, high, end)
         # Turn the products into masked scores, and find the highest.
         old_highest = partial.load().broadcast(lanes)
         query_scale = (self._query_scales + query).load()
@@ -203,23 +206,39 @@ class _DecodeEmitter:
             score = mask_scores(unmasked, positions, *key_range)
             (scores + key).store(score)
             lane_maxima.value = lane_maxima.value.at_least(score)
-        highest = lane_maxima.value.reduce(Value.at_least)
+        highest = _max_lane(lane_maxima.value)
         # Exponentiate the scores, and update the part's highest score and sum of weights.
         sums = WeightSums(emitter, blocks, lanes)
         with emitter.loop_between(low, high, lanes) as key:
             target = scores + key
-            target.store(sums.add((scores + key).load(lanes) - highest, (blocks.value_scales + key).load(lanes)))
-        correction = softmax_weight(old_highest - highest).reduce(Value.at_least)
+            exponents = (scores + key).load(lanes) - highest
+            target.store(sums.add(exponents, value_scales=(blocks.value_scales + key).load(lanes)))
+        correction = _max_lane(softmax_weight(old_highest - highest))  # All lanes are equal, so this takes any one.
         partial.store(highest)
-        (partial + 1).store((partial + 1).load().multiply_add(correction, sums.total.value.sum_in_order()))
+        (partial + _TOTAL_OFFSET).store(  # total = total * correction + this block's total
+            (partial + _TOTAL_OFFSET).load().multiply_add(correction, sums.total.value.sum_in_order())
+        )
         (self._corrections + query).store(correction)
-        scale = highest.like(1.0)
-        if blocks.is_int16:  # Round the weights to int16 in place.
-            scale = weight_scale(sums.largest.value.reduce(Value.at_least), sums.scaled_total.value.sum_in_order())
-            with emitter.loop_between(low, high, lanes) as key:
-                rounded = round_scaled((scores + key).load(lanes), scale.like(1.0) / scale)
-                (scores.cast("int16") + key).store(rounded.convert("trunc", SHORT))
+        scale = self._round_weights(scores, sums, low, high) if blocks.is_int16 else highest.like(1.0)
         (self._weight_scales + query).store(scale)
+
+    def _prepare_mask(self, query: Value, start: Value, low: Value, high: Value, end: Value) -> list[Value]:
+        """Copy any additive mask of a query for the block at `start`. Return the start and end of the keys it sees."""
+        head, position = self._locate(query)
+        key_range = [bound.convert("trunc", INT) for bound in self._operands.key_range(position)]
+        if self._kind.has_bias:
+            source = self._operands.bias.at(self._row, head, position)
+            with self._emitter.loop_between(low, high) as key:  # The last tile may extend beyond `end`.
+                (self._bias + key).store((source + (start + key).at_most(end - 1)).load())
+        return key_range
+
+    def _round_weights(self, weights: Pointer, sums: WeightSums, low: Value, high: Value) -> Value:
+        """Round a query's float32 weights to int16 in place, and return the scale that restores them."""
+        scale = weight_scale(_max_lane(sums.largest.value), sums.scaled_total.value.sum_in_order())
+        with self._emitter.loop_between(low, high, self._lanes) as key:
+            rounded = round_scaled((weights + key).load(self._lanes), scale.like(1.0) / scale)
+            (weights.cast("int16") + key).store(rounded.convert("trunc", SHORT))
+        return scale
 
     def _accumulate_values(self, part: Value, low: Value, high: Value, next_start: Value) -> None:
         """Update the part's weighted values to `sums * correction + weights @ values * scale`.
@@ -229,18 +248,18 @@ class _DecodeEmitter:
         emitter = self._emitter
         blocks = self._blocks
         lanes = self._lanes
-        slot = self._operands.find_slot(next_start.convert("trunc", INT))
-        next_keys, _, _ = self._operands.key_parts([emitter.integer(slot)])[0]
-        prefetch_more = self._plan_prefetch(next_keys[0], packing_passes=1)
-        columns = range(0, min(self._tile_keys, blocks.strip), lanes)
+        prefetch_more = self._plan_prefetch(self._locate_key(next_start), packing_passes=1)
+        tile_width = min(self._tile_keys, blocks.strip)  # No more accumulators than a tile of keys has.
+        columns = range(0, tile_width, lanes)
+        strides = (lanes, 1)  # From one word to the next, in the packed values and in a query's weights.
         n_weight_words = (high - low) // blocks.per_word
         with emitter.loop(self._kind.value_width, blocks.strip) as strip:
             blocks.pack_values(low, high, strip, self._values, prefetch_more)
-            with emitter.loop(blocks.strip, columns.stop) as first_column:
+            with emitter.loop(blocks.strip, tile_width) as first_column:
                 values = [blocks.locate_values(self._values, first_column + column, low) for column in columns]
                 for queries in self._loop_over_queries():
                     weights = [self._scores + query * KEY_BLOCK + low // blocks.per_word for query in queries]
-                    products = blocks.multiply(values, weights, lanes, (lanes, 1), n_weight_words, prefetch_more)
+                    products = blocks.multiply(values, weights, lanes, strides, n_weight_words, prefetch_more)
                     for query, vectors in zip(queries, products, strict=True):
                         correction = (self._corrections + query).load()
                         scale = (self._weight_scales + query).load()
@@ -248,6 +267,15 @@ class _DecodeEmitter:
                         for column, vector in zip(columns, vectors, strict=True):
                             sums = target + column
                             sums.store(vector.multiply_add(scale, sums.load(lanes) * correction))
+
+    def _locate_key(self, position: Value) -> Row:
+        slot = self._operands.find_slot(position.convert("trunc", INT))
+        [row], _offset, _width = self._operands.key_parts([self._emitter.integer(slot)])[0]  # Ignore any RoPE part.
+        return row
+
+
+def _max_lane(vector: Value) -> Value:
+    return vector.reduce(Value.at_least)
 
 
 def _find_visible_keys(emitter: Emitter, operands: AttentionOperands, length: Value) -> tuple[Value, Value]:
@@ -274,28 +302,34 @@ def compile_merge_parts(kind: AttentionKind) -> CompiledKernel:
         row, position, first_head, end_head, n_parts, length = emitter.integers
         operands = AttentionOperands(emitter, kind, row, kv_head=row)  # No key is read, so any KV head will do.
         first, end = _find_visible_keys(emitter, operands, length)
-        # Only the `n_blocks` parts that follow cyclically from the first block's part have any keys.
         first_block = first // KEY_BLOCK
-        _, n_blocks = find_blocks(first, end, residue=row.like(0), modulus=row.like(1))
+        _, n_blocks = find_blocks(first, end, residue=row.like(0), modulus=row.like(1))  # Count all blocks.
         with emitter.loop_between(first_head, end_head) as head:
             out = operands.out.at(row, head, position)
-            highest, total = map(Variable, Softmax.from_sink(operands.sinks.at(head).load().broadcast(lanes)))
+            initial = Softmax.from_sink(operands.sinks.at(head).load().broadcast(lanes))
+            highest, total = Variable(initial.highest), Variable(initial.total)
             with emitter.loop(width, lanes) as column:
                 (out + column).store(emitter.constant([0.0] * lanes))
-            with (
-                emitter.loop(n_parts) as part,
-                emitter.when(((part - first_block) & (n_parts - 1)).less_than(n_blocks)),
-            ):
-                partial = operands.partials.at(row, position, part) + head * (PARTIAL_HEADER + width)
-                part_softmax = Softmax(partial.load().broadcast(lanes), (partial + 1).load().broadcast(lanes))
-                merged, combine = Softmax(highest.value, total.value).merge(part_softmax)
-                highest.value = merged.highest
-                total.value = merged.total
-                with emitter.loop(width, lanes) as column:
-                    (out + column).store(
-                        combine((out + column).load(lanes), (partial + PARTIAL_HEADER + column).load(lanes))
-                    )
+            with emitter.loop(n_parts) as part:
+                # Only the `n_blocks` parts that follow cyclically from the first block's part have any keys.
+                cyclic_distance = (part - first_block) & (n_parts - 1)
+                with emitter.when(cyclic_distance.less_than(n_blocks)):
+                    partial = operands.partials.at(row, position, part) + head * (PARTIAL_HEADER + width)
+                    _merge_partial(emitter, partial, highest, total, out, width)
             with emitter.loop(width, lanes) as column:
                 (out + column).store((out + column).load(lanes) * normalizer(total.value))
 
     return kernel
+
+
+def _merge_partial(
+    emitter: Emitter, partial: Pointer, highest: Variable, total: Variable, out: Pointer, width: int
+) -> None:
+    """Merge a part's result into a head's highest score, its sum of weights and its `width` weighted values."""
+    lanes = vector_lanes(width)
+    part_softmax = Softmax(partial.load().broadcast(lanes), (partial + _TOTAL_OFFSET).load().broadcast(lanes))
+    merged, combine = Softmax(highest.value, total.value).merge(part_softmax)
+    highest.value = merged.highest
+    total.value = merged.total
+    with emitter.loop(width, lanes) as column:
+        (out + column).store(combine((out + column).load(lanes), (partial + PARTIAL_HEADER + column).load(lanes)))
