@@ -196,13 +196,13 @@ class HubEndpoint:
 
 
 def _find_settings_error(address: str, token: str | None) -> str | None:
-    is_http_url = _origin(address) is not None
-    has_credentials = "@" in urlsplit(address).netloc
     if token is not None and not re.fullmatch(r"[!-~]+", token):  # Visible ASCII.
         return "the hub token contains invalid characters"
-    if has_credentials:
+    if _origin(address) is None:
+        return "HF_ENDPOINT is not an http(s) URL"
+    if "@" in urlsplit(address).netloc:
         return "HF_ENDPOINT must not contain a username or password"
-    return None if is_http_url else "HF_ENDPOINT is not an http(s) URL"
+    return None
 
 
 def _find_root_cause(error: BaseException) -> BaseException:
