@@ -99,7 +99,9 @@ class _Connector:
 
     def __init__(self, stack: ExitStack, host: str, port: int) -> None:
         self._stack = stack
-        self._family, _, _, _, self._target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        family, _, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        self._family = family
+        self._target = target
         self._selector = stack.enter_context(selectors.DefaultSelector())
         # For each socket, the time of its SYN and of the last poll that found no reply.
         self._pending: dict[socket.socket, tuple[float, float]] = {}

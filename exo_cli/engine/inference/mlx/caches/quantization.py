@@ -89,7 +89,7 @@ def _choose_scales(groups: mx.array, extreme_levels: Sequence[float], zero_point
     highest = groups.max(axis=-1, keepdims=True)
     extremes = mx.where(highest < -lowest, lowest, highest)  # The feature of largest magnitude, with its sign.
     # Each candidate [N, C] puts that feature at one of the extreme levels.
-    candidates = mx.clip(extremes / mx.array(extreme_levels), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
+    candidates = mx.clip(extremes / mx.array(list(extreme_levels)), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
     steps = candidates[..., None]
     dequantized = steps * _round_to_levels(groups[:, None], steps, zero_point)  # [N, C, G]
     errors = mx.square(groups[:, None] - dequantized).sum(axis=-1)

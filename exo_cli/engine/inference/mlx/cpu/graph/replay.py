@@ -206,7 +206,7 @@ class ModelReplayer:
         batch_size, length = shape
         if length <= MAX_DECODE_POSITIONS:
             return 0  # The prompts are short enough for the decode kernels.
-        lower_power_of_two = 2 ** (length.bit_length() - 1)
+        lower_power_of_two = 1 << (length.bit_length() - 1)
         length_step = max(_MIN_LENGTH_STEP, lower_power_of_two // _STEPS_PER_DOUBLING)
         max_filler_multiplies = batch_size * length_step * self._n_weights
         if max_filler_multiplies > n_layers * _CAPTURE_MULTIPLIES:
