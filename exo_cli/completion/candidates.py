@@ -226,6 +226,7 @@ def _complete_help_topic(words: list[str]) -> Candidates:
 
 
 def _complete_setting_value(setting: str, current: str) -> Candidates | None:
+    """Return the candidate values of a `setting` of the form COMMAND.OPTION, or None to complete file names."""
     from exo_cli.completion.command_table import TABLE
 
     *command_path, option = setting.split(".")

@@ -59,8 +59,8 @@ def format_alignment(item: reports.LogComparison) -> Iterator[str]:
 def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
     """Yield a line for each way in which a log is unusual: divergence, a snapshot, missing records or a torn write."""
     if log["divergence_index"] is not None:
-        diverged_within_term = log["divergence"] != "abandoned"
-        if diverged_within_term:
+        # Divergent records are "abandoned" if the other log's are of another term, and "contested" if of the same.
+        if log["divergence"] != "abandoned":
             outcome = "conflict with another log of the same term"
         elif log["current"]:  # The node still uses this log.
             outcome = "are of another term, as during a partition"
@@ -68,7 +68,7 @@ def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
             outcome = "were discarded"
         yield f"{log['path']}: records {log['divergence_index']} to {log['last_index']} {outcome}"
     replaced_log = log["adopted_from"]
-    if replaced_log is not None and replaced_log.get("index", -1) >= 0:
+    if replaced_log is not None and "index" in replaced_log and replaced_log["index"] >= 0:  # An empty log has -1.
         extent = f"up to record {replaced_log.get('index')} of term {replaced_log.get('term')}"
         yield f"{log['path']}: snapshot installed at record {log['base_index']}, replacing the previous log ({extent})"
     if log["missing"]:

@@ -121,6 +121,8 @@ def preload_model(host: Host, client: Client, conversation: Conversation) -> Non
 def require_model(host: Host, client: Client, conversation: Conversation) -> list[rpc.Instance]:
     """Return the instances that would serve the conversation, preferring ready ones. Place its model if there is none.
 
+    Return [] if the choice is ambiguous: several models are placed, and none is named or was last used.
+
     Raises:
         ExoError: the model is unknown, cannot be placed or cannot chat.
     """

@@ -89,9 +89,10 @@ class ResponseTracker:
         return self.request.model_copy(update={"checkpoint": checkpoint, "report_prompt": True})
 
     def _drop_delivered_logprobs(self) -> None:
-        """Remove the logprobs that the client has from the checkpoint, so that they are not sent twice."""
+        """Clear already delivered logprobs in the checkpoint's tokens, so that they are not sent twice."""
+        # The oldest logprobs are the delivered ones. Count them down, and leave the rest once the count is zero.
         for index, token in enumerate(self._tokens):
-            if self._n_delivered_logprobs and token.logprob is not None:
+            if self._n_delivered_logprobs > 0 and token.logprob is not None:
                 self._tokens[index] = token._replace(logprob=None)
                 self._n_delivered_logprobs -= 1
 

@@ -343,7 +343,12 @@ class _SegmentScanner:
         return line if self.last_line or isinstance(line, SegmentHeader) else None
 
     def _is_torn(self, raw: bytes, unpadded: bytes) -> bool:
-        """Return whether a bad last line is an interrupted write. `unpadded` is `raw` without trailing zeros."""
+        """Return whether a bad last line is an interrupted write. `unpadded` is `raw` without trailing zeros.
+
+        Torn, cut short:       {"index":7,"te
+        Torn, with a hole:     {"index":7,<zeros>,"crc":"0123abcd"}<newline>
+        Corrupt, so not torn:  {"index":7,<wrong bytes>,"crc":"0123abcd"}<newline>
+        """
         # A torn line starts like a valid one, as far as it was written. Unwritten blocks read as zeros.
         prefixes = _LINE_PREFIXES if self.last_line else (_HEADER_PREFIX,)
         written, _, _ = unpadded.partition(b"\0")

@@ -128,13 +128,14 @@ class PeerDownloader:
         while addresses := self.addresses():
             local_sizes = await trio.to_thread.run_sync(self._read_local_sizes)
             if self._is_complete(local_sizes):
-                return
+                return  # Done: this node has every file that peers may supply.
             self.coordinator.begin_round()
             responses = await self._query_peers(addresses)
             if not responses:
-                return
+                return  # No peer answered, so fall back to the hub.
             # No await between here and the decision, so that it reflects these responses.
             now = trio.current_time()
+            # Processing also adopts a peer's manifest if this node lacks one, which sets `_needed_manifest`.
             inventories = {node_id: self._process_inventory(body, local_sizes) for node_id, body in responses.items()}
             self.coordinator.update_inventories(inventories, now)
             if self._select_sources(local_sizes):
@@ -142,7 +143,7 @@ class PeerDownloader:
             else:  # No peer has more data, but one may be about to fetch it from the hub.
                 missing = self._missing_files(local_sizes) if self._needed_manifest else ()
                 if self.coordinator.should_fetch_from_hub(now, missing):
-                    return
+                    return  # It is this node's turn to use the hub.
             if not self._is_complete(local_sizes):
                 await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)  # Each round queries every peer.
 

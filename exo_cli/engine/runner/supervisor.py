@@ -78,8 +78,9 @@ class PipeReader:
 
     async def receive(self) -> bytes:
         """Return the next chunk, or empty bytes at the end of the output."""
-        if self._remaining_bytes is None:
-            with trio.CancelScope() as self._receive_scope:
+        is_child_running = self._remaining_bytes is None  # `on_child_exit` sets the count.
+        if is_child_running:
+            with trio.CancelScope() as self._receive_scope:  # `on_child_exit` cancels this, which skips the return.
                 return await self._stream.receive_some(CHUNK_BYTES)
         # The child has exited, before this call or during the wait.
         return self._read_remaining()

@@ -13,8 +13,8 @@ _FORMAT_VERSION = 3
 def cache_names(parts: list[Path]) -> list[str]:
     """Return the possible cache directory names of a GGUF model's conversions. Raises OSError.
 
-    There is one name per format version, oldest first. A last name, with the suffix `-native`, is for the current
-    version without the weights that CPU kernels read directly from the GGUF file.
+    There is one name per format version, oldest first, and then the current version's name plus `-native`.
+    The `-native` cache is partial: it omits the weights that CPU kernels read natively from the GGUF file.
     """
     names = [_cache_name(parts, version) for version in range(1, _FORMAT_VERSION + 1)]
     return [*names, f"{names[-1]}-native"]

@@ -70,7 +70,10 @@ class ModelStore(ModelLibrary):
         return card
 
     async def _load_card(self, name: str) -> ModelCard:
-        """Build the card of a preset, path or name. Try local files, then the hub or peers, then a stored replica."""
+        """Build the card of a preset, path or name. Try local files, then the hub or peers, then a stored replica.
+
+        A replica is this node's copy of another node's local model (the original). `self.pinned` manages replicas.
+        """
         name = await trio.to_thread.run_sync(self.resolve_preset, name)
         if is_path(name):
             return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))

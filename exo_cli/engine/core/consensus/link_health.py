@@ -69,7 +69,7 @@ class _Peer:
         self.alive_until = at + valid_seconds
         self.probe_until = max(self.alive_until, at + _FORGET_SECONDS)
 
-    def record_contact(self, now: float) -> None:
+    def record_connection(self, now: float) -> None:
         self.connected_at = now
         self.record_sign_of_life(now)
 
@@ -150,7 +150,7 @@ class LinkHealth:
             peer.probe_until = now + _FORGET_SECONDS
         if membership.is_alive(node_id, now):
             peer.heartbeat_at = now
-            peer.record_contact(now)
+            peer.record_connection(now)  # A heartbeat proves both that the peer is alive and that the link works.
             _update_primary_address(peer, membership.peers[node_id].address)
         elif membership.is_indirectly_reachable(node_id, state, now):
             peer.record_sign_of_life(at=now - _INDIRECT_DELAY_SECONDS)  # another member's word may be this old
@@ -274,7 +274,7 @@ class LinkHealth:
         if is_new and (not probe.address or len(self._peers) >= _MAX_PEERS):
             return
         peer = self._get_peer(node_id, now)
-        peer.record_contact(now)
+        peer.record_connection(now)
         peer.name = probe.name or peer.name
         _update_primary_address(peer, probe.address)
         if probe.is_black_hole:

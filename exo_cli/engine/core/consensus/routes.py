@@ -165,12 +165,15 @@ class RouteTable:
         }
 
     def candidates(self, state: State, own_id: str, name: str, message: Message) -> list[str]:
-        """Return all addresses that may serve a request to `name`, the best measured link first."""
+        """Return all addresses that may serve a request to the advertised address `name`, best measured link first."""
+        only_this_address = [] if name in self._own_addresses else [name]  # A node never dials itself.
         node_id = self._owners.get(name, "")
         peer = self._peers.get(node_id)
+        if peer is None:  # No other address is known.
+            return only_this_address
         # A `Hello` to a peer's former address goes only there, because a new node may have taken that address.
-        if peer is None or (isinstance(message, Hello) and name not in (*peer.logged, *peer.announced)):
-            return [] if name in self._own_addresses else [name]
+        if isinstance(message, Hello) and name not in (*peer.logged, *peer.announced):
+            return only_this_address
         return rank_addresses(state, own_id, node_id, self._expand(name))
 
     def select(self, name: str, candidates: list[str], now: float, failed: Container[str] = ()) -> list[str]:

@@ -422,7 +422,10 @@ class InvariantChecker:
         self.findings.add(Finding.from_diagnostic(violation.key, diagnostic, violation.since_index))
 
     def _recheck_stale_runner(self, state: State, event: RunnerStatusUpdated) -> None:
-        """In an untimed log, report a runner without an instance or node, unless it is now shutting down."""
+        """Report a runner's open stale-runner violation, unless its new status shows that it is shutting down.
+
+        A stale runner has lost its instance or node. Only logs without timestamps need this: they have no deadlines.
+        """
         violation = self._violations.get((_STALE_RUNNER, event.runner_id))
         if violation is None or violation.reported or event.runner_id not in state.runners:
             return

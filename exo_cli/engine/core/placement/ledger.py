@@ -348,8 +348,8 @@ class Ledger:
     def count_missing_bytes(self, exceeded: Iterable[Overcommitment]) -> int:
         """Return how much more memory one shard needs, given the pools that it exceeds.
 
-        Shortfalls on discrete GPUs add up. The RAM, a GPU that shares it and `--max-memory` count the same bytes, so
-        there only the largest shortfall matters.
+        Shortfalls on discrete GPUs add up. The RAM and a GPU that shares it count the same bytes, so only their largest
+        shortfall is added. `--max-memory` covers all of these pools, so the result is at least its shortfall.
         """
         on_discrete_gpus = 0
         in_ram = 0

@@ -34,11 +34,11 @@ class Search:
         self.proposer = create_proposer(problem)
         command = problem.command
         n_suitable = len(problem.node_ids)
-        if problem.scope.n_nodes:
+        if problem.scope.n_nodes:  # The caller wants only plans on exactly this many nodes.
             self._min_nodes = self._max_nodes = problem.scope.n_nodes
-        elif command.layers:
+        elif command.layers:  # The user assigned layers to the named nodes, so all of them take part.
             self._min_nodes = self._max_nodes = len(command.nodes)
-        else:
+        else:  # Try every count from the user's minimum up to all suitable nodes.
             self._min_nodes = command.min_nodes
             self._max_nodes = n_suitable
         sizes = range(self._min_nodes, self._max_nodes + 1)

@@ -146,10 +146,12 @@ class InvitationManager:
         """Record an attempt's result. Return None to admit the joiner, otherwise a rejection.
 
         Of several concurrent attempts with the correct code, only the first is admitted.
+        A rejection's `closed` field is its reason: "wrong" means a wrong code, and "closed" that no attempts are left.
         """
         invitation.attempts_in_flight -= 1
         if self.get_active(now) is not invitation:  # it closed during the attempt
-            return PairingRejection(closed=self._closed.get(invitation.code.invitation_id, "old"))
+            reason = self._closed.get(invitation.code.invitation_id, "old")
+            return PairingRejection(closed=reason)
         if is_verified:
             self._close(invitation, "used")
             return None

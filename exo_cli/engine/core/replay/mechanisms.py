@@ -205,10 +205,13 @@ def _obstructs(cause: Incident, condition: Condition, symptom: Incident, instanc
 
 
 def _explains_fault(cause: Incident, condition: Condition, fault: Incident, instances: Instances) -> bool:
-    """Return whether a condition, whose incident is `cause`, accounts for a fault that is not a condition."""
+    """Return whether a condition accounts for `fault`, which is not itself a condition.
+
+    `condition` and `cause` are one event: as it was logged, and as an incident. The first rule that applies decides.
+    """
     is_on_host = fault.node_id == cause.node_id
     if fault.kind in {"node_stopped", "node_restarted"} and fault.node_id in {cause.node_id, cause.peer_id}:
-        return _explains_restart(cause, condition, fault)
+        return _explains_restart(cause, condition, fault)  # This comes first, since a restart may be deliberate.
     if fault.is_deliberate or fault.kind in _UNEXPLAINED_KINDS:
         return False
     if fault.reason == "impaired":  # The master removed the node, which it does only for a disabling condition.

@@ -93,9 +93,13 @@ def _combine_group(group: Sequence[Incident]) -> Incident:
     """Combine a group's faults under their root cause, or under "cluster_down" if every member went down."""
     root = _select_root(group)
     incident = combine(root, (fault for fault in group if fault is not root))
-    if len(root.member_ids) > 1 and incident.downed_ids.issuperset(root.member_ids):
+    expected_ids = root.member_ids  # The nodes that should have been running when the root's node went down.
+    if len(expected_ids) > 1 and incident.downed_ids.issuperset(expected_ids):
         cause = "every node went down at once without a clean stop, as in a power cut"
-        cluster_down = Incident("cluster_down", "host", root.start, node_id="", cause=cause, cleared=root.start)
+        # This fault belongs to no single node, and is over at once: the nodes' own faults give the duration.
+        cluster_down = Incident(
+            "cluster_down", root_cause="host", start=root.start, node_id="", cause=cause, cleared=root.start
+        )
         return combine(cluster_down, [incident])
     return incident
 

@@ -151,18 +151,24 @@ class RequestAnalyzer:
         admitted_at = min(request.admitted_at, _subtract(at, seconds))
         request = replace(request, admitted_at=admitted_at, end=end, ended_at=at)
         self._spans.add(request.to_span())
+
         # An instance is cold from its load until a request generates tokens on it.
         if end.tokens and request.task.instance_id in self._cold_instance_ids:
             self._cold_instance_ids.remove(request.task.instance_id)
             request = replace(request, is_first_since_load=True)
+
         if end.task_id in self.matches:
             self.matches[end.task_id] = request
             self._spans.period = (request.started_at, at)  # From now on, only spans that overlap it are kept.
         elif end.task_status is TaskStatus.COMPLETE and timing and _is_typical(request.task, end):
-            samples = self._samples[request.model, request.task.type]
-            is_before_match = self._spans.period is None  # The branch above sets it when a matching request ends.
-            if is_before_match or len(samples) < BASELINE_REQUESTS:  # Later samples must not evict earlier ones.
-                samples.append(_Sample(timing, count_decode_steps(request.task, end)))
+            self._keep_sample(request, end, timing)
+
+    def _keep_sample(self, request: LoggedRequest, end: TaskStatusUpdated, timing: RequestTiming) -> None:
+        """Add a request to its model's baseline. Once a matching request has ended, only fill the remaining room."""
+        samples = self._samples[request.model, request.task.type]
+        is_before_match = self._spans.period is None  # The period is that of the last matching request to end.
+        if is_before_match or len(samples) < BASELINE_REQUESTS:  # Later samples must not evict earlier ones.
+            samples.append(_Sample(timing, count_decode_steps(request.task, end)))
 
     def _list_overlaps(self, request: LoggedRequest, start: datetime, stop: datetime) -> tuple[list[Overlap], int]:
         """Return the spans that overlapped a request, and how many other requests did so (not all are listed)."""

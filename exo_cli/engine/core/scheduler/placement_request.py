@@ -131,9 +131,10 @@ def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
     for model_format in request.formats:
         # A model that generates no text, such as an embedding model, has one dedicated engine.
         dedicated = dedicated_engine(model_format.card)
-        # `mlx` also stands for the dedicated MLX engines. That of a GGUF file is llama.cpp instead.
-        is_mlx_request = requested == "mlx" and model_format.card.source != "gguf"
-        if dedicated and (requested == AUTO or is_mlx_request):
+        # The dedicated engine is built on MLX, except for a GGUF file, where it is llama.cpp.
+        dedicated_uses_mlx = model_format.card.source != "gguf"
+        allows_dedicated = requested == AUTO or (requested == "mlx" and dedicated_uses_mlx)
+        if dedicated and allows_dedicated:
             yield dedicated, model_format
             continue
         for engine in model_format.engines:

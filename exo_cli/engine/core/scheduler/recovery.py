@@ -68,20 +68,24 @@ def count_retry_seconds(failures: Failures) -> float:
 
 
 def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_retry_due: bool) -> Recovery | None:
-    """Decide about a new failure, a stopped instance or an overflowing GPU. Return None if nothing changes."""
+    """Decide how to recover an instance that has failed or overflows a GPU. Return None if nothing changes.
+
+    A failure blocks restarts in two cases: it is new and awaits this decision (held), or it is terminal (stopped).
+    """
     if not needs_recovery(state, instance):
         return None
     failures = state.failures.get(instance.instance_id)
-    if failures is None or not failures.blocks_restart:  # It is neither held nor stopped, so it outgrew a reservation.
+    if failures is None or not failures.blocks_restart:
+        # Without such a failure, `needs_recovery` is true only if a shard uses more memory than it reserved.
         return _replace_if_gpu_overflows(state, instance, replan)
     runner = state.runners.get(failures.runner_id)
     shard = instance.shard_for_runner(failures.runner_id)
     if runner is None or shard is None or not isinstance(runner.status, RunnerFailed):
         return None  # The state no longer has the failed runner.
     handler = _FailureHandler(state, instance, shard, runner.status, failures, replan)
-    if failures.is_held:  # The failure is new. Otherwise it has already stopped the instance.
+    if failures.is_held:
         return handler.decide()
-    return handler.reconsider(is_retry_due=is_retry_due)
+    return handler.reconsider(is_retry_due=is_retry_due)  # The instance is stopped.
 
 
 class _FailureHandler:
@@ -241,19 +245,19 @@ def _count_reserved_bytes(ledger: Ledger, instance: Instance, pool: _Pool) -> in
 def _derive_limit(state: State, instance: Instance, pool: _Pool, fraction: float) -> MemoryLimit:
     """Return a pool's limit that leaves an instance `fraction` of its reservation, and other instances all of theirs.
 
-    If that is under half of the pool, the failure says more about the model than the pool, so it limits only this
-    model.
+    `pool` is a pair: a shard of the instance, and the name of a memory pool on that shard's node.
     """
     ledger = Ledger(without_instances(state, [instance]))
     shard, pool_name = pool
     others_bytes = ledger.count_reserved(shard.node_id, pool_name)
     limit_bytes = others_bytes + int(fraction * _count_reserved_bytes(ledger, instance, pool))
     size_bytes = ledger.measure_pool(shard.node_id, pool_name)
-    was_mostly_empty = 2 * limit_bytes < size_bytes
+    # A limit below half of the pool's size says more about the model than the pool, so other models are exempt.
+    is_model_specific = 2 * limit_bytes < size_bytes
     return MemoryLimit(
         node_id=shard.node_id,
         device_id=None if pool_name == RAM else pool_name,
-        model_id=instance.model_card.model_id if was_mostly_empty else None,
+        model_id=instance.model_card.model_id if is_model_specific else None,
         limit_bytes=limit_bytes,
         size_bytes=size_bytes,
     )

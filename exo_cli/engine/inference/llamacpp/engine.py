@@ -9,7 +9,7 @@ import queue
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -289,18 +289,21 @@ class LlamaCppEngine:
         try:
             task_id, output = self._outputs.get(timeout=self._poll_seconds)
         except queue.Empty:
+            # Idle: back off. A split model may be stuck on a lost rank, so end its requests if it must stop.
             self._poll_seconds = min(2 * self._poll_seconds, _MAX_POLL_SECONDS)
             yield from self._cancel_requests_of_stopping_split()
             return
         self._poll_seconds = _MIN_POLL_SECONDS
-        with suppress(queue.Empty):  # Yield that output and then the others, until the queue is empty.
-            while True:
-                if isinstance(output, GroupLostError):
-                    raise output
-                if isinstance(output, GenerationResult | Exception):
-                    self._running.pop(task_id, None)
-                yield task_id, output
+        while True:
+            if isinstance(output, GroupLostError):
+                raise output
+            if isinstance(output, GenerationResult | Exception):
+                self._running.pop(task_id, None)
+            yield task_id, output
+            try:
                 task_id, output = self._outputs.get_nowait()
+            except queue.Empty:
+                return
 
     def _cancel_requests_of_stopping_split(self) -> Iterator[tuple[str, EngineOutput]]:
         """End the requests of a split model that was told to stop. The server cannot while it waits for a lost rank."""

@@ -473,9 +473,12 @@ class OutputParser:
         return Partial.MATCH if is_partial else False
 
     def _on_leading_call(self, text: str) -> _MarkerStep:
-        """Handle a tool call, with or without its start marker, at the beginning of the content `text`."""
+        """Handle a tool call, with or without its start marker, at the beginning of the content `text`.
+
+        Return True if the text was consumed, False if it is plain text, or `Partial.MATCH` to wait for more.
+        """
         index, marker = self._finders["text"].find(self._pending)
-        starts_with_marker = not self._pending[:index].strip()
+        starts_with_marker = self._pending[:index].strip() == ""
         if starts_with_marker:
             if marker in self._calls.start_markers:
                 return (yield from self._on_call_marker(index, marker))
@@ -508,7 +511,10 @@ class OutputParser:
         return (yield from self._on_misplaced_call(text))
 
     def _on_call_marker(self, index: int, marker: str) -> _MarkerStep:
-        """Open a tool call if one follows the start `marker` at `index` of the pending text."""
+        """Open a tool call if one follows the start `marker` at `index` of the pending text.
+
+        Return True if the text was consumed, False if it is plain text, or `Partial.MATCH` to wait for more.
+        """
         rest = self._pending[index + len(marker) :]
         quote = self._quotes.quote
         # A marker that begins a quotation, or is quoted within reasoning, is only a mention.
@@ -516,9 +522,9 @@ class OutputParser:
             return False
 
         is_in_unquoted_content = quote is None and self._state == "text"
-        is_on_own_line = is_in_unquoted_content and not self._quotes.line.strip() and rest.startswith("\n")
-        may_be_prose = self._json_schema is None and not is_on_own_line
-        if may_be_prose:  # Then the marker counts only if the start of a call follows it.
+        is_on_own_line = is_in_unquoted_content and self._quotes.line.strip() == "" and rest.startswith("\n")
+        is_certainly_call = is_on_own_line or self._json_schema is not None
+        if not is_certainly_call:  # The marker may be prose, so it counts only if the start of a call follows it.
             opener = self._calls.opener.match(rest)
             if opener is None:
                 return False
@@ -744,7 +750,10 @@ class HarmonyParser(OutputParser):
         return True
 
     def _on_leading_call(self, text: str) -> _MarkerStep:
-        """Handle a tool call that the model wrote at the start of its content, without addressing it to a tool."""
+        """Handle a tool call that the model wrote at the start of its content, without addressing it to a tool.
+
+        Return True if the text was consumed, False if it is plain text, or `Partial.MATCH` to wait for more.
+        """
         if self._json_schema is not None:
             return False
         bare_opener = self._calls.bare_opener.match(text)

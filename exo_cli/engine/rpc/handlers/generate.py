@@ -480,10 +480,11 @@ def _overflow_hint(state: State, instance: Instance) -> str:
         changes["strategy"] = None
     command = copy_with(replacement_command(instance), changes)
     suggestion = suggest_context(state, PlacementRequest.for_command(command))
-    if suggestion is None:
+    if suggestion is None:  # Memory has no room for a context longer than the current one.
         return Hint("exo models fit", "no longer context fits in memory: shorten the prompt or switch models")
-    deletes_instances = not suggestion.contexts  # Such a suggestion lists no contexts.
-    if deletes_instances or suggestion.contexts[0].context_tokens < target_tokens:
+    if not suggestion.contexts:  # It names no context, because it suggests deleting instances to make room.
+        return Hint(suggestion.command, suggestion.what)
+    if suggestion.contexts[0].context_tokens < target_tokens:  # It falls short of the target.
         return Hint(suggestion.command, suggestion.what)
     return suggestion.command  # It reaches the target, and needs no explanation.
 

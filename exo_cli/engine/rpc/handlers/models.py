@@ -77,15 +77,13 @@ class LocalModelHandlers:
         Presets precede them unless `presets` is false. Cached GGUF conversions come last. With `details`, the copies
         of `model` also have its size and precision.
         """
-        name = params.get("model")
+        requested = params.get("model")
         store = self._node.store
-        if name:
-            source = await resolve_model_source(self._node, name)
-            name = await resolve_stored_name(self._node, source)
+        name = await self._resolve_to_stored_name(requested) if requested else requested
         items = [] if params.get("presets") is False else await preset_items(self._node, name)
         conversions = await trio.to_thread.run_sync(store.conversions.entries, name)
-        names_preset_or_conversion = name is not None and bool(items or conversions)
-        if not names_preset_or_conversion:  # For a preset, the store would list the copies of its base model.
+        is_preset_or_conversion = name is not None and bool(items or conversions)
+        if not is_preset_or_conversion:  # For a preset, the store would list the copies of its base model.
             stored = await trio.to_thread.run_sync(store.models, name)
             items += map(self._model_item, stored)
         items += map(self._model_item, conversions)
@@ -93,6 +91,10 @@ class LocalModelHandlers:
             if path := item.get("path"):
                 await _add_file_facts(item, Path(path), with_details=bool(name and params.get("details")))
         return {"revision": self._node.state.index, "items": items}
+
+    async def _resolve_to_stored_name(self, requested: str) -> str:
+        source = await resolve_model_source(self._node, requested)
+        return await resolve_stored_name(self._node, source)
 
     async def pull_model(self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Model]:
         """Download `model` if needed and return its complete copy. Emits `progress`.

@@ -98,14 +98,14 @@ class _TuningSession:
     async def run(self) -> list[rpc.TuningTrial]:
         """Tune each option in turn, load and save the best options, and return a row for each trial."""
         original = TunableOptions.of(self._original)
-        best_trial = await self._measure(original, "original")
+        winning_trial = await self._measure(original, "original")
         for key in TUNED_KEYS:
-            best_trial = await self._tune_option(key, best_trial)
-        best = TunableOptions.of(self._best)  # Tuning has updated `_best` with each winner.
-        best_trial.row["is_chosen"] = True
-        instance = await self._load(best, is_trial=False)
-        if best != original:
-            changes = {key: value for key, value in best if value != getattr(original, key)}
+            winning_trial = await self._tune_option(key, winning_trial)
+        tuned = TunableOptions.of(self._best)  # `_tune_option` has stored each winning value in `_best`.
+        winning_trial.row["is_chosen"] = True
+        instance = await self._load(tuned, is_trial=False)
+        if tuned != original:
+            changes = {key: value for key, value in tuned if value != getattr(original, key)}
             await self._save(changes)
         return [{**row, "instance_id": instance.instance_id} for row in self._rows]
 

@@ -101,18 +101,20 @@ class FileDownload:
             ExoError: the download failed; `details["permanent"]` is false if a retry may succeed.
             OSError: the file cannot be written. Partial data is kept.
         """
-        failure = None
+        restart_reason = None  # Only for the error message: `finish` decides whether an attempt succeeded.
         verifiable_copy = copy if is_checksum(self._hash) else None
         for local_source in (verifiable_copy, None):  # The second attempt uses only the hub.
             with closing(PartialFile(self._manifest, self._file, self._folder)) as target:
-                failure = self._download_remainder(target, local_source)
+                restart_reason = self._download_remainder(target, local_source)
                 is_complete = target.offset == target.size
                 if is_complete and not is_checksum(self._hash):
+                    # The mirror gave no checksum, so `finish` checks only the size. This hash is for later checks.
                     self._record_checksum()
                 if target.finish():  # This moves a good file into place, and deletes a bad one.
                     return
             self._progress.update(self._file, 0)
-        message = f"{self._manifest.repository}: {self._file} {failure or 'failed checksum verification'} (2 attempts)"
+        problem = restart_reason or "failed checksum verification"
+        message = f"{self._manifest.repository}: {self._file} {problem} (2 attempts)"
         hint = Hint(f"curl -sSIL {quote(self._url)}", "on the downloading node")
         raise FailedError(message, hint, code="damaged", details=PERMANENT)
 

@@ -14,7 +14,10 @@ _VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit
 
 
 def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users: bool) -> LlamaRpcFacts | None:
-    """Return the version and exposure of the RPC server beside `llama_server`, or None if there is no such server."""
+    """Return the version and exposure of the RPC server beside `llama_server`, or None if there is no such server.
+
+    It is exposed if other local users could reach its port: no private network hides it, and they are not trusted.
+    """
     if llama_server is None or find_rpc_server(llama_server) is None:
         return None
     build, commit = _read_build(llama_server, file_stamp(llama_server))

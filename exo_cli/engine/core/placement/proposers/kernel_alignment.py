@@ -57,13 +57,13 @@ def align_shares(
         total_penalty = 0.0
         fractions_by_block = zip(*units.split(candidate), strict=True)  # Each rank's fraction of each kind of block.
         for width, size_bytes, fractions in zip(widths, block_bytes, fractions_by_block, strict=True):
-            slowdowns = [
+            slice_penalties = [
                 _sum_penalties(width * fraction, rank_penalties)
                 for fraction, rank_penalties in zip(fractions, penalties, strict=True)
             ]
-            ranks = zip(fractions, slowdowns, speeds, strict=True)
-            time += size_bytes * max(fraction * (1 + loss) / speed for fraction, loss, speed in ranks)
-            total_penalty += size_bytes * sum(slowdowns)
+            ranks = zip(fractions, slice_penalties, speeds, strict=True)
+            time += size_bytes * max(fraction * (1 + penalty) / speed for fraction, penalty, speed in ranks)
+            total_penalty += size_bytes * sum(slice_penalties)
         return time, total_penalty
 
     best = shares
@@ -74,10 +74,10 @@ def align_shares(
         # Divide the total among the ranks in proportion to their speeds, within what each can hold.
         capacities = [int(share_total * limit) for limit in limits]
         ideal_shares = water_fill(share_total, speeds, capacities)
-        parts = apportion(share_total, ideal_shares, capacities)
-        if not parts:
+        unit_ranges = apportion(share_total, ideal_shares, capacities)  # Each rank gets a range of whole units.
+        if not unit_ranges:
             continue  # The ranks cannot hold whole shares of this size.
-        candidate = [len(part) for part in parts]
+        candidate = [len(unit_range) for unit_range in unit_ranges]  # A rank's share is its number of units.
         time, penalty = estimate_time_and_penalty(candidate)
         if penalty < unaligned_penalty and time < best_time:
             best = candidate

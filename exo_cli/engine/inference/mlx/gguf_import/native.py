@@ -96,10 +96,13 @@ class NativeWeights:
         """Read an unquantized weight straight into the buffer of a new MLX array, restoring its column order."""
         array = mx.zeros(weight.shape, _FLOAT_TYPES[weight.tensor.type.name])
         mx.eval(array)
+        # A writable view of the array's bytes, of shape [n_rows, row_bytes].
         target = np.asarray(array.view(mx.uint8)).reshape(-1, weight.shape[-1] * array.itemsize)
 
         def store(first_row: int, rows: Array) -> None:
-            swapped = rows.reshape(len(rows), *weight.swapped_columns, -1).swapaxes(1, 2)
+            # GGUF stores some weights with permuted columns. Undo that: [rows, a, b, rest] -> [rows, b, a, rest].
+            a, b = weight.swapped_columns
+            swapped = rows.reshape(len(rows), a, b, -1).swapaxes(1, 2)
             target[first_row : first_row + len(rows)] = swapped.reshape(rows.shape)
 
         self._reader.visit_rows(weight, _count_chunk_rows(weight), store)

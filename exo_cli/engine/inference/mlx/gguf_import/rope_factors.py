@@ -32,9 +32,13 @@ def read_rope_factors(config: Config, divisors: Mapping[str, Array]) -> Config:
 
 
 def _measure_rotating_share(divisors: Array) -> float:
-    """Return the fraction of frequencies that proportional RoPE rotates: those before the huge divisors."""
+    """Return the fraction of frequencies that proportional RoPE rotates.
+
+    The divisors must read [1, ..., 1, huge, ..., huge]. A 1 keeps its frequency; a huge divisor in effect zeroes it.
+    """
     n_rotating = int(np.count_nonzero(divisors == 1))
-    if not (n_rotating and np.all(divisors[n_rotating:] > _MIN_STOPPING_DIVISOR)):
+    after_ones = divisors[n_rotating:]  # If the ones do not all come first, this includes a 1 and fails the check.
+    if n_rotating == 0 or not np.all(after_ones > _MIN_STOPPING_DIVISOR):
         raise UnsupportedGgufError(f"tensor {ROPE_FREQS} with scaling other than proportional RoPE")
     return n_rotating / len(divisors)
 

@@ -34,6 +34,7 @@ class Lowering:
         self._use_counts = Counter(name for name, _, _ in results)  # `_drop_unused` adds the uses by nodes.
 
         nodes = self._drop_unused(graph.nodes)
+        self._group_projections(nodes)
         states = self._allocate_states()
         for node in nodes:
             name, _, _ = node.outputs[0]
@@ -69,16 +70,21 @@ class Lowering:
             self._schedule.store(source, target)
 
     def _drop_unused(self, nodes: Sequence[Node]) -> list[Node]:
-        """Return the nodes that have side effects or feed a result. Also count uses, and group projections by input."""
+        """Return the nodes that have side effects or feed a result, and add their inputs to `_use_counts`."""
         kept = []
         for node in reversed(nodes):
             has_effects = node.cache_index is not None or (node.operation and node.operation.is_collective)
-            if has_effects or any(name in self._use_counts for name, _, _ in node.outputs):
+            # The walk is backward, so every use of this node's outputs has already been counted.
+            is_output_used = any(name in self._use_counts for name, _, _ in node.outputs)
+            if has_effects or is_output_used:
                 kept.append(node)
                 self._use_counts.update([name for name, _, _ in node.inputs])
-                if isinstance(node.operation, Projection):
-                    self._projections_by_inputs[tuple(node.inputs)].insert(0, node)
         return kept[::-1]
+
+    def _group_projections(self, nodes: Sequence[Node]) -> None:
+        for node in nodes:
+            if isinstance(node.operation, Projection):
+                self._projections_by_inputs[tuple(node.inputs)].append(node)
 
     def _get_value(self, variable: Variable) -> Value:
         """Return the value of an array. One that no node has computed is a constant of the graph."""
@@ -108,12 +114,13 @@ class Lowering:
             siblings = self._projections_by_inputs[tuple(node.inputs)]
             outputs = [sibling.outputs[0] for sibling in siblings]
             results = project(self._schedule, [sibling.operation for sibling in siblings], *inputs)
-        elif node.operation is not None:
+        elif node.operation is not None:  # One of exo's own operations, not an MLX primitive.
             results = self._call_operation(node, node.operation, inputs)
-        elif node.name in RULES:
+        elif node.name in RULES:  # An MLX primitive with its own lowering, such as a reshape.
             result = RULES[node.name](self._schedule, node, *inputs)
             results = result if isinstance(result, list) else [result]
         elif node.name in FUNCTIONS and not _treats_nans_as_equal(node):
+            # An elementwise MLX primitive. The scalar `Equal` has NaN != NaN, so it cannot serve `equal_nan=True`.
             _, _, dtype = outputs[0]
             results = [self._schedule.apply(node.name, dtype, *inputs)]
         else:
