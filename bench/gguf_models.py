@@ -1,7 +1,8 @@
 """Whole GGUF models, placed with default options, against servers compatible with llama-server on the same files.
 
 Both sides get the same HTTP requests, with sampling. They take turns, and a ratio is the median over the rounds. exo's
-speculation is on, as by default, but the random prompts and a temperature of 1 give it little to copy.
+speculation is on, as by default, but the random prompts and a temperature of 2 give it little to copy. At lower
+temperatures, a model may answer noise by repeating itself.
 """
 
 import argparse
@@ -56,7 +57,7 @@ def complete(endpoint: Endpoint, banned_ids: Sequence[int], prompt_tokens: int, 
     """Stream a completion of random tokens, with every sampler set, since the servers have different defaults."""
     (url, model), prompt = endpoint, random.choices(range(1000, 20_000), k=prompt_tokens)
     body = {"model": model, "prompt": prompt, "max_tokens": max_tokens, "logit_bias": dict.fromkeys(banned_ids, -100)}
-    body |= {"temperature": 1, "top_k": 40, "top_p": 1, "min_p": 0}
+    body |= {"temperature": 2, "top_k": 40, "top_p": 1, "min_p": 0}
     body |= {"stream": True, "stream_options": {"include_usage": True}}
     start, first_token, n_tokens = time.perf_counter(), 0.0, max_tokens
     with post(f"{url}/v1/completions", body) as response:
