@@ -242,10 +242,12 @@ def _reject_downgrade(response: httpx2.Response) -> None:
 def _origin(address: str) -> tuple[str, str, int | None] | None:
     """Return the scheme, host and port of an http(s) URL, or None if it is invalid."""
     try:
+        urlsplit(address)  # It rejects stray brackets, which httpx accepts.
         url = httpx2.URL(address)
-    except httpx2.InvalidURL:
+        host = url.host
+    except (httpx2.InvalidURL, ValueError):
         return None
-    return (url.scheme, url.host, url.port) if url.scheme in {"http", "https"} and url.host else None
+    return (url.scheme, host, url.port) if url.scheme in {"http", "https"} and host else None
 
 
 def default_hub(retry_policy: RetryPolicy, log: Callable[[str], None]) -> HubEndpoint:

@@ -413,6 +413,7 @@ def test_http_status_maps_to_error_type(hub, status, error_type, message):
         ("http://", None),
         ("http://x:y", None),
         ("http://[::1", None),
+        ("http://[mirror", None),
         ("https://me:secret@mirror", None),
         ("http://x", "sec\nret"),
         ("http://x", "sec ret"),
