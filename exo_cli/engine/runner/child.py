@@ -88,13 +88,6 @@ from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFI
 CACHE_VARIABLE = "EXO_RUNNER_CACHE"
 
 
-def _freeze_heap() -> None:
-    """Exempt the live objects from garbage collection, which would pause every stream while it scans the model."""
-    gc.unfreeze()  # After a reconnection, objects that were frozen before may be garbage.
-    gc.collect()
-    gc.freeze()
-
-
 class RunnerLoop:
     """The main loop and status state machine of a runner process."""
 
@@ -228,6 +221,7 @@ class RunnerLoop:
         self._ring_probe = None
         self._engine.disconnect()
         self._worker = None
+        gc.unfreeze()  # The old group's objects are now garbage.
         self._inbox.is_disconnecting = False
         self._report_status(RunnerIdle())
 
@@ -260,7 +254,9 @@ class RunnerLoop:
         self._require_status(command, "RunnerLoaded")
         self._report_status(RunnerWarmingUp())
         self._engine.warmup(self._inbox.is_stopping)
-        _freeze_heap()
+        # Exempt the live objects from later collections, which would pause every stream to scan the model.
+        gc.collect()
+        gc.freeze()
         self._worker = Worker(
             self._engine,
             self._engine_config.shard.rank,
