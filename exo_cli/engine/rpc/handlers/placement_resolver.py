@@ -27,7 +27,7 @@ from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance
 from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
-from exo_cli.engine.core.placement import Plan
+from exo_cli.engine.core.placement import Plan, format_place_command
 from exo_cli.engine.core.placement.engines import AUTO, ENGINES, engine_name, engine_profile, runs_on
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.score import reads_gguf_natively
@@ -208,7 +208,7 @@ def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | Non
 
 
 def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str | None:
-    """Return a note if only its image projector keeps a GGUF file off the mlx engine, which is faster there."""
+    """Return a note if only its image projector keeps a GGUF file off the faster CPU kernels of the mlx engine."""
     request = resolved.request
     card = resolved.command.model_card
     has_unrequested_projector = card.projector_bytes and request.capability != "vision"
@@ -218,9 +218,14 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
     model = request.formats[0]
     text_only_card = model.card.model_copy(update={"projector_bytes": None, "capabilities": None})
     text_only_request = replace(request, formats=[replace(model, card=text_only_card)])
-    if _choose_variant(state, text_only_request, resolved.params).command.engine != "mlx":
+    command = _choose_variant(state, text_only_request, resolved.params).command
+    if command.engine != "mlx":
         return None
-    return f"{card.model_id} runs on llama.cpp to read images; for text alone, `exo place --engine mlx` is faster"
+    _, plan = choose_plan_with_evictions(state, command)
+    if not isinstance(plan, Plan) or not reads_gguf_natively(plan):
+        return None
+    faster = format_place_command(command, names_engine=True)
+    return f"{card.model_id} runs on llama.cpp to read images; for text alone, this is usually faster: {faster}"
 
 
 class PlacementResolver:
