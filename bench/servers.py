@@ -106,10 +106,10 @@ def exo_server(
 
 
 @contextmanager
-def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS, n_slots: int = STREAMS) -> Iterator[Server]:
+def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS) -> Iterator[Server]:
     """Run the server of the xllamacpp wheel, an AVX2 build on x86-64, on all cores."""
     port = free_port()
-    command = [sys.executable, "-m", "bench.servers", str(gguf), str(port), str(context), str(n_slots)]
+    command = [sys.executable, "-m", "bench.servers", str(gguf), str(port), str(context)]
     environment = {**os.environ, "PYTHONPATH": str(LLAMACPP_DIR)}
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         url = f"http://127.0.0.1:{port}"
@@ -129,12 +129,12 @@ def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS, n_slots: int = ST
             process.kill()
 
 
-def run_llamacpp(gguf: str, port: str, context: str, n_slots: str) -> None:
+def run_llamacpp(gguf: str, port: str, context: str) -> None:
     import xllamacpp
 
     params = xllamacpp.CommonParams()
     params.model.path, params.hostnames, params.port = gguf, ["127.0.0.1"], int(port)
-    params.n_parallel, params.n_ctx = int(n_slots), int(context)
+    params.n_parallel, params.n_ctx = STREAMS, int(context)
     params.cpuparams.n_threads = params.cpuparams_batch.n_threads = usable_cpu_count()
     _server = xllamacpp.Server(params)
     signal.pause()
