@@ -35,7 +35,7 @@ TUNNEL_BYTES = 48 << 20
 """RAM of each rank of a split for its cipher, the blocks in transit and the helper of its private network."""
 PROJECTOR_WORKSPACE_BYTES = 512 << 20
 CPU_BATCH_TOKENS, FULL_CPU_BATCH_TOKENS = 96, 512
-"""The batch on a CPU while memory is short or another client waits, and otherwise: the default of llama.cpp."""
+"""The batch on a CPU while memory is short, and otherwise: the default of llama.cpp."""
 EXPERT_BATCH_TOKENS = (2048, 1024)
 """The batches to try if experts stay in RAM beside a card. Prefill copies them to the card once per batch."""
 MAX_SLOTS = 8

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from exo_cli.engine.core.fair_share import DECODE_SECONDS_PER_PREFILL_SECOND, ClientId
-from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS
 from exo_cli.engine.inference import Cancelled
 
+SHARED_CHUNK_TOKENS = 120
+"""The chunk while other clients have work. With their streams' tokens, it fills two of ggml's 64-row attention tiles."""
 _MIN_SLICE_SECONDS, _MIN_SLICE_BATCHES = 0.5, 2
 _CANCEL_BATCHES = 2
 """The server notices a cancellation at its next progress report, when it has begun yet another batch."""
@@ -73,7 +74,8 @@ class PrefillGate:
     def count_chunk_tokens(self, prefill: Prefill) -> int:
         """Return how many tokens a chunked prefill may add next."""
         with self._lock:
-            return CPU_BATCH_TOKENS if self._list_others(prefill) else prefill.batch_tokens
+            is_contended = bool(self._list_others(prefill))
+        return min(SHARED_CHUNK_TOKENS, prefill.batch_tokens) if is_contended else prefill.batch_tokens
 
     def record_progress(self, prefill: Prefill, processed: int, total: int) -> bool:
         """Record that a prefill has processed `processed` of `total` tokens, and return whether it should pause."""

@@ -125,7 +125,7 @@ def test_chunks_shrink_only_while_another_client_has_work():
         events = {2: lambda: server.open_other(stack, B, is_stream=False), 3: stack.close}
         server.on_request = lambda: events.get(len(server.sizes), lambda: None)()
         assert server.prefill() == pytest.approx(1)
-    assert server.sizes == [512, 512, 96, *[512] * 7, 296]
+    assert server.sizes == [512, 512, 120, *[512] * 7, 272]
     reports = [chunk["prompt_progress"] for chunk in server.chunks[:-1]]
     assert {(report["cache"], report["total"]) for report in reports} == {(0, PROMPT_TOKENS)}
 
@@ -135,7 +135,7 @@ def test_stream_gets_a_third_of_the_time_between_chunks():
     with ExitStack() as stack:
         server.open_other(stack, B, is_stream=True)
         assert 0.65 < server.prefill() < 0.72
-    assert max(server.sizes) == 96
+    assert max(server.sizes) == 120
 
 
 def test_cancellation_ends_a_prefill_with_its_chunk():
