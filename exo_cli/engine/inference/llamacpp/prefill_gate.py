@@ -17,7 +17,7 @@ from exo_cli.engine.core.fair_share import DECODE_SECONDS_PER_PREFILL_SECOND, Cl
 from exo_cli.engine.inference import Cancelled
 
 SHARED_CHUNK_TOKENS = 120
-"""The chunk while other clients have work. With their streams' tokens, it fills two of ggml's 64-row attention tiles."""
+"""The chunk while others have work. With their streams' tokens, it fills two of ggml's 64-row attention tiles."""
 _MIN_SLICE_SECONDS, _MIN_SLICE_BATCHES = 0.5, 2
 _CANCEL_BATCHES = 2
 """The server notices a cancellation at its next progress report, when it has begun yet another batch."""
