@@ -32,7 +32,7 @@ class MarkdownPainter:
     def append(self, text: str, *, is_final: bool = False) -> None:
         """Add sanitized text to the document and redraw its end.
 
-        Earlier lines are committed: printed for good. The last few stay live, and the next call erases and redraws
+        Earlier lines are committed: never redrawn. The last few stay live, and the next call erases and redraws
         them. `is_final` commits everything.
         """
         console = self._console

@@ -77,7 +77,7 @@ def run_session(repl: Repl, first_prompt: str | None = None, typed_text: str = "
 
 
 def _run_step(repl: Repl, step: Callable[[], object]) -> None:
-    """Call `step` with Ctrl-C enabled. Print an ExoError and swallow an interrupt, so that the session goes on."""
+    """Call `step` with Ctrl-C enabled. Print an ExoError and swallow an interrupt, so that the session continues."""
     try:
         try:
             repl.gate.is_open = True

@@ -2,7 +2,7 @@
 
 An incident is a root fault, the further faults that it caused, and its outages: the periods in which a model did not
 serve. Its `condition`, if any, is a logged impairment of a node or link. `cleared` is when the fault ended, and `end`
-when the outages had too. It `is_retired` if its machine left the cluster for good. The journal is a node's local
+when the outages had too. It `is_retired` if its machine left the cluster permanently. The journal is a node's local
 diagnostic file. A fold is a replayed log; `fold.is_done` means that it stopped at a requested index or time.
 """
 

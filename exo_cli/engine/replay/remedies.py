@@ -2,7 +2,7 @@
 
 An incident is a fault and its outages, the periods in which a model did not serve. Its `condition`, if any, is a logged
 impairment of a node or link. `cleared` is when the fault ended, and `end` when the outages had too. It `is_retired` if
-its machine left the cluster for good. A remedy is a command, or a `Hint`: a command with advice.
+its machine left the cluster permanently. A remedy is a command, or a `Hint`: a command with advice.
 """
 
 from exo_cli.engine.core.events import PendingReason
@@ -63,7 +63,7 @@ def _list_outages_due_to_failure(incident: Incident, outages: list[Outage], fold
 
 
 def has_given_up(outage: Outage, fold: LogFold) -> bool:
-    """Return whether the cluster has stopped retrying an outage's instance: a runner or download failed for good."""
+    """Return whether the cluster has stopped retrying an outage's instance: a runner or download failed permanently."""
     failures = fold.state.failures.get(outage.latest_instance_id)
     downloads = (fold.state.downloads.get(node_id, {}).get(outage.model_id) for node_id in outage.node_ids)
     is_native_log = fold.timed  # Only the logs of upstream exo lack timestamps.

@@ -78,7 +78,7 @@ class ConditionTracker:
         for logged in state.conditions:
             if logged.observer_id in by_observer:  # The heartbeat supersedes the log.
                 continue
-            # Only the master drops those of a removed observer. A follower may never have heard that node.
+            # Only the master drops those of a removed observer. A follower may never have seen that node.
             if self._is_master and logged.observer_id not in state.nodes:
                 continue
             current.append(logged)

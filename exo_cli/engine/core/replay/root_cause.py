@@ -256,7 +256,7 @@ def _split_off_outages(incident: Incident, incidents: Sequence[Incident]) -> Ite
             handover = max(cleared, successor.start, key=lambda position: position.index)
             outages.append(replace(outage, status="superseded", end=handover))
         elif incident.is_retired and outage.end is None:
-            # The node left for good, so also yield a new incident for the rest of the outage.
+            # The node left permanently, so also yield a new incident for the rest of the outage.
             cause = f"it ran on {incident.node_id}, which is no longer a member"
             pending = Incident("placement_pending", "other", start=cleared, node_id="", cause=cause, cleared=cleared)
             yield replace(pending, outages=[outage], is_retired=True)

@@ -38,7 +38,7 @@ _TIMELINE_EVENTS = frozenset(
     }
 )
 PRESENT, IMPAIRED, LOST, PLACED = "Present", "Impaired", "Lost", "Placed"
-# The status for each reason of `NodeTimedOut`, if it is not LOST. None ends the lane of a node that left for good.
+# The status for each reason of `NodeTimedOut`, if it is not LOST. None ends the lane of a permanently removed node.
 _STATUS_BY_LOSS_REASON = {"stopped": "Stopped", "impaired": IMPAIRED, "left": None, "retired": None}
 
 Key = tuple[str, str]
@@ -203,7 +203,7 @@ class TimelineBuilder:
             old = self._get_open_span(key)
             new = spans_to_open.get(key)
             if old and new and (old.status, old.attempt) == (new.status, new.attempt):
-                del spans_to_open[key]  # The old span goes on.
+                del spans_to_open[key]  # The old span continues.
             else:
                 self._close_span(key, entry)
         for key, span in spans_to_open.items():

@@ -282,7 +282,7 @@ def _is_restart_requested(logged_runner: Runner | None) -> bool:
 
 
 def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
-    """Return whether a runner must stop, either for good or to be restarted."""
+    """Return whether a runner must stop, either permanently or to be restarted."""
     if not runner.is_placed(view.state):  # Its instance is gone, so only a pause keeps the process.
         return not runner.is_paused(view.state)
     if runner.is_unknown and not runner.is_resumed(view.state):

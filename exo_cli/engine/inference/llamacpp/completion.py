@@ -300,7 +300,7 @@ class Completion:
             return
         n_tokens = self._n_tokens + n_withheld
         hit_request_limit = reason == "length" and n_tokens - self._n_tokens_before_stream >= self._request_max_tokens
-        if hit_request_limit and n_tokens < self._max_tokens:  # The completion goes on with another request.
+        if hit_request_limit and n_tokens < self._max_tokens:  # The completion continues with another request.
             has_progressed = self._n_tokens != self._n_tokens_before_stream
             self._n_empty_requests = 0 if has_progressed else self._n_empty_requests + 1
             return

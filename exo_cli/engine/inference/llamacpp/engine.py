@@ -306,7 +306,7 @@ class LlamaCppEngine:
                 return
 
     def _cancel_requests_of_stopping_split(self) -> Iterator[tuple[str, EngineOutput]]:
-        """End the requests of a split model that was told to stop. The server cannot while it waits for a lost rank."""
+        """End the requests of a split model that is stopping. The server cannot while it waits for a lost rank."""
         while self._tunnels and self._running and self._config.resources.is_interrupted():
             task_id, _ = self._running.popitem()
             yield task_id, GenerationResult("cancelled")

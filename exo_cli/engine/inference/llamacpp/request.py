@@ -428,7 +428,7 @@ class Request:
     def _end_response(self, reason: str, num_generated: int) -> Iterator[ParsedOutput]:
         """Set the finish reason once the server has ended a completion.
 
-        If the model stopped inside a tool call, the request goes on instead, with the server enforcing that step.
+        If the model stopped inside a tool call, the request continues instead, with the server enforcing that step.
         Raises EngineError if a response that was resumed without its grammar stops before its JSON is complete.
         """
         if self.is_finished:

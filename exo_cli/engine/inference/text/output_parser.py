@@ -644,7 +644,7 @@ class OutputParser:
             yield from self._emit_calls(calls)
             return
         self._calls.issues["malformed" if is_complete else "truncated"] += 1
-        self._is_at_section_start = self._ends_after_calls = False  # The response goes on as ordinary content.
+        self._is_at_section_start = self._ends_after_calls = False  # The response continues as ordinary content.
         was_streamed = self._streamer is not None and self._streamer.has_started
         if not was_streamed:
             yield from self._emit(text)
@@ -770,7 +770,7 @@ class HarmonyParser(OutputParser):
         is_certain_end = is_forced_by_budget or rest.startswith(_NEXT_HEADERS)
         if not is_certain_end:
             may_become_header = any(header.startswith(rest) for header in _NEXT_HEADERS)
-            if not may_become_header:  # The message goes on, so the marker is part of its text.
+            if not may_become_header:  # The message continues, so the marker is part of its text.
                 return False
             if not self._at_eof:
                 return Partial.MATCH

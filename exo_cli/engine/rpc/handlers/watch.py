@@ -113,7 +113,7 @@ def _blocked_ring_error(state: State, instance: Instance) -> ExoError | None:
     if edge is None:
         return None
     planned_events = decide_reconcile(state, reconcile, command_id="dry-run")
-    if planned_events:  # The scheduler will act, so the wait goes on.
+    if planned_events:  # The scheduler will act, so the wait continues.
         return None
     return BadStateError(
         f"instance {instance.instance_id} cannot start: {describe_blocked_port(state, edge)}",

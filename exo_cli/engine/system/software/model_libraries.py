@@ -20,7 +20,7 @@ def find_implementation(model_type: str) -> Implementation | None:
     """Return the installed library that implements `model_type`, preferring mlx-lm, or None if neither does.
 
     A type `NAME_text` falls back on the language model of the multimodal type `NAME`. A match in mlx-vlm may also be an
-    encoder or a diffusion model, which cannot be told without building it.
+    encoder or a diffusion model, which cannot be determined without building it.
     """
     libraries: tuple[Library, ...] = ("mlx_lm", "mlx_vlm")
     for library in libraries:

@@ -127,7 +127,7 @@ class LlamaCppProposer:
         if not may_move_layers or len(plan.shards) == 1:
             return best
 
-        # Settings that were too large may fit if the layers are divided anew. Try them from the smallest up.
+        # Settings that were too large may fit if the layers are redivided. Try them from the smallest up.
         for settings in reversed(too_large):
             layers = self._stages.divide(plan.node_ids, plan.context_tokens, settings)
             if not layers:

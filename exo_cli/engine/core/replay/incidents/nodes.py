@@ -140,7 +140,7 @@ def _build_loss_incident(history: FaultHistory, signal: Signal, now: Position) -
 
 
 def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
-    """End every fault that involves, or waits for, a node that has left the cluster for good."""
+    """End every fault that involves, or waits for, a node that has permanently left the cluster."""
     uncleared = [incident for incident in history.incidents if incident.cleared is None]
     for incident in uncleared:
         involved_ids = {incident.node_id, *incident.awaited_ids}

@@ -89,7 +89,7 @@ def select_prefill_batch(
     n_running = Counter(other.client_id for other in running)
     turns.update([request.client_id for request in prefill_queue])
     n_requests = Counter(other.client_id for other in (*prefill_queue, *decoding))
-    # A client with more running requests than this may start no other. At first, that excludes nobody.
+    # A client with more running requests than this cannot start another. Initially, no client has more.
     max_running = len(running)
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
         # Move the request to the back, so that its client's other requests come first next time.

@@ -213,7 +213,7 @@ class Ring:
             self.channel.all_agree(True)
 
     def repeat_votes(self) -> None:
-        """Repeat the `all_agree` calls that this rank made while loading, for ranks that are now loading anew.
+        """Repeat the `all_agree` calls that this rank made while loading, for ranks that are now reloading.
 
         A rank that rejoins keeps its weights, so it raises GroupLostError if a result differs from the recorded one.
         """

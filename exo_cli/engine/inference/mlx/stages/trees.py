@@ -36,7 +36,7 @@ def get_node(node: Any, path: Path) -> Any:
 
 
 def set_node(node: Any, path: Path, value: object) -> Any:
-    """Return `node` with `value` at `path`. Lists, dicts and objects change in place; tuples are built anew."""
+    """Return `node` with `value` at `path`. Lists, dicts and objects change in place; tuples are rebuilt."""
     if not path:
         return value
     key = path[0]
