@@ -102,12 +102,13 @@ class Host(OutputPrinter):
     """
 
     def __init__(self, console: Console) -> None:
-        """Default to the local node, with format and color detected from the streams."""
+        """Create a context that prints to `console` and, until an endpoint is selected, uses the local node."""
         super().__init__(console)
         self.selected_endpoint: Endpoint | None = None
         self.json_output = False
         self.interrupt_message = "interrupted"
-        self.plugins: Callable[[], Sequence[PluginInfo]] = tuple
+        self.plugins: Callable[[], Sequence[PluginInfo]] = lambda: ()
+        # A command can wait for several targets at once. This maps each target's position to its progress bars.
         self._progress_rows: dict[object, list[ProgressRow]] = {}
         console.names = DisplayNames(self._list_nodes)
 
@@ -381,23 +382,32 @@ def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:
 
 
 def normalize_model_name(given: str) -> str:
-    """Strip the `model/` prefix, convert a hub URL to a name, and make a relative path absolute for the node.
+    """Convert a model argument to the name or absolute path that the node expects.
 
-    An existing relative path needs no `./`, unless a catalog entry, preset or stored model has the same name.
+    A `model/` prefix is stripped, a Hugging Face URL becomes a name, and a relative path is made absolute. If an
+    argument is both a relative path and the name of a known model, the name wins.
     """
     from exo_cli.engine.core.models.hub_names import normalize_hub_name
 
     name = normalize_hub_name(given.removeprefix("model/"))
     if name.startswith(("./", "../", "~/")):
         return os.path.abspath(Path(name).expanduser())  # noqa: PTH100
-    if given.startswith("/"):
-        return name
-    may_be_relative_path = given.endswith(".gguf") or os.path.lexists(given)
-    if not may_be_relative_path:
-        return name
-    from exo_cli.engine.store.relative_paths import is_model_path  # slow, and rarely needed
+    if _is_bare_relative_path(given):  # Test the unstripped argument, because `model/` may be a real directory.
+        return os.path.abspath(given)  # noqa: PTH100
+    return name
 
-    return os.path.abspath(given) if is_model_path(given) else name  # noqa: PTH100
+
+def _is_bare_relative_path(argument: str) -> bool:
+    """Return whether an argument without a leading `./` is a relative path to a model, rather than a model name."""
+    if argument.startswith("/"):
+        return False
+    # A .gguf file need not exist, so that a misspelled file name is not looked up on Hugging Face.
+    may_be_path = argument.endswith(".gguf") or os.path.lexists(argument)
+    if not may_be_path:
+        return False
+    from exo_cli.engine.store.relative_paths import is_model_path  # This import is slow, and rarely needed.
+
+    return is_model_path(argument)
 
 
 def catalog_name(model: str) -> str:
@@ -591,7 +601,8 @@ def read_lines(file: str) -> Iterator[tuple[int, str]]:
     from exo_cli.config.input_files import iter_lines
     from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 
-    return iter_lines(file, "", MAX_REQUEST_BYTES, keeps_blank=True)
+    # `option` is the flag to name in error messages, and there is none here.
+    return iter_lines(file, option="", max_line_bytes=MAX_REQUEST_BYTES, keeps_blank=True)
 
 
 def parse_json_line(text: str, file: str, line: int) -> object:

@@ -177,7 +177,11 @@ def _declare_common_options(
     verbose: VerboseOption = False,
     help: HelpOption = False,  # noqa: A002 - the option's name
 ) -> None:
-    """Declare the shared options, which act through callbacks. `fields` must be first: most commands omit it."""
+    """Declare the shared options, by this signature alone. Each option takes effect through its own callback.
+
+    `_add_common_options` copies these parameters to every command. Keep `fields` first, because that function drops
+    the first parameter for the commands that do not support --fields.
+    """
 
 
 @cache

@@ -42,12 +42,13 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     full_inventory = discover_devices(NodeOptions(llama_server=options.llama_server))  # without the --device filter
     selected_inventory = discover_devices(options) if options.devices else full_inventory
     os.environ.update(full_inventory.environment)  # The backend probe must see the same llama.cpp.
-    facts = probe_node("", cache=host.paths.cache, monitor=MemoryMonitor(full_inventory))
+    facts = probe_node(name="", cache=host.paths.cache, monitor=MemoryMonitor(full_inventory))
     backends = probe_backends(host.paths.cache)
     yield from check_engines(facts, backends.fault, full_inventory.build)
     if backends.kernel_fault:
         fallback = FALLBACK_TYPES[FallbackKind.CPU_KERNELS]
-        detail = f"a model on mlx {fallback.template.cause}: {backends.kernel_fault}; {fallback.cost}"
+        runs_without_kernels = fallback.template.cause  # the words "runs without the CPU kernels"
+        detail = f"a model on mlx {runs_without_kernels}: {backends.kernel_fault}; {fallback.cost}"
         yield CheckResult("engine", WARNING, detail, cpu_kernels_install_command())
 
     nodes = _fetch_node_facts(host)
@@ -55,6 +56,7 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     yield from check_gpus(facts, local_nodes, [gpu.device_id for gpu in selected_inventory.gpus])
     yield from _check_remote_gpus([node for node in nodes if node not in local_nodes])
     if not facts.devices and wsl.has_wsl_gpu():
+        # Under WSL2, an AMD GPU needs llama.cpp built with ROCm, and an Intel GPU needs llama.cpp built with SYCL.
         detail = "no engine uses a GPU of Windows. In WSL2, AMD's need a ROCm build of llama.cpp, and Intel's SYCL"
         yield CheckResult("gpu", WARNING, detail, llamacpp_install_hint(options="--backend rocm"))
 
@@ -105,10 +107,11 @@ def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Seque
     node_devices = {device.device_id: device for node in nodes for device in node.devices}
     used_ids = node_devices if nodes else selected_ids
     selected_devices = [device for device in facts.devices if device.device_id in used_ids]
-    engine = "llamacpp" if "llamacpp" in facts.engines else None
-    advice_for_llamacpp = advise(selected_devices, engine)
-    advice_for_any_engine = advise(selected_devices)  # for GPUs that no engine can use, which takes precedence
-    advice_by_id = advice_for_llamacpp | advice_for_any_engine
+    advice_by_id: dict[str, Advice] = {}
+    if "llamacpp" in facts.engines:
+        # If llama.cpp drives none of the GPUs, GGUF models run on the CPU. Then even a GPU that MLX uses gets advice.
+        advice_by_id |= advise(selected_devices, engine="llamacpp")
+    advice_by_id |= advise(selected_devices)  # A GPU that no engine can use gets the general advice instead.
     for device in facts.devices:
         if device in selected_devices:
             in_node = node_devices.get(device.device_id, device)
@@ -118,17 +121,21 @@ def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Seque
 
 
 def _check_selected_gpu(in_shell: Device, in_node: Device, advice: Advice | None) -> CheckResult:
-    """Report one GPU, given as this shell and as the running node see it. Without a node, the two are the same."""
+    """Report whether the engines can use one GPU. A GPU is idle if neither MLX nor llama.cpp can use it.
+
+    `in_shell` is the GPU as this command probed it, and `advice` is based on that probe. `in_node` is the same GPU as
+    the running node reports it, from a possibly different environment. If no node runs, `in_node` is `in_shell`.
+    """
     summary = f"{in_shell.device_id}: {describe_device(device_item(in_node))}"
     if in_node.is_idle and not in_shell.is_idle:
         return CheckResult("gpu", WARNING, f"{summary}, but a node started here would use it", _RESTART_COMMAND)
-    is_idle_only_in_shell = in_node.runs_mlx and in_shell.is_idle  # The node uses it, so the advice does not apply.
-    if advice is not None and not is_idle_only_in_shell:
+    # The advice would be wrong if it called the GPU idle while the node runs MLX on it.
+    is_advice_wrong = in_node.runs_mlx and in_shell.is_idle
+    if advice is not None and not is_advice_wrong:
         message, commands = advice
         return CheckResult("gpu", OK if may_be_slow(in_shell) else WARNING, message, commands[0])
-    if in_node.runs_mlx or in_node.is_idle:
-        return CheckResult("gpu", OK, summary)
-    return CheckResult("gpu", OK, f"{summary} (GGUF files only)")
+    is_llamacpp_only = not in_node.runs_mlx and not in_node.is_idle
+    return CheckResult("gpu", OK, f"{summary} (GGUF files only)" if is_llamacpp_only else summary)
 
 
 def check_wsl_network() -> Iterator[CheckResult]:
@@ -163,14 +170,17 @@ def load_start_options(host: Host) -> NodeOptions:
 
 
 def _load_configured_options() -> NodeOptions:
+    """Return the --device and --llama-server values that config files or the environment set for `exo node start`."""
     settings = Settings()
     server_setting = settings.find("node.start.llama-server")
     device_setting = settings.find("node.start.device")
     devices = _parse_device_names(device_setting.value) if device_setting else ()
     if server_setting is None:
         return NodeOptions(devices=devices)
-    is_from_file = not server_setting.source.startswith("EXO_")
-    if is_from_file and os.environ.get(LLAMA_SERVER_ENV):  # EXO_LLAMA_SERVER overrides a config file.
+    # A setting's source is either the path of a config file or the variable EXO_NODE_START_LLAMA_SERVER.
+    is_from_config_file = not server_setting.source.startswith("EXO_")
+    if is_from_config_file and os.environ.get(LLAMA_SERVER_ENV):
+        # A second variable, EXO_LLAMA_SERVER, overrides config files. GPU discovery reads it if no server is set here.
         return NodeOptions(devices=devices)
     return NodeOptions(devices=devices, llama_server=str(server_setting.value))
 

@@ -249,7 +249,7 @@ def _explain_infeasible(
     )
 
 
-class _SpecPlan(NamedTuple):
+class _ResolvedSpec(NamedTuple):
     """The model ID to which the node resolves a spec, and the IDs of the instances that already match it."""
 
     spec: ModelSpec
@@ -257,10 +257,10 @@ class _SpecPlan(NamedTuple):
     matching_ids: list[str]
 
 
-def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
+def _resolve_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_ResolvedSpec]:
     """Resolve each spec with a dry run of `place`. Raises BadDataError if a spec is invalid or repeats a model."""
     spec_name_by_model: dict[str, str] = {}
-    plans = []
+    resolved_specs = []
     for spec in specs:
         require_option_support(client, spec.params)  # Outside the `try`: an old node is not an error in the file.
         forced_params = spec.params | {"force": True}  # Deletions may free the memory that the model needs.
@@ -271,40 +271,64 @@ def _plan_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_SpecPlan]:
         first_name = spec_name_by_model.setdefault(plan["model"], spec.name)
         if first_name != spec.name:
             raise _file_error(f"{first_name} and {spec.name} are the same model")
-        plans.append(_SpecPlan(spec, plan["model"], plan["matching_instances"]))
-    return plans
+        resolved_specs.append(_ResolvedSpec(spec, plan["model"], plan["matching_instances"]))
+    return resolved_specs
 
 
 def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
-    """Compare the specs with the cluster's instances, and return the changes with `delete_first` still unset."""
+    """Return the changes that make the cluster match the specs. `prune` also deletes instances that have no spec."""
     listed = client.call(rpc.instances())["items"]
-    # A draining instance and its replacement are one placement, represented by the later one.
-    by_placement_id = {item.get("placement_id", item["instance_id"]): item for item in listed}
-    plans = _plan_specs(client, specs)
-    owners = {plan.model: plan.spec.name for plan in plans}  # the name of the spec that manages each model ID
-    changes: list[InstanceChange] = []
-    for spec, model, matching_ids in plans:
-        # A catalog name can stand for two model IDs, one per weight format (MLX and GGUF).
-        format_ids = list_model_ids(spec.params["model"])
-        if model in format_ids:
-            for model_id in format_ids:  # The spec manages both, unless the file lists the other separately.
-                owners.setdefault(model_id, spec.name)
-        owned = {
-            item["instance_id"]: item for item in by_placement_id.values() if owners.get(item["model"]) == spec.name
-        }
-        if owned and model in format_ids:
-            # The node picks a format by what is already placed. Pin its choice, so that deletions cannot change it.
-            spec = replace(spec, params={**spec.params, "model": model})
-        owned_matches = [instance_id for instance_id in matching_ids if instance_id in owned]
-        changes += _plan_model_changes(spec, model, owned, owned_matches)
+    # A draining instance and its replacement share a placement ID, and this dict keeps only the later of the two.
+    # An older node reports no placement IDs, so the instance ID stands in.
+    instance_by_placement_id = {item.get("placement_id", item["instance_id"]): item for item in listed}
+    resolved_specs = _resolve_specs(client, specs)
+    spec_name_by_model = _assign_models_to_specs(resolved_specs)
 
-    placement_ids: dict[str, str] = {}
-    for placement_id, item in by_placement_id.items():
-        if item["model"] in owners:
-            placement_ids[item["instance_id"]] = placement_id
+    changes: list[InstanceChange] = []
+    for resolved in resolved_specs:
+        instances_of_spec = {
+            instance["instance_id"]: instance
+            for instance in instance_by_placement_id.values()
+            if spec_name_by_model.get(instance["model"]) == resolved.spec.name
+        }
+        changes += _plan_spec_changes(resolved, instances_of_spec)
+
+    assumed_placement_ids: dict[str, str] = {}  # The master rejects the changes if these placements change meanwhile.
+    for placement_id, instance in instance_by_placement_id.items():
+        if instance["model"] in spec_name_by_model:
+            assumed_placement_ids[instance["instance_id"]] = placement_id
         elif prune:
-            changes.append(InstanceChange("deleted", item["model"], item["instance_id"], "not in the file"))
-    return ChangeSet(changes, models=list(owners), placement_ids=placement_ids)
+            changes.append(InstanceChange("deleted", instance["model"], instance["instance_id"], "not in the file"))
+    return ChangeSet(changes, models=list(spec_name_by_model), placement_ids=assumed_placement_ids)
+
+
+def _list_format_ids(resolved: _ResolvedSpec) -> tuple[str, ...]:
+    """Return the IDs of a spec's model in each weight format: a catalog name can stand for an MLX and a GGUF model.
+
+    Return () if the node resolved the spec's name to some other ID, as it does for a preset or a path.
+    """
+    model_ids = list_model_ids(resolved.spec.params["model"])
+    return model_ids if resolved.model in model_ids else ()
+
+
+def _assign_models_to_specs(resolved_specs: Sequence[_ResolvedSpec]) -> dict[str, str]:
+    """Map each model ID that the file manages to the name of the spec that manages it."""
+    spec_name_by_model = {resolved.model: resolved.spec.name for resolved in resolved_specs}
+    # A spec also manages its model in the other weight format, unless that format has a spec of its own.
+    for resolved in resolved_specs:
+        for model_id in _list_format_ids(resolved):
+            spec_name_by_model.setdefault(model_id, resolved.spec.name)
+    return spec_name_by_model
+
+
+def _plan_spec_changes(resolved: _ResolvedSpec, instances: Mapping[str, rpc.Instance]) -> Iterator[InstanceChange]:
+    """Return the changes for one spec. `instances` are the existing instances that the spec manages, keyed by ID."""
+    spec = resolved.spec
+    if instances and _list_format_ids(resolved):
+        # The node picks a weight format by what is already placed. Pin the model ID, so deletions cannot change it.
+        spec = replace(spec, params={**spec.params, "model": resolved.model})
+    matching_ids = [instance_id for instance_id in resolved.matching_ids if instance_id in instances]
+    return _plan_model_changes(spec, resolved.model, instances, matching_ids)
 
 
 def _has_reschedule_conflict(spec: ModelSpec, instance: rpc.Instance) -> bool:

@@ -14,7 +14,7 @@ from exo_cli.completion.command_table import TABLE
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 
-_SELF_CONTAINED_COMMANDS = {"place", "launch", "replay", "node restart", "cluster join"}
+_COMMANDS_WITH_COMPLETE_HINTS = {"place", "launch", "replay", "node restart", "cluster join"}
 """Commands whose hints already have every option they need, so an option that is missing was left out on purpose."""
 _CONSENT_OPTIONS = ("--yes", "--force")
 """Never copied to a hint: the user approved the typed command, not the suggested one."""
@@ -83,22 +83,20 @@ def complete_hints(error: ExoError, argv: Sequence[str]) -> tuple[str, ...]:
 def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
     """Add the typed arguments and options that still apply to an `exo ...` hint. Return any other hint unchanged."""
     command, explanation = split_hint(hint)
-    words = _split_simple_command(command)
-    is_completable = words[:1] == ["exo"] and "--help" not in words and "--" not in words
+    hint_words = _split_simple_command(command)
+    is_completable = hint_words[:1] == ["exo"] and "--help" not in hint_words and "--" not in hint_words
     if not is_completable:
         return hint
-    suggested = CommandLine.parse(words[1:])
+    suggested = CommandLine.parse(hint_words[1:])
     arguments = _merge_arguments(suggested, typed) if suggested.path == typed.path else suggested.arguments
-    inherited_words: list[str] = []
-    for name, option_words in _list_inherited_options(suggested, typed, error, explanation):
-        if _still_applies(name, suggested, error) or _blames_other_value(name, option_words, typed, error):
-            inherited_words += option_words
-    if "--" in arguments:  # Options cannot follow it.
-        completed_words = [*suggested.path, *suggested.option_words, *inherited_words, *arguments]
+    copied_options = _copy_typed_options(suggested, typed, error, explanation)
+    options = [*suggested.option_words, *copied_options]
+    if "--" in arguments:  # Everything after `--` is positional, so the options must come first.
+        completed_words = [*suggested.path, *options, *arguments]
     else:
-        completed_words = [*suggested.path, *arguments, *suggested.option_words, *inherited_words]
+        completed_words = [*suggested.path, *arguments, *options]
 
-    if not inherited_words and arguments == suggested.arguments:
+    if not copied_options and arguments == suggested.arguments:
         return hint  # There is nothing to add.
     if not all(word.isprintable() for word in completed_words):
         return hint  # A word has a character that cannot be shown.
@@ -119,11 +117,13 @@ def _split_simple_command(command: str) -> list[str]:
 
 
 def _merge_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
-    """Return the positional arguments for a hint that suggests the typed command with other options.
+    """Choose the positional arguments for a hint that suggests the same subcommand as the one that failed.
 
-    The typed arguments replace a lone placeholder such as LOG, or fill in for none. Otherwise the hint keeps its own.
+    Return the typed arguments if the hint has only a placeholder or omits the arguments. For example, after
+    `exo replay a.log --step`, the hint `exo replay LOG --events` gets `a.log`. Otherwise return the hint's arguments.
     """
-    are_options_known = all(typed.spellings(name) or name in TABLE["options"] for name, _ in typed.options)
+    global_options = TABLE["options"]
+    are_options_known = all(_accepts_option(typed, name) or name in global_options for name, _ in typed.options)
     if not are_options_known:
         return suggested.arguments  # The value of an unknown option looks like an argument.
     if not suggested.options:
@@ -131,23 +131,46 @@ def _merge_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
     has_one_placeholder = len(suggested.arguments) == 1 and _PLACEHOLDER.fullmatch(suggested.arguments[0])
     if has_one_placeholder and len(typed.arguments) == 1:
         return typed.arguments
-    if not suggested.arguments and " ".join(suggested.path) not in _SELF_CONTAINED_COMMANDS:
+    if not suggested.arguments and not _omits_on_purpose(suggested):
         return typed.arguments
     return suggested.arguments
 
 
-def _list_inherited_options(
+def _accepts_option(line: CommandLine, name: str) -> bool:
+    return bool(line.spellings(name))  # An unknown option has no spellings.
+
+
+def _omits_on_purpose(suggested: CommandLine) -> bool:
+    """Return whether this command's hints are written in full, so that whatever a hint omits should stay omitted."""
+    return " ".join(suggested.path) in _COMMANDS_WITH_COMPLETE_HINTS
+
+
+def _copy_typed_options(suggested: CommandLine, typed: CommandLine, error: ExoError, explanation: str) -> list[str]:
+    """Return the words of the typed options to add to a hint, which consists of `suggested` and `explanation`."""
+    copied_words: list[str] = []
+    for name, words in _list_candidate_options(suggested, typed, error, explanation):
+        # If the error rejects one value of a repeated option, the option's other values are still copied.
+        if _still_applies(name, suggested, error) or _is_error_about_other_occurrence(name, words, typed, error):
+            copied_words += words
+    return copied_words
+
+
+def _list_candidate_options(
     suggested: CommandLine, typed: CommandLine, error: ExoError, explanation: str
 ) -> list[tuple[str, list[str]]]:
-    """Return the typed options that may be copied to a hint, each as its name and words."""
+    """Return the typed options that may be copied to a hint, each as its name and words.
+
+    The hint consists of the `suggested` command and an `explanation` for the user, such as "on HOST".
+    """
     options = []
-    # Most options are copied only to the same command, and to a self-contained one only if just its model changes.
-    if suggested.path == typed.path:
-        changes_only_model = suggested.arguments == ["MODEL"] or _is_misspelled_model(suggested, error)
-        if changes_only_model or " ".join(suggested.path) not in _SELF_CONTAINED_COMMANDS:
+    is_same_command = suggested.path == typed.path
+    if is_same_command:
+        # A hint to try another model, with the placeholder MODEL or a corrected name, always needs the typed options.
+        suggests_other_model = suggested.arguments == ["MODEL"] or _is_misspelled_model(suggested, error)
+        if suggests_other_model or not _omits_on_purpose(suggested):
             options = [(name, words) for name, words in typed.options if name != "--endpoint"]
     # `--endpoint` is copied to any command, unless it may be the cause of the error or does not apply there.
-    is_for_another_machine = explanation.startswith("on ")  # As in "on HOST".
+    is_for_another_machine = explanation.startswith("on ")
     is_connection_error = isinstance(error, UnavailableError | AuthError)
     if not is_connection_error and not is_for_another_machine:
         options += [(name, words) for name, words in typed.options if name == "--endpoint"]
@@ -170,17 +193,17 @@ def _still_applies(name: str, suggested: CommandLine, error: ExoError) -> bool:
     return bool(spellings) and spellings.isdisjoint(excluded)
 
 
-def _blames_other_value(name: str, option_words: list[str], typed: CommandLine, error: ExoError) -> bool:
-    """Return whether the option `name` was typed several times and the error quotes only its other values.
+def _is_error_about_other_occurrence(name: str, occurrence: list[str], typed: CommandLine, error: ExoError) -> bool:
+    """Return whether the error quotes a value of the repeated option `name`, but not the value in `occurrence`.
 
-    `option_words` is the occurrence in question. It is worth keeping, although the error is about that option.
+    For example, if `--peer a --peer b` fails with an error that quotes only `b`, this is true for `["--peer", "a"]`.
     """
     message_words = re.split(r"[\s:,']+", error.message)
-    occurrences = [words for typed_name, words in typed.options if typed_name == name]
-    blamed_occurrences = []
-    for words in occurrences:
+    all_occurrences = [words for typed_name, words in typed.options if typed_name == name]
+    quoted_occurrences = []
+    for words in all_occurrences:
         last_word = words[-1]  # "--name", "--name=value" or "value"
         has_value = last_word != name
         if has_value and last_word.removeprefix(f"{name}=") in message_words:
-            blamed_occurrences.append(words)
-    return bool(blamed_occurrences) and option_words not in blamed_occurrences
+            quoted_occurrences.append(words)
+    return bool(quoted_occurrences) and occurrence not in quoted_occurrences

@@ -93,36 +93,43 @@ class ChangeApplier:
 
         self._plan = plan
         self._starting_ids = list[str]()
-        self._desired = [change for change in plan.changes if change.action != "deleted"]
+        self._non_deletions = [change for change in plan.changes if change.action != "deleted"]
         self._pending_deletes = [change for change in plan.changes if change.action == "deleted"]
 
-        for change in self._desired:
+        for change in self._non_deletions:
             self._create_or_update(change)
             self._report_change(change)
 
-        self._wait_until_ready([str(change.instance_id) for change in self._desired])
+        self._wait_until_ready([str(change.instance_id) for change in self._non_deletions])
         self._delete(self._pending_deletes)
         return self._list_reported_changes()
 
     def _create_or_update(self, change: InstanceChange) -> None:
-        if change.instance_id is None:  # a new instance
+        """Create the instance of `change`, or set a new keep-alive on it. Do nothing for an unchanged instance."""
+        if change.instance_id is None:  # The instance does not exist yet.
             instance = self._place_or_free_memory(change)
             change.instance_id = instance["instance_id"]
-            # Later requests send these IDs as their precondition, which must include this run's own changes.
-            self._plan.placement_ids[change.instance_id] = instance.get("placement_id", change.instance_id)
+            # The master rejects a request unless the plan lists the current placements, so add the new placement.
+            placement_id = instance.get("placement_id", change.instance_id)  # An older node reports no placement ID.
+            self._plan.placement_ids[change.instance_id] = placement_id
             self._starting_ids.append(change.instance_id)
-        elif change.to_node_request:  # an existing instance with a new keep-alive
-            params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
+        elif keep_alive_params := change.to_node_request:
+            params: JsonObject = {"instance_id": change.instance_id, **keep_alive_params}
             self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
 
     def _list_reported_changes(self) -> list[InstanceChange]:
-        """Return the changes of earlier plans to instances that the last plan omits, then the last plan's changes."""
+        """Return the last reported change of each instance, across all plans.
+
+        There are several plans if another client interfered and the file was planned again. The instances that only
+        an earlier plan changed, for example by deleting them, come first.
+        """
         planned_ids = [change.instance_id for change in self._plan.changes]
         earlier = [
             change
             for instance_id, change in self._reported_changes.items()
             if instance_id not in planned_ids and change.action != "unchanged"
         ]
+        # If an earlier plan created an instance, the current plan says "unchanged", but the report says "created".
         latest = [self._reported_changes[instance_id] for instance_id in planned_ids]
         return earlier + latest
 
@@ -139,11 +146,16 @@ class ChangeApplier:
         return self._place(change)
 
     def _free_memory(self, change: InstanceChange) -> bool:
-        """Once earlier creations are ready, delete the instances whose memory `change` needs. Return False if none."""
+        """Once earlier creations are ready, delete the instances whose memory `change` needs.
+
+        Return whether any instance was deleted.
+        """
         self._wait_until_ready(self._starting_ids)
         self._starting_ids = []
-        # This recomputes `change.delete_first`, and raises if the remaining creations no longer fit.
-        schedule_deletions(self._client, [*self._desired, *self._pending_deletes], self._plan.precondition)
+        # `schedule_deletions` updates `delete_first` in place on every pending creation, including `change`.
+        # It raises if the creations no longer fit, or if another client has changed the plan's placements.
+        all_changes = [*self._non_deletions, *self._pending_deletes]
+        schedule_deletions(self._client, all_changes, self._plan.precondition)
         self._delete(change.delete_first)
         return bool(change.delete_first)
 

@@ -44,11 +44,15 @@ def _column(header: str, key: str, role: Role | None = None) -> views.Column:
 
 
 def _status_column(kind: str) -> views.Column:
-    """Build the STATUS column: current status names on a terminal, and in a pipe the old ones, which scripts match."""
-    old_field = RELEASED_KEYS[kind]["status"]
-    return views.Column(
-        "STATUS", views.field_formatter(old_field.key), value_labels=old_field.standard_values, role=Role.STATUS
-    )
+    """Build the STATUS column for rows of the type `kind`.
+
+    The cells hold the status names of earlier releases, such as "well", because scripts match those in piped output.
+    Only on a terminal, the table applies `value_labels` to show the current names, such as "ok".
+    """
+    legacy_field = RELEASED_KEYS[kind]["status"]
+    legacy_to_current = legacy_field.standard_values
+    format_cell = views.field_formatter(legacy_field.key)
+    return views.Column("STATUS", format_cell, value_labels=legacy_to_current, role=Role.STATUS)
 
 
 CHECK_RESULT = views.RenamedKind(
@@ -182,7 +186,7 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
     """
     try:
         with host.connect() as client:
-            link_faults = confirm_link_conditions(host, client)
+            link_faults = confirm_link_conditions(host, client)  # the faults that persist after a short wait
             node_id = client.hello.get("node_id")
             links = host.follow(client.stream(rpc.topology()))["items"]
     except ExoError:
@@ -190,6 +194,7 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
 
     addresses_to_probe = list[str]()
     failure_rows = list(map(_link_fault_row, link_faults))
+    # In a link fault, `peer_id` is the link's source node and `id` is its sink node.
     reported_links = {(fault.get("peer_id"), fault["id"]) for fault in link_faults}
     for link in links:
         if link["source"] == node_id:
@@ -198,7 +203,7 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
             continue
         if (link["source"], link["sink"]) in reported_links:  # Its fault already has a row.
             continue
-        if link["state"] in _FAILED_LINK_STATUS and _filter_valid_addresses([link["address"]]):
+        if link["state"] in _FAILED_LINK_STATUS and _is_valid_address(link["address"]):
             failure_rows.append(_failed_link_row(link))
     return addresses_to_probe, failure_rows
 
@@ -259,6 +264,10 @@ def known_node_addresses(host: Host) -> list[str]:
     discovered = beacon["peers"] if beacon else []
     not_connected = [*local_node["peer_errors"].keys(), *local_node["uncontacted_seeds"]]
     return _filter_valid_addresses([local_node["listen"], *first_addresses, *not_connected, *discovered])
+
+
+def _is_valid_address(address: str | None) -> bool:
+    return bool(_filter_valid_addresses([address]))
 
 
 def _filter_valid_addresses(addresses: Iterable[str | None]) -> list[str]:

@@ -160,12 +160,17 @@ def _embed_lines(
 
 
 def _run_concurrently(tasks: Iterable[Iterator[T]], max_in_flight: int) -> Iterator[T]:
-    """Run up to `max_in_flight` generators at once, each on its own thread, and yield their items in order."""
-    started_tasks = (_Prefetcher(task, size=1) for task in tasks)  # Creating a prefetcher starts its thread.
-    # One more prefetcher starts tasks ahead of this loop, until its queue is full. Two tasks run outside that queue:
-    # the one that this loop awaits, and the one that is waiting to enter it.
-    for started_task in _Prefetcher(started_tasks, size=max_in_flight - 2):
-        yield from started_task
+    """Run up to `max_in_flight` (at least 3) generators at once, each on its own thread. Yield their items in order."""
+
+    def start_tasks() -> Iterator[Iterable[T]]:
+        for task in tasks:
+            yield _Prefetcher(task, size=1)  # This starts a thread that runs the task.
+
+    # A background thread starts the tasks and queues them. It blocks while the queue is full, which limits concurrency.
+    n_tasks_outside_queue = 2  # The loop below is reading one task, and the blocked thread has started another.
+    running_tasks = _Prefetcher(start_tasks(), size=max_in_flight - n_tasks_outside_queue)
+    for running_task in running_tasks:
+        yield from running_task
 
 
 def _batch_lines(lines: Iterable[Line]) -> Iterator[list[Line]]:
@@ -207,7 +212,11 @@ class _Prefetcher(Generic[T]):
         return [item]
 
     def _fill(self, items: Iterable[T], _stdin: object) -> None:
-        """Queue every item, then the iterator's exception or StopIteration to mark the end."""
+        """Queue every item, then the iterator's exception or StopIteration to mark the end.
+
+        `_stdin` only holds a reference to stdin, which `items` may be reading. If the interpreter finalized stdin at
+        exit while this thread is blocked in a read, the process would abort.
+        """
         try:
             for item in items:
                 self._queue.put(item)

@@ -455,16 +455,19 @@ def fit(
     """
     host = Host.of(ctx)
     is_terminal_table = host.console.on_terminal and host.format is Format.TABLE and not host.fields
-    if list_all or words:
-        if recommended:
-            raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
+    wants_model_list = list_all or bool(words)
+    if wants_model_list and recommended:
+        raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
+    if wants_model_list:
         _print_fits(host, words or (), as_summary=is_terminal_table and not list_all)
         return
 
-    if recommended or is_terminal_table:
+    wants_recommendations = recommended or is_terminal_table  # They are the default on a terminal.
+    if wants_recommendations:
         was_printed = _print_recommendations(host, as_summary=is_terminal_table, is_required=recommended)
         if was_printed:
             return
+    # List every model that fits. This is the default for scripts, and the fallback if there are no recommendations.
     _print_fits(host, words=(), as_summary=False)
     if host.format is Format.PLAIN:
         host.console.info("for recommendations: exo models fit --recommended")

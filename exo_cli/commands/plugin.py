@@ -26,11 +26,15 @@ SLOW_IMPORT_MS = 200.0
 
 
 def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
-    """Build the column for a field. If the field was renamed, pipes keep its old values, which scripts match."""
-    old_field = RELEASED_KEYS["Plugin"].get(key)
-    format_value = views.field_formatter(old_field.key if old_field else key)
-    labels = old_field.standard_values if old_field else {}
-    return views.Column(header, format_value, wide=wide, elastic=key == "summary", value_labels=labels)
+    """Build the table column for the field `key`.
+
+    If the field was renamed, the cells hold the values of earlier releases, such as "runs", because scripts match those
+    in piped output. Only on a terminal, the table applies `value_labels` to show the current values, such as "active".
+    """
+    legacy_field = RELEASED_KEYS["Plugin"].get(key)  # None if the field was never renamed
+    format_value = views.field_formatter(legacy_field.key if legacy_field else key)
+    legacy_to_current = legacy_field.standard_values if legacy_field else {}
+    return views.Column(header, format_value, wide=wide, elastic=key == "summary", value_labels=legacy_to_current)
 
 
 COLUMNS = (

@@ -153,6 +153,7 @@ class Dashboard:
         from exo_cli.ui.top_screen import KEY_HELP, render_detail_page, render_top
 
         width, height = screen.measure()
+        # `color=False` would turn off bold and reverse video too. Setting `no_color` removes only the colors.
         console = RichConsole(width, color=True)
         console.no_color = not should_use_color(self._host.console.out, self._host.console.color, os.environ)
         snapshot = self._poller.snapshot

@@ -18,7 +18,7 @@ VERSION = views.Kind("Version", "version", "version", ())
 def version(ctx: typer.Context, output: OutputOption = None) -> None:
     """Print the version. JSON output adds the Python version and platform."""
     host = Host.of(ctx)
-    if host.allows_summary:
+    if host.allows_summary:  # The user asked for no structured output, such as -o json or --fields.
         host.console.data(f"exo {__version__}")
         return
     item: documents.Version = {

@@ -24,19 +24,28 @@ def install_import_hook() -> None:
 
 
 def adapt(implementation: object, protocol: type) -> None:
-    """Add the current member names to a duck-typed object that implements `protocol` under its old names."""
+    """Add the current member names to a duck-typed object that implements `protocol` under its old names.
+
+    A missing name is added to the object's class, as a property that forwards to the old name.
+    """
     instance_dict = getattr(implementation, "__dict__", {})
-    own_names = {*dir(type(implementation)), *instance_dict}
+    defined_names = {*dir(type(implementation)), *instance_dict}
     for old, new, _ in _iter_renames(protocol.__module__, protocol.__name__):
-        if new in own_names:
-            if callable(instance_dict.get(old)):  # The instance overrides the method under its old name.
+        if new in defined_names:
+            # The new name exists. But if this instance overrides the method under its old name, the override must win.
+            if callable(instance_dict.get(old)):
                 instance_dict[new] = instance_dict[old]
-        # `dir` misses the members that `__getattr__` provides, so also look for the old name with `hasattr`.
-        elif old in own_names or (not hasattr(implementation, new) and hasattr(implementation, old)):
+            continue
+        if old in defined_names or _provides_only_old_name(implementation, old, new):
             try:
                 setattr(type(implementation), new, _forward_to(old))
             except TypeError:  # A built-in type, such as SimpleNamespace, is immutable, so patch the instance.
                 setattr(implementation, new, getattr(implementation, old))
+
+
+def _provides_only_old_name(implementation: object, old: str, new: str) -> bool:
+    """Return whether an object has `old` but not `new`. Unlike `dir`, this sees what `__getattr__` provides."""
+    return not hasattr(implementation, new) and hasattr(implementation, old)
 
 
 class _Finder:
@@ -168,12 +177,16 @@ def _hook_subclasses(cls: type, renames: Sequence[tuple[str, str, Mapping[str, s
 
 
 def _apply_old_override(subclass: type, old: str, new: str, *, alias: object) -> None:
-    """If `subclass` overrides only the old name, whose inherited value is `alias`, make the new name use that too."""
-    # Find the most derived class that defines either name.
-    members = next(vars(base) for base in subclass.__mro__ if old in vars(base) or new in vars(base))
-    if new in members or members[old] is alias:
+    """If `subclass` overrides a renamed member only under its old name, install the override under the new name too.
+
+    `alias` is what the base class itself defines under the old name.
+    """
+    nearest_class = next(base for base in subclass.__mro__ if old in vars(base) or new in vars(base))
+    if new in vars(nearest_class):  # The most derived definition already uses the new name.
         return
-    override = members[old]
+    override = vars(nearest_class)[old]
+    if override is alias:  # The member is only inherited, not overridden.
+        return
     if hasattr(override, "__get__"):  # a method or another descriptor
         setattr(subclass, new, override)
     else:  # Forward to a data attribute, since an instance may assign it under the old name.

@@ -239,23 +239,27 @@ def _complete_setting_value(setting: str, current: str) -> Candidates | None:
 
 
 def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
-    """Return the candidates for a value of this kind, or None to complete file names."""
-    if kind in _MODEL_KINDS:
-        return _complete_name_or_path(str(kind), current)
-    kind = _SUGGESTED_VALUES.get(str(kind), kind)
+    """Return the (value, description) candidates for the word `current`, or None to complete file names.
+
+    `kind` is either a sequence of the allowed values, or the name of a type of value, such as "file" or "node".
+    """
     if isinstance(kind, (tuple, list)):
         return [(value, "") for value in kind]
+    if kind in _MODEL_KINDS:
+        return _complete_name_or_path(kind, current)
+    if kind in _SUGGESTED_VALUES:
+        return [(value, "") for value in _SUGGESTED_VALUES[kind]]
     if kind == "file":
         return None
-    if kind == "catalog":
+    if kind == "catalog":  # a model from the built-in catalog, rather than one that the node has
         return _list_catalog("model")
     if kind == "setting":
         from exo_cli.completion.command_table import SETTINGS
 
         return [(key, "") for key in SETTINGS]
-    if kind == "nodes":
+    if kind == "nodes":  # one item of a comma-separated list of nodes
         return _complete_resource("node")
-    if kind == "layers":
+    if kind == "layers":  # one item of `--layers NODE=N,...`
         return [(f"{name}=", description) for name, description in _complete_resource("node")]
     if kind in {"", "number", "time"}:  # Free-form values.
         return []

@@ -263,17 +263,17 @@ def read_system_prompt(ctx: typer.Context) -> str | None:
     An option on the command line overrides one from the settings. If both come from the settings, the file wins.
 
     Raises:
-        ExoError: both options are given, or the file is unreadable or is not text.
+        ExoError: both options are on the command line, or the file is unreadable or is not text.
     """
     from exo_cli.config.input_files import read_text
 
     text = ctx.params["system"]
     file = ctx.params["system_file"]
-    implicit = implicit_options(ctx)
-    is_text_explicit = text is not None and "system" not in implicit
-    is_file_explicit = "system_file" not in implicit
-    if is_text_explicit and is_file_explicit:
+    not_on_command_line = implicit_options(ctx)  # the options that are unset or come from the settings
+    is_text_on_command_line = "system" not in not_on_command_line
+    is_file_on_command_line = "system_file" not in not_on_command_line
+    if is_text_on_command_line and is_file_on_command_line:
         raise UsageError("--system cannot be used with --system-file", f"{ctx.command_path} --help")
-    if file is not None and not is_text_explicit:
+    if file is not None and not is_text_on_command_line:
         return read_text(file, "--system-file").strip()
     return None if text is None else replace_invalid_utf8(text)

@@ -57,8 +57,13 @@ def decode_input(content: bytes, file: str, option: str = "", max_bytes: int = l
 def iter_lines(
     file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYTES, *, keeps_blank: bool = False
 ) -> Iterator[tuple[int, str]]:
-    """Yield each line's number and text as it arrives, blank ones only if `keeps_blank`. Raises like `read_text`."""
-    # Latin-1 maps each byte to one character, so the wrapper only translates newlines and the limit counts bytes.
+    """Yield each line's number and text as it arrives. Blank lines are skipped unless `keeps_blank` is set.
+
+    `option` is the flag to name in errors. Raises NotFoundError, or BadDataError for unreadable or invalid input.
+    """
+    # `Utf8Reader` converts UTF-16 and UTF-32 to UTF-8, but does not reject invalid bytes. Each line is validated below,
+    # so that an error has a line number. `TextIOWrapper` is used only to split at any kind of line ending. With
+    # Latin-1, it passes each byte through as one character, so the limit of `readline` counts bytes.
     with (
         _open_input(file, option) as stream,
         io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1") as lines,

@@ -124,24 +124,26 @@ def _parse_option(key: str, text: str) -> object:
 def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[str]]:
     """Convert the parameters of Ollama's `/api/create` to `add_preset` parameters, and list the ignored names.
 
-    Unknown parameters are ignored, and so is `draft`, since it may be a path. Raises ValueError.
+    Unknown parameters are ignored. So is `draft`, because an HTTP client could use it to name a path on the server.
+    Raises ValueError if a value is invalid.
     """
     modelfile = Modelfile("")  # There is no file: this only collects the values.
     ignored = list[str]()
     for name, values in parameters.items():
         if values is None:
             continue
-        key = find_parameter(name)
+        key = find_parameter(name)  # For example, Ollama's name "num_ctx" has the key "context_tokens".
         if key is None or key == "draft":
             ignored.append(name)
             continue
         value_list = cast("list[object]", values) if isinstance(values, list) else [values]
         for value in value_list:
             try:
-                target_key, parsed_value = _parse_value(key, name, str(value))
+                key_to_set, parsed_value = _parse_value(key, name, str(value))
             except ValueError as error:
                 raise ValueError(f"{name}: {error}") from None
-            modelfile.set(target_key, parsed_value, line=0, is_implied=target_key != key)
+            # A special value can imply a different setting. For example, `top_p` 0 sets the temperature to 0.
+            modelfile.set(key_to_set, parsed_value, line=0, is_implied=key_to_set != key)
     return modelfile.params, ignored
 
 
@@ -211,20 +213,22 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
         BadDataError: the text is not a valid Modelfile.
     """
     modelfile = Modelfile(file)
-    for line, instruction, name, value in _scan_instructions(text, modelfile):
+    # For `PARAMETER num_ctx 4096`, `instruction` is "PARAMETER", `name` is "num_ctx" and `key` is "context_tokens".
+    # For MESSAGE, `name` is the role. For any other instruction, such as FROM, `name` is empty.
+    for line, instruction, name, value_text in _scan_instructions(text, modelfile):
         key = find_parameter(name) if instruction == "PARAMETER" else instruction.lower()
         if key is None or instruction in _IGNORED_INSTRUCTIONS:
             warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(name or instruction)}")
             continue
         try:
-            target_key, parsed_value = _parse_value(key, name, value)
-            is_draft_keyword = target_key == "draft" and value in DRAFT_KEYWORDS  # such as `mtp`: not a model name
-            if target_key in {"from", "adapter", "draft"} and not is_draft_keyword:
-                parsed_value = _resolve_model(value, file, normalize)
+            # A special value can imply a different setting. For example, `top_p 0` sets the temperature to 0.
+            key_to_set, value = _parse_value(key, name, value_text)
+            is_draft_method = key_to_set == "draft" and value_text in DRAFT_KEYWORDS  # such as `mtp`: not a model name
+            if key_to_set in {"from", "adapter", "draft"} and not is_draft_method:
+                value = _resolve_model(value_text, file, normalize)
         except ValueError as error:
             raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
-        # One parameter may set another: `top_p 0` sets the temperature.
-        modelfile.set(target_key, parsed_value, line, is_implied=target_key != key)
+        modelfile.set(key_to_set, value, line, is_implied=key_to_set != key)
     if "from" not in modelfile.params:
         raise modelfile.build_error(1, "expected a FROM instruction, which names the model")
     return modelfile

@@ -256,6 +256,7 @@ def _apply_setting(parameter: Any, name: str) -> None:
             return typer_value, typer_source
 
         setting_kind = "ENVIRONMENT" if setting.source.startswith("EXO_") else "DEFAULT_MAP"
+        # Check the parent commands too, so that a setting does not override `exo -o json ...`.
         other_kinds = (typer_source.name, *_parent_sources(ctx, parameter.name))
         if any(_takes_precedence(kind, over=setting_kind) for kind in other_kinds):
             return typer_value, typer_source
@@ -271,7 +272,10 @@ def _takes_precedence(source: str, *, over: str) -> bool:
 
 
 def _parent_sources(ctx: Any, name: str) -> Iterator[str]:
-    """Yield the source of the option `name` in each parent command. A setting must not override `exo -o json ...`."""
+    """Yield where each parent command of the typer context `ctx` got its value for the option `name`.
+
+    Each item is the name of a `ParameterSource`. For example, `exo -o json status` yields "COMMANDLINE" for `output`.
+    """
     parent = ctx.parent
     while parent is not None:
         if (source := parent.get_parameter_source(name)) is not None:

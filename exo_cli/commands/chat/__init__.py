@@ -167,11 +167,11 @@ def chat(
     files = file or []
     images = image or []
     is_stdin_free = _is_stdin_unused([prompt_argument, tools, json_schema, system_file, *files, *images])
-    typed_options = ctx.params.keys() - implicit_options(ctx).keys()  # the names of those on the command line
+    cli_option_names = ctx.params.keys() - implicit_options(ctx).keys()  # the options on the command line
     requested_model = normalize_model_name(model) if model else model
     conversation = Conversation(
-        model=requested_model,
-        requested_model=requested_model,
+        model=requested_model,  # Placing the model replaces this with the full model ID or the preset's name.
+        requested_model=requested_model,  # This keeps the name that the user gave.
         auto_place=place,
         sampling=chat_options.build_sampling_params(ctx.params),
         stop=stop or [],
@@ -191,22 +191,23 @@ def chat(
         _warn_if_model_name(host, prompt[0])
     full_prompt = _build_prompt(host, prompt_argument, files, read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in images]
-    history_path = get_question_path(host)  # where a single prompt and its response are saved
+    # A single prompt and its response are saved to the file that they continue, or else to the file for questions.
+    history_path = find_last_chat(host) if resume else get_question_path(host)
     if resume:
-        history_path = find_last_chat(host)
-        resume_last_chat(host, conversation, history_path, typed_options)
+        resume_last_chat(host, conversation, history_path, cli_option_names)
 
-    typed_text = prompt_argument or ""  # Only this part of the prompt can attach an image by naming it.
+    # An image file named in the argument is attached. Text from files and stdin is untrusted, so it is not searched.
+    image_search_text = prompt_argument or ""
     if full_prompt is None or interactive:
         from exo_cli.commands.chat.repl import Repl, run_session
 
         with _connect_session(host, conversation, start) as client:
-            run_session(Repl(host, client, conversation, history, typed_options), full_prompt, typed_text)
+            run_session(Repl(host, client, conversation, history, cli_option_names), full_prompt, image_search_text)
         return
     conversation.add_prompt(full_prompt)
-    _run_single_prompt(host, conversation, start, typed_text)
+    _run_single_prompt(host, conversation, start, image_search_text)
     if history:
-        _save_exchange(host, conversation, history_path, typed_options)
+        _save_exchange(host, conversation, history_path, cli_option_names)
 
 
 def _warn_if_model_name(host: Host, word: str) -> None:
@@ -306,19 +307,22 @@ def _reopen_stdin_on_terminal(host: Host) -> None:
 
 @contextmanager
 def _connect_session(host: Host, conversation: Conversation, start: bool) -> Iterator[Client]:
-    """Yield a node connection for an interactive session, with stdin on a terminal and any named model placed."""
+    """Prepare an interactive session and yield its connection to the node.
+
+    Stdin is switched to the terminal if it was piped. If the user named a model, that model is placed if needed.
+    """
     if not host.console.stdin_is_tty:  # The first prompt was piped in.
         _reopen_stdin_on_terminal(host)
-    if "tools" in conversation.request_options:
+    if "tools" in conversation.request_options:  # A session has no way to send tool results back to the model.
         raise UsageError(
             "--tools requires a prompt and no session, which cannot return tool results", "exo chat --help"
         )
     with host.connect_or_start("chat", start=start) as client:
         preload_model(host, client, conversation)
-        # `preload_model` places the model only on a temporary (solo) node. On any other, that is left to do here.
-        is_preloaded = client.hello.get("solo") and conversation.auto_place
-        if conversation.model is not None and not is_preloaded:
-            instances = require_model(host, client, conversation)
+        # `preload_model` places the model only if the node is temporary (solo) and --no-place was not given.
+        was_placed_by_preload = client.hello.get("solo") and conversation.auto_place
+        if conversation.model is not None and not was_placed_by_preload:
+            instances = require_model(host, client, conversation)  # This places a missing model, or raises.
             if conversation.keep_alive_seconds is not None and instances:
                 set_keep_alive(host, client, instances[0]["instance_id"], conversation.keep_alive_seconds)
         yield client

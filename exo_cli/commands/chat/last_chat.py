@@ -75,7 +75,11 @@ def build_snapshot(conversation: Conversation) -> JsonObject:
 
 
 def save_last_chat(host: Host, conversation: Conversation, path: Path) -> None:
-    """Save the messages, model and settings. A failure is only a warning."""
+    """Save the messages, model and settings to `path`. A failure is only a warning.
+
+    Interactive sessions and single questions (`exo chat PROMPT`) have separate files, and `--continue` prefers the
+    question's file. So saving a session deletes the question's file, to make `--continue` resume the session.
+    """
     content = json.dumps(build_snapshot(conversation), ensure_ascii=False).encode(errors="backslashreplace")
     if len(content) > MAX_REQUEST_BYTES:
         host.console.info(f"warning: not saved for --continue: larger than {format_bytes(MAX_REQUEST_BYTES)}")
@@ -84,7 +88,7 @@ def save_last_chat(host: Host, conversation: Conversation, path: Path) -> None:
         ensure_dir(host.paths.state)
         with open_atomic(path, replace=True) as file:
             file.write(content)
-        if path == get_session_path(host):  # The session is now the latest conversation.
+        if path == get_session_path(host):
             get_question_path(host).unlink(missing_ok=True)
     except (OSError, ExoError) as error:
         host.console.info(f"warning: not saved for --continue: {error}")

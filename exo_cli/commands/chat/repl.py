@@ -185,14 +185,18 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     client = repl.client
     conversation = repl.conversation
     conversation.start_turn()
-    default_interrupt_message = host.interrupt_message  # Placing a model changes it to "is still being placed".
+    # The calls below may wait for a model to load. During that wait, they set `host.interrupt_message` to a notice that
+    # the load will go on after Ctrl-C. They restore the default message once the model is ready.
+    default_interrupt_message = host.interrupt_message
     try:
         attach_named_images(host, client, conversation, typed_text)
         response = _stream_with_reconnect(host, client, conversation)
-        repl.gate.is_open = False  # Ignore Ctrl-C from here on, so that a complete response is kept.
+        # Closing the gate disables Ctrl-C, so that a complete response is kept. The next step of the REPL reopens it.
+        repl.gate.is_open = False
     except KeyboardInterrupt:
         conversation.unanswered_prompt = conversation.messages.pop()
-        if host.interrupt_message != default_interrupt_message:
+        was_loading_model = host.interrupt_message != default_interrupt_message
+        if was_loading_model:
             host.console.info(host.interrupt_message)
             host.interrupt_message = default_interrupt_message
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
@@ -284,7 +288,7 @@ def _regenerate(repl: Repl, _argument: str) -> None:
     conversation = repl.conversation
     if conversation.unanswered_prompt is not None:
         conversation.messages.append(conversation.unanswered_prompt)
-        _run_turn(repl)
+        _run_turn(repl)  # This clears `unanswered_prompt` if it succeeds.
         return
     user_indices = [index for index, message in enumerate(conversation.messages) if message["role"] == "user"]
     if not user_indices:
@@ -293,6 +297,7 @@ def _regenerate(repl: Repl, _argument: str) -> None:
     saved_messages = list(conversation.messages)
     del conversation.messages[user_indices[-1] + 1 :]
     if not _run_turn(repl):
+        # The failed turn moved the prompt to `unanswered_prompt`. Undo that, since the old response answers the prompt.
         conversation.messages = saved_messages
         conversation.unanswered_prompt = None
 

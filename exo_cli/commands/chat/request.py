@@ -35,12 +35,15 @@ def read_attachments(host: Host, files: Sequence[str], option: str = "--file") -
 
 
 def read_stdin_text(host: Host, *, beside_argument: bool) -> str | None:
-    """Return the text on stdin, or None if stdin is not redirected. Raises like `read_attachments`.
+    """Return the text on stdin, or None if stdin is closed or a terminal.
 
-    Set `beside_argument` if there is other input. Then only a pipe or regular file is read, as others may never end.
+    Set `beside_argument` if a prompt argument or --file already supplies input. Stdin is then read only if it is a pipe
+    or a regular file, because a socket or a device may never reach EOF. For those, the result is None.
+
+    Raises UsageError if the text is too long, and BadDataError if stdin is unreadable or is not text.
     """
     data = host.console.read_stdin(MAX_PROMPT_BYTES + 1, beside_argument=beside_argument)
-    return None if data is None else _decode_prompt(data, "-", "")
+    return None if data is None else _decode_prompt(data, file="-", option="")  # Errors name stdin, and no flag.
 
 
 def _read_required_stdin(host: Host) -> str:

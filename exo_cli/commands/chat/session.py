@@ -188,10 +188,12 @@ def attach_named_images(host: Host, client: Client, conversation: Conversation, 
 
 
 def _read_named_images(host: Host, text: str) -> dict[str, JsonObject]:
+    """Read the image files whose paths appear in `text`. Skip an unreadable image with a warning."""
     images_by_path = dict[str, JsonObject]()
     for path in find_image_paths(text):
         try:
-            images_by_path[path] = read_image(path, "warning")
+            # Error messages start with `option`, so the line that is printed below starts with "warning:".
+            images_by_path[path] = read_image(path, option="warning")
         except ExoError as error:
             host.console.info(f"{error.message}; only its name is sent")
     return images_by_path
@@ -213,14 +215,16 @@ def recover_from_rejection(host: Host, client: Client, conversation: Conversatio
 
 
 def _place_and_wait(host: Host, client: Client, conversation: Conversation, model: str) -> None:
+    """Place `model`, make the conversation use it, report the placement and wait until the instance is ready."""
     instance = _request_placement(host, client, conversation, model)
-    conversation.requested_model = model
+    conversation.requested_model = model  # the name as given, for placing the model again
+    # Requests name the full model ID. If `model` is a preset (a model with default settings), they name the preset.
     conversation.model = str(instance.get("preset") or instance["model"])
     for instance_id in instance.get("evicted") or ():
         host.console.info(f"evicting idle instance {instance_id}")
     for line in views.format_hardware_warnings(instance):
         host.console.info(line)
-    if instance.get("context_tokens"):
+    if instance.get("context_tokens"):  # The summary line needs the context length, an optional field of the reply.
         host.console.info(views.format_placement(host.with_names(instance)))
     _wait_ready(host, client, conversation, instance)
 

@@ -223,9 +223,11 @@ def collect_typed_options(ctx: Any) -> JsonObject:
 def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
     """Return the options remembered from the last start, and print which are used or dropped. Raises ExoError.
 
-    Return {} if the command line replaces them: with --reset, or with any `typed` option that is itself remembered.
+    `typed` holds the options given on the command line. They replace all remembered options, so the result is {} if
+    there are any, or with --reset. Options that apply to a single start, such as --peer, do not count.
     """
-    if reset or without_one_offs(typed):
+    has_new_persistent_options = bool(without_one_offs(typed))
+    if reset or has_new_persistent_options:
         with suppress(ExoError):  # A damaged file is no error here, because it is about to be replaced.
             dropped = {name: value for name, value in read_options(host.paths).items() if name not in typed}
             if dropped:

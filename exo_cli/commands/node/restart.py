@@ -127,7 +127,11 @@ def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
 
 
 def _request_restart(client: Client, selector: str | None, cli_options: JsonObject, *, reset: bool) -> rpc.Restarting:
-    """Ask a node to restart. With new options or `reset`, that is the connected node, which also reconfigures."""
+    """Ask the node named by `selector` to restart, or the connected node if `selector` is None.
+
+    With `cli_options` or `reset`, the connected node restarts with changed options. That request needs no selector,
+    because the caller has checked that `selector` names no other node.
+    """
     deadline_seconds = rpc.RESTART_CHECK_SECONDS + 15.0  # The node first checks that it would start again.
     if not cli_options and not reset:
         return client.call(rpc.restart_node(node_id=selector), deadline_seconds=deadline_seconds)
@@ -168,17 +172,22 @@ def _check_server(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
 
 
 def _start_stopped_node(ctx: typer.Context, options: JsonObject) -> None:
-    """Start the stopped local node through its service, or else in the background with `options`."""
+    """Start the stopped local node through its service, or else in the background with `options`.
+
+    Raises ConflictError if a service is installed and `options` has one that applies to a single start, such as --peer.
+    """
     host = Host.of(ctx)
     if (service := find_service(host)) is None:
         host.console.info(
             f"starting the node in the background; options: {sanitize(format_options(options)) or 'none'}"
         )
-        parsed = parse_node_options(ctx.params | without_one_offs(options))
-        start_detached(host, parsed, ["--reset", *to_arguments(options)])  # `options` replace the remembered ones.
+        persistent_options = without_one_offs(options)  # `ctx.params` already has the options for a single start.
+        effective_options = parse_node_options(ctx.params | persistent_options)
+        arguments = ["--reset", *to_arguments(options)]  # With --reset, `options` replace the remembered ones.
+        start_detached(host, effective_options, arguments)
         return
-    # A service cannot be given options that apply to one start only, such as --peer.
     if single_start_options := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
+        # The first restart starts the service. The second passes the options to the node, which is then running.
         hint = f"exo node restart && exo node restart {format_options(single_start_options)}"
         raise ConflictError(f"the service in {service.file} is stopped, and starts only with its own options", hint)
     service.start(changed=True)  # This forces a start even if the service manager still has the job loaded.

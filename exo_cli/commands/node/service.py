@@ -44,7 +44,8 @@ def build_service_app(start: Callable[..., None]) -> typer.Typer:
         add_completion=False,
         no_args_is_help=True,
     )
-    app.command("install")(with_node_options(_install_service, start, "chaos"))  # fault injection must not persist
+    # A service must not inject faults at every start, so `install` has no --chaos option.
+    app.command("install")(with_node_options(_install_service, start, omitted="chaos"))
     app.command("uninstall")(_uninstall_service)
     return app
 

@@ -115,12 +115,13 @@ def start(
     the node accepts only local connections.
     """
     host = Host.of(ctx)
-    cli_options = collect_typed_options(ctx)
+    cli_options = collect_typed_options(ctx)  # only the options that the user gave on the command line
     # --solo starts a temporary node for one command, which neither uses nor changes the remembered options.
     remembered = {} if solo else recall_options(host, cli_options, reset=reset)
+    # An error's hint to run `exo node start --OPTION` would discard the remembered options, so suggest a restart then.
     with suggest_restart(has_other_options=bool(remembered)):
-        options = parse_node_options(ctx.params | remembered)
-        if detach:  # The background process recalls the remembered options itself, so pass only the typed ones.
+        options = parse_node_options(ctx.params | remembered)  # `ctx.params` includes the defaults and the config.
+        if detach:  # The background process loads the remembered options itself, so pass it only `cli_options`.
             check_no_node_running()
             check_typed_server(host, options, cli_options)
             reset_flag = ["--reset"] if reset else []
@@ -131,7 +132,7 @@ def start(
         if check:  # Only validate the options, for a running node that is about to restart with them.
             check_devices(options)
             return
-        options_to_remember = remembered | without_one_offs(cli_options)
+        options_to_remember = remembered | without_one_offs(cli_options)  # without --peer and the like
 
         def on_ready(info: rpc.Node) -> None:
             if not solo:

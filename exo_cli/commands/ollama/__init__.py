@@ -139,6 +139,7 @@ _SHOW_OPTIONS = {
     "--verbose": [],
 }
 """The options of `exo models show` that select the same part, for the formats of `--output`."""
+_UNSUPPORTED_SHOW_FLAGS = ("--template", "--license")
 
 
 def _show(call: Call) -> None:
@@ -162,12 +163,17 @@ def _show(call: Call) -> None:
 
 
 def _parse_part_flag(arguments: Arguments, model: str) -> str | None:
-    """Return the flag that selects a part of a preset, if any. Raises UsageError for several, or an unsupported one."""
-    for flag in arguments.own:
-        if flag not in _SHOW_OPTIONS:  # --template or --license
+    """Return the flag of `ollama show` that selects what to print: --system, --parameters, --modelfile or None.
+
+    Raises UsageError if several are given, or for --template or --license, which exo does not support.
+    """
+    ollama_flags = list(arguments.own)  # the given flags that belong to Ollama rather than to exo
+    for flag in ollama_flags:
+        if flag in _UNSUPPORTED_SHOW_FLAGS:
             hint = f'ls "$(exo models path {quote(model)})"'
             raise UsageError(f"{flag}: a model's {flag.removeprefix('--')} is among its files", hint)
-    part_flags = [flag for flag in arguments.own if flag != "--verbose" and arguments.is_on(flag)]
+    # --verbose is accepted for compatibility, but selects nothing.
+    part_flags = [flag for flag in ollama_flags if flag != "--verbose" and arguments.is_on(flag)]
     if len(part_flags) > 1:
         raise UsageError(f"{part_flags[0]} cannot be used with {part_flags[1]}", f"exo show {quote(model)} --modelfile")
     return part_flags[0] if part_flags else None
@@ -237,8 +243,10 @@ def _remove(call: Call, name: str) -> None:
     """Delete a model's files. If the model is in use, delete its instances and try again."""
     if "/" not in name:  # an Ollama-style name, such as llama3.2:1b
         name = name.removesuffix(":latest")
+        # `models rm` does not delete by an abbreviated name without asking. A name with a tag such as `:1b` is specific
+        # enough to need no confirmation, so expand it to the full name here.
         if ":" in name and (stored := _find_stored_model(call.host, name)):
-            name = stored["model"]  # `models rm` wants a full name, and a tag other than `latest` is just as exact.
+            name = stored["model"]
     try:
         call.run("models", "rm", *call.arguments.options, "--", name)
     except ConflictError:
@@ -322,7 +330,7 @@ ALIAS_SPECS = {
         "MODEL [--system] [--parameters] [--modelfile]",
         "Describe a model.",
         _ONE,
-        dict.fromkeys((*_SHOW_OPTIONS, "--template", "--license"), False),
+        dict.fromkeys((*_SHOW_OPTIONS, *_UNSUPPORTED_SHOW_FLAGS), False),
     ),
     "stop": Alias(_for_each_model(_stop), "MODEL...", "Unload models from all nodes, and keep their files.", _SOME),
     "rm": Alias(_for_each_model(_remove), "MODEL...", "Unload models and delete their files.", _SOME),

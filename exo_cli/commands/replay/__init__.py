@@ -20,7 +20,7 @@ from exo_cli.ui.console import Console
 PROGRESS_DELAY_SECONDS = 1.0
 
 
-def _normalize_subject(host: Host, subject: str, *, use_presets: bool) -> str:
+def _to_logged_name(host: Host, subject: str, *, use_presets: bool) -> str:
     """Convert the output of `-o name`, a model's path or a local preset to the name that a log records."""
     name = normalize_model_name(re.sub("^(instance|runner|task|node)/", "", subject))
     if use_presets:
@@ -73,13 +73,15 @@ def replay(ctx: typer.Context, **values: Any) -> None:
     the JSON from /events) are also supported.
     """
     host = Host.of(ctx)
-    for name in ("why", "explain", "node"):
-        if values[name]:
-            use_presets = not values["logs"] and name != "node"  # Presets name models, and only in the local log.
-            values[name] = _normalize_subject(host, values[name], use_presets=use_presets)
+    is_local_log = not values["logs"]  # Without a LOG argument, the command reads the local node's log.
+    for option in ("why", "explain", "node"):
+        if values[option]:
+            # A preset is this machine's alias for a model, so it applies neither to another log nor to a node's name.
+            use_presets = is_local_log and option != "node"
+            values[option] = _to_logged_name(host, values[option], use_presets=use_presets)
     values["output"] = host.resolve_format(values["output"], is_given=is_option_set(ctx, "output"))
     args = ReplayArgs(host=host, implicit_options=frozenset(implicit_options(ctx)), **values)
-    module, _, function = select_mode(args).handler.partition(":")
+    module, _, function = select_mode(args).handler.partition(":")  # A handler is written "module:function".
     try:
         with show_progress(host.console):
             run_mode = getattr(import_module(f"{__name__}.{module}"), function)

@@ -69,17 +69,18 @@ def run_stepper(args: ReplayArgs) -> int:
     """Open the interactive stepper at the --at record and run it until the user quits."""
     if not Screen.is_supported():
         raise UsageError("--step requires stdin and stdout to be a terminal", "exo replay LOG --events")
-    index, _, _ = resolve_negative_indexes(args.path, args.stop_point, first=None, last=None)
-    if isinstance(index, str):  # --at is a time.
-        index = find_last_index(args.path, parse_timestamp(index))
+    # --at is a record index (a negative one counts from the end), a timestamp string, or None if it was not given.
+    at, _, _ = resolve_negative_indexes(args.path, args.stop_point, first=None, last=None)
+    index = find_last_index(args.path, parse_timestamp(at)) if isinstance(at, str) else at
     log, names = debug_modes.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
-    if not log.placed:
+    records = log.placed  # all of the log's events, each with its index
+    if not records:
         raise BadDataError(f"{args.path} contains no records", "exo replay --help")
-    findings = log.check_invariants(log.placed).sorted_by_index()
+    findings = log.check_invariants(records).sorted_by_index()
     cursor = LogCursor(log, findings)
     position = 0 if index is None else cursor.find_position(index)
     if position is None:
-        last = log.placed[-1].index
+        last = records[-1].index
         raise NotFoundError(
             f"the log has no record {index}; the last record is {last}", "exo replay LOG --step --at -1"
         )

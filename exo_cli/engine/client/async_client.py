@@ -169,5 +169,5 @@ class _FrameReader:
                 chunk = await self._stream.receive_some(1 << 16)
             except trio.BrokenResourceError:
                 chunk = b""
-            self._decoder.feed(chunk)
+            self._decoder.feed(chunk)  # An empty chunk means end of stream, for which `feed` raises UnavailableError.
         return message

@@ -249,7 +249,8 @@ def _try_connect(endpoint: Endpoint) -> Client | None:
 def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], None]) -> None:
     """Stop the node and wait for it to exit. `report` receives a progress line. Raises WaitTimeoutError."""
     pid = client.call(rpc.stop()).get("pid")
-    report(f"stopping the node, pid {pid}")  # Not the node ID, whose name the console would ask the node for.
+    # Leave out the node ID. To display an ID as a host name, the console would query the node, which is now stopping.
+    report(f"stopping the node, pid {pid}")
     deadline = time.monotonic() + timeout_seconds
     while not _has_node_stopped(client, pid):
         if time.monotonic() > deadline:
@@ -261,14 +262,15 @@ def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], No
 def wait_for_restart(
     endpoint: Endpoint, old: rpc.Restarting, timeout_seconds: float, warn: Callable[[str], None], *, is_local: bool
 ) -> str | None:
-    """Wait until the node at `endpoint` sees a restarted node rejoin.
+    """Wait until a restarted node has rejoined its cluster, by polling `endpoint`, which may be any member.
 
-    `old` identifies the restarted node as it was before. Return None once it has rejoined with a higher incarnation,
-    or else the description of the version mismatch that keeps it out. If the wait is long, `warn` receives each other
-    kind of fault that the node has, once.
+    `old` describes the restarted node before its restart. Set `is_local` if that node runs on this machine.
+
+    Return None once the node has rejoined with a higher incarnation. If a version mismatch keeps it out, return the
+    description of that mismatch. During a long wait, the node's remaining faults are passed to `warn`, once per kind.
 
     Raises:
-        FailedError: the restarted node `is_local` to this machine, and its process has exited.
+        FailedError: `is_local` is set, and the node's process has exited.
         WaitTimeoutError: the node has not rejoined in time.
     """
     started_at = time.monotonic()

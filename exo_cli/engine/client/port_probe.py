@@ -97,7 +97,8 @@ def _probe_until_settled(diagnosis: PathDiagnosis, host: str, port: int) -> Path
     for _ in range(_MAX_PATH_PROBES):
         if diagnosis.is_settled:
             break
-        probe = diagnosis.take_due(contact_at=float("-inf"), now=time.monotonic())  # A command hears no heartbeats.
+        # `contact_at` is when the peer was last heard from. The CLI receives no heartbeats, so it passes "never".
+        probe = diagnosis.take_due(contact_at=float("-inf"), now=time.monotonic())
         if probe is None:
             break
         sample = probe_path(host, port + probe.port_offset, probe.handshakes)

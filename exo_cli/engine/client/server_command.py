@@ -45,7 +45,11 @@ def parse_server_error(exit_code: int, stderr: str, node_command: str) -> ExoErr
 
 @waiting_for("the HTTP server to be checked")
 def check_server(options: NodeOptions, paths: Paths, node_command: str) -> None:
-    """Run the server until it listens, and raise any error that stops it, such as a missing package or key file."""
+    """Check that the HTTP server can start, by running it once. Raise its error, such as a missing package or key file.
+
+    The server exits when its stdin ends. It gets an empty stdin here, so a healthy server exits as soon as it listens.
+    The error's hints suggest `node_command`, such as `exo node start`.
+    """
     try:
         result = subprocess.run(
             build_server_argv(options, paths),

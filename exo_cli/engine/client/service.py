@@ -388,8 +388,9 @@ def create_service(
             )
         return SystemdService(spec, Path(environment.get("XDG_CONFIG_HOME") or home / ".config"))
     if system:
-        if temporary := environment.get("TMPDIR"):  # a daemon may get another, and it can hold the control socket
-            spec = replace(spec, environment={**spec.environment, "TMPDIR": temporary})
+        # The node's control socket may be in TMPDIR. Give the daemon the user's TMPDIR, so the CLI finds the socket.
+        if tmpdir := environment.get("TMPDIR"):
+            spec = replace(spec, environment={**spec.environment, "TMPDIR": tmpdir})
         return LaunchDaemonService(spec, SYSTEM_LIBRARY, pwd.getpwuid(os.getuid()).pw_name, home)
     return LaunchdService(spec, home / "Library")
 

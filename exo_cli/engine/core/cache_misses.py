@@ -57,24 +57,38 @@ class PreviousTurn(FrozenModel):
     needs_checkpoints: bool = False
 
 
-def _count_reusable_tokens(
+def _estimate_ideal_hits(
     previous: PreviousTurn,
     checksums: PromptChecksums,
     prompt_tokens: int,
-    unchanged_tokens: int,
+    shared_prefix_tokens: int,
     min_lost_tokens: float,
 ) -> int:
-    """Estimate how many prompt tokens would be cache hits if the prompt had not changed and nothing was evicted."""
-    # A client that replaced the end of the conversation could reuse only what came before it.
-    earlier_tokens = unchanged_tokens if previous.is_branch else previous.prompt_tokens
-    reusable_tokens = min(prompt_tokens, earlier_tokens)
-    changed_tokens = reusable_tokens - unchanged_tokens
-    if changed_tokens < min_lost_tokens:  # The change is too small to count.
-        return reusable_tokens
-    # The change may have removed text, which is not prefilled again. So count only the history that the prompt retains.
-    history_fraction = 1 - previous.new_chars / max(1, checksums.n_chars)
-    history_tokens = round(prompt_tokens * history_fraction)
-    return max(unchanged_tokens, min(reusable_tokens, history_tokens))
+    """Estimate how many prompt tokens would be cache hits if no earlier text had been edited and nothing was evicted.
+
+    `checksums` and `prompt_tokens` describe the current prompt. Its first `shared_prefix_tokens` tokens equal those of
+    the previous prompt. An edit that costs fewer than `min_lost_tokens` tokens is ignored.
+    """
+    if previous.is_branch:  # The client replaced the end of the conversation, so only the shared prefix is reusable.
+        return min(prompt_tokens, shared_prefix_tokens)
+    max_hits = min(prompt_tokens, previous.prompt_tokens)
+    is_history_edited = max_hits - shared_prefix_tokens >= min_lost_tokens
+    if not is_history_edited:
+        return max_hits
+    # An edit may have shortened the history. Estimate the history's length as the prompt without its new messages.
+    new_message_chars = previous.new_chars  # the length of the messages added since the previous request
+    history_tokens = round(prompt_tokens * (1 - new_message_chars / max(1, checksums.n_chars)))
+    return max(shared_prefix_tokens, min(max_hits, history_tokens))
+
+
+def _is_prompt_change_the_cause(previous: PreviousTurn, *, lost_to_change: int, lost_by_runner: int) -> bool:
+    """Return whether to attribute a miss to a change in the prompt, rather than to the runner's loss of its cache."""
+    if lost_to_change >= lost_by_runner:
+        return True
+    # Some caches can rewind only to a checkpoint. A changed message then also loses the tokens between the checkpoint
+    # and the change. Those tokens are counted in `lost_by_runner`, although the change is their cause.
+    is_same_runner = previous.runner_change is None
+    return previous.needs_checkpoints and previous.client_change == "message_changed" and is_same_runner
 
 
 def classify_miss(
@@ -82,33 +96,32 @@ def classify_miss(
 ) -> CacheMiss | None:
     """Return how many tokens a request prefilled again and why, or None if they are too few to count as a miss.
 
-    A token is lost because the prompt changed before it, or because the runner no longer had it cached. If both
-    happened, the cause that cost more tokens wins.
+    `previous` describes the conversation's previous request, and what the client and the runner have changed since.
+    The other arguments describe the current request. A token is lost either because the prompt changed before that
+    token, or because the runner no longer had it cached. Only the main cause is reported.
     """
-    unchanged_tokens = round(previous.prompt_tokens * previous.checksums.measure_shared_prefix(checksums))
+    shared_prefix_tokens = round(previous.prompt_tokens * previous.checksums.measure_shared_prefix(checksums))
     min_lost_tokens = max(MIN_LOST_TOKENS, MIN_LOST_FRACTION * max(prompt_tokens, previous.prompt_tokens))
-    reusable_tokens = _count_reusable_tokens(previous, checksums, prompt_tokens, unchanged_tokens, min_lost_tokens)
-    lost_tokens = reusable_tokens - cached_tokens
+    # These are the tokens that would be cache hits if no earlier text had been edited and nothing was evicted.
+    ideal_hits = _estimate_ideal_hits(previous, checksums, prompt_tokens, shared_prefix_tokens, min_lost_tokens)
+    lost_tokens = ideal_hits - cached_tokens
     if lost_tokens < min_lost_tokens:
         return None
 
-    tokens_lost_to_change = reusable_tokens - unchanged_tokens
-    tokens_lost_by_runner = unchanged_tokens - cached_tokens
-    is_mostly_changed = tokens_lost_to_change >= tokens_lost_by_runner
-    # A model with checkpoints rewinds to the last one before a changed message, so the change costs that distance too.
-    is_rewound = previous.needs_checkpoints and previous.client_change == "message_changed"
-    is_rewound_on_same_runner = is_rewound and previous.runner_change is None
+    lost_to_change = ideal_hits - shared_prefix_tokens
+    lost_by_runner = shared_prefix_tokens - cached_tokens
     cause: MissCause
-    if is_mostly_changed or is_rewound_on_same_runner:
+    if _is_prompt_change_the_cause(previous, lost_to_change=lost_to_change, lost_by_runner=lost_by_runner):
         cause = previous.client_change or "history_rewritten"
-        changed_at_token = unchanged_tokens
+        changed_at_token = shared_prefix_tokens
     else:
         cause = previous.runner_change or "evicted"
         changed_at_token = 0
+    changed_message_number = previous.message if cause == "message_changed" else 0  # counted from 1; 0 means none
     return CacheMiss(
         cause=cause,
         lost_tokens=lost_tokens,
         previous_task_id=previous.task_id,
-        message=previous.message if cause == "message_changed" else 0,
+        message=changed_message_number,
         changed_at_token=changed_at_token,
     )

@@ -106,8 +106,10 @@ class ModelCard(FrozenModel):
         for layout in (self.layout, self.gguf_layout):
             if layout is not None and len(layout.pattern) != self.n_layers:
                 raise ValueError(f"the layout must have {self.n_layers} layers")
+        # `native_bytes` has the size of each layer in its GGUF quantization, then one size for all other weights.
         if self.native_bytes is not None and len(self.native_bytes) != self.n_layers + 1:
             raise ValueError(f"native_bytes must have {self.n_layers + 1} sizes")
+        # A cut is the index of a layer with which a pipeline stage can start.
         if not all(0 < cut < self.n_layers for cut in self.cuts or ()):
             raise ValueError("a cut must lie between two layers")
         return self
@@ -136,7 +138,11 @@ class ModelCard(FrozenModel):
         return -(-(self.storage_bytes - self.embedding_bytes) // self.n_layers)
 
     def tensor_slices(self, shares: Sequence[int]) -> list[TensorSlice]:
-        """Return each tensor-parallel rank's slice of a layer: by `shares` if the card has units, otherwise equal."""
+        """Return the fraction of a layer that each tensor-parallel rank holds.
+
+        `shares` has a relative weight per rank, such as [2, 1]. `tensor_units` counts a layer's indivisible pieces,
+        such as groups of attention heads, which are divided by those weights. If it is None, the slices are equal.
+        """
         if len(shares) == 1:
             return [WHOLE]
         if self.tensor_units:
@@ -167,22 +173,23 @@ def card_from_config(
         config = normalize_config(config)
     fields = _resolve_aliases(get_text_config(config))
     hidden_size = _require_positive_int(fields, "hidden_size")
-    # Recurrent models have no attention heads. Counting one reserves memory for their state.
-    n_heads = _require_positive_int(fields, "num_attention_heads", 1)
+    # A recurrent model has no attention heads. With one head, the KV cache estimate reserves memory for its state.
+    n_heads = _require_positive_int(fields, "num_attention_heads", default=1)
     vocab_size = _require_positive_int(fields, "vocab_size")
 
-    # Size the weights. A "foreign" quantization is another library's, which MLX converts while loading.
+    # Size the weights. A "foreign" quantization is another library's, such as AWQ, which MLX converts while loading.
     quantization = fields.get("quantization") or fields.get("quantization_config")
-    bits = _read_bits(fields, quantization)
+    stored_bits = _read_bits(fields, quantization)  # bits per weight; None means 16
     foreign = read_foreign_quantization(config)
-    embedding_bits = None if foreign else bits  # Other libraries do not quantize embeddings.
-    embedding_and_head_bits = _sum_embedding_bits(fields, quantization, default_bits=embedding_bits)
-    embedding_bytes = min(storage_bytes, vocab_size * hidden_size * embedding_and_head_bits // 8)
-    loaded_bytes = None
+    embedding_bits = None if foreign else stored_bits  # Other libraries do not quantize embeddings.
+    embedding_bytes = _estimate_embedding_bytes(fields, quantization, vocab_size * hidden_size, embedding_bits)
+    embedding_bytes = min(storage_bytes, embedding_bytes)  # The estimate must not exceed the real size of the files.
+    loaded_bits = stored_bits
+    loaded_bytes = None  # None means the same as `storage_bytes`.
     if foreign:
-        bits = foreign.bits or bits
-        converted_layer_bytes = math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
-        loaded_bytes = embedding_bytes + converted_layer_bytes
+        loaded_bits = foreign.bits or stored_bits
+        # The conversion multiplies the size of the layers by the factor `growth`.
+        loaded_bytes = embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
 
     card = ModelCard(
         model_id=model_id,
@@ -197,13 +204,13 @@ def card_from_config(
         loaded_bytes=loaded_bytes,
         context_length=_require_positive_int(fields, "max_position_embeddings", 2048),
         family=str(config.get("model_type") or fields.get("model_type", "unknown"))[:64],
-        bits=bits,
+        bits=loaded_bits,
         group_size=_group_size(quantization),
         inner_size=_read_inner_size(fields),
         source=source,
         path=path,
         commit=commit,
-        own_code=own_code or None,
+        own_code=own_code or None,  # whether the model needs remote code; the card stores False as None
         capabilities=capabilities_from_config(config, has_pooling=config.get("has_pooling") is True),
         splittable=is_splittable(config),
         tensor_sizes=tensor_parallel_sizes(config),
@@ -245,12 +252,15 @@ def _read_bits(fields: Mapping[str, object], quantization: object) -> int | None
     return 32 if dtype == "float32" else None
 
 
-def _sum_embedding_bits(fields: Mapping[str, object], quantization: object, default_bits: int | None) -> int:
-    """Return the bits per weight of the embeddings, plus those of the output head unless the two are tied."""
+def _estimate_embedding_bytes(
+    fields: Mapping[str, object], quantization: object, n_weights: int, default_bits: int | None
+) -> int:
+    """Return the size of the embedding matrix, plus the output head unless the two are tied. Each has `n_weights`."""
     modules = ["embed_tokens"]
     if not fields.get("tie_word_embeddings", True):
         modules.append("lm_head")
-    return sum(_read_module_bits(quantization, name) or default_bits or 16 for name in modules)
+    module_bits = [_read_module_bits(quantization, name) or default_bits or 16 for name in modules]
+    return n_weights * sum(module_bits) // 8
 
 
 def _read_inner_size(fields: Mapping[str, object]) -> int | None:
