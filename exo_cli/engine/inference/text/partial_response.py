@@ -18,15 +18,16 @@ def resolve_seed(params: ChatParams) -> int:
 
 
 def attach_tokens(outputs: Sequence[ParsedOutput], *tokens: GeneratedToken) -> list[ParsedOutput]:
-    """Attach the generated `tokens` to the first output, or to a new empty delta if that is not text.
+    """Return `outputs` with `tokens` stored in the `generated` field of the first output, for resuming the response.
 
-    The tokens go first, so that the checkpoint for resuming a response covers all that the client has received.
+    The tokens must not arrive later than the output that they produced. So if `outputs` does not start with a text
+    delta, an empty delta is put in front to carry them. `TextDelta.tokens` is a separate field, a token count.
     """
     first = outputs[0] if outputs else None
     if isinstance(first, TextDelta):
         delta = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, generated=tokens)
         return [delta, *outputs[1:]]
-    return [TextDelta("", 0, generated=tokens), *outputs]
+    return [TextDelta(text="", tokens=0, generated=tokens), *outputs]
 
 
 def merge_replayed(outputs: Iterable[ParsedOutput]) -> list[ParsedOutput]:

@@ -64,7 +64,7 @@ class Prompt:
 
 
 def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> tuple[Prompt, OutputParser]:
-    """Return the prompt, including any forced start of the response, and the output parser.
+    """Return the prompt and the output parser. The prompt may end with text that forces a tool call or skips reasoning.
 
     Raises:
         EngineError: The model cannot serve the request.
@@ -75,34 +75,44 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
 
     params = _normalize_request(params)
-    prefill = _get_prefill(params)
-
-    # Render the prompt from a copy of the request whose text cannot become control tokens.
-    get_tool_format = partial(detect_tool_format, formats.template)  # Detection runs only if something needs it.
+    assistant_prefill = _get_prefill(params)  # A final assistant message that the response continues, or "".
+    has_prefill = bool(assistant_prefill)
     markers = formats.reasoning_markers
     render = partial(_render, formats)
-    escaped = formats.control_tokens.escape_request(params, partial(_is_output_marker, markers, get_tool_format))
+
+    # Every function that renders the chat template gets the escaped request. The parser needs the original `params`.
+    escaped = _escape_control_tokens(params, formats)
     escaped = preserve_reasoning(escaped, formats.template)
-    with_inline_reasoning = inline_reasoning(escaped, markers, render)
-    text = render(with_inline_reasoning, prefill=bool(prefill))
+    text = render(inline_reasoning(escaped, markers, render), has_assistant_prefill=has_prefill)
 
     # Create the parser, in the state in which the prompt leaves the response.
-    prompt_end, prefilled_content = _find_open_section(text, prefill, markers)
+    prompt_end, answer_so_far = _find_parser_start(text, assistant_prefill, markers)
     request_id = params.checkpoint.request_id if params.checkpoint else task_id
-    forced_start, parser = create_output_parser(
+    markers_with_answer_tags = add_answer_wrapper(markers, formats.template, escaped, render)  # Such as `<answer>`.
+    prompt_suffix, parser = create_output_parser(
         request_id,
         params,
         prompt_end,
-        add_answer_wrapper(markers, formats.template, escaped, render),
-        get_tool_format,
+        markers_with_answer_tags,
+        get_tool_format=partial(detect_tool_format, formats.template),
         supports_grammar=formats.supports_grammar,
-        prefill=prefilled_content,
+        prefill=answer_so_far,
     )
     if markers and params.reasoning_budget is not None and formats.supports_grammar:
         parser.limit_reasoning(params.reasoning_budget, markers.end)
     if params.think and not params.count_only:
-        parser.expect_reasoning(partial(explain_missing_reasoning, escaped, markers, render, has_prefill=bool(prefill)))
-    return Prompt(text + forced_start, continues_text=bool(prefill)), parser
+        parser.expect_reasoning(partial(explain_missing_reasoning, escaped, markers, render, has_prefill=has_prefill))
+    return Prompt(text + prompt_suffix, continues_text=has_prefill), parser
+
+
+def _escape_control_tokens(params: ChatParams, formats: ModelFormats) -> ChatParams:
+    """Return a copy of the request in which text such as `<|im_end|>` cannot be tokenized as a control token.
+
+    The model's own reasoning and tool call markers stay unescaped in assistant messages.
+    """
+    get_tool_format = partial(detect_tool_format, formats.template)  # Detection runs only if something needs it.
+    is_output_marker = partial(_is_output_marker, formats.reasoning_markers, get_tool_format)
+    return formats.control_tokens.escape_request(params, is_output_marker)
 
 
 def _normalize_request(params: ChatParams) -> ChatParams:
@@ -114,26 +124,34 @@ def _normalize_request(params: ChatParams) -> ChatParams:
     return params
 
 
-def _find_open_section(text: str, prefill: str, markers: ReasoningMarkers | None) -> tuple[str, str]:
-    """Return the end of the prompt `text`, and the part of the assistant's `prefill` that is content.
+def _find_parser_start(prompt: str, assistant_prefill: str, markers: ReasoningMarkers | None) -> tuple[str, str]:
+    """Return two texts for the output parser: the end of the prompt, and the answer that is already written.
 
-    The parser infers from that end whether it starts in reasoning, so a prefill is represented by the marker that opens
-    its last section.
+    The parser checks the end of the prompt for a marker to tell whether it starts inside reasoning. An assistant
+    prefill hides that marker behind other text, so the marker itself is then returned as the end of the prompt.
+    For example, the prefill "<think>Hm" gives ("<think>", ""), and "<think>Hm</think>Yes" gives ("</think>", "Yes").
     """
-    if not prefill or markers is None:
-        return text[-MAX_MARKER_CHARACTERS:], prefill
-    is_in_reasoning = prefill.lstrip().startswith(markers.start) and markers.end not in prefill
+    if not assistant_prefill or markers is None:
+        return prompt[-MAX_MARKER_CHARACTERS:], assistant_prefill
+    is_in_reasoning = assistant_prefill.lstrip().startswith(markers.start) and markers.end not in assistant_prefill
     if is_in_reasoning:
         return markers.start, ""
-    content = prefill.rpartition(markers.end)[2].lstrip()
-    return markers.content_start or markers.end, content
+    answer = assistant_prefill.rpartition(markers.end)[2].lstrip()
+    marker_before_answer = markers.content_start or markers.end  # Only some formats have a marker to open the answer.
+    return marker_before_answer, answer
 
 
-def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False) -> str:
-    """Render a request with the chat template, after turning any tools that it cannot render into plain messages."""
+def _render(formats: ModelFormats, params: ChatParams, *, has_assistant_prefill: bool = False) -> str:
+    """Render a request with the chat template. Tools that the template cannot render become plain messages.
+
+    With `has_assistant_prefill`, the last message is left open for the model to continue.
+    """
+
+    def get_default_system_prompt() -> str:
+        # This calls `_render` on sample conversations. Those have no tools, so they never need this function again.
+        return find_default_system_prompt(formats.template, params, render=partial(_render, formats))
+
     get_tool_format = partial(detect_tool_format, formats.template)
-    # The default system prompt is found by rendering probe conversations with this same function.
-    get_default_system_prompt = partial(find_default_system_prompt, formats.template, params, partial(_render, formats))
     template_params = inline_tools(params, get_tool_format, get_default_system_prompt)
     return formats.template.render(
         template_params.messages,
@@ -141,14 +159,18 @@ def _render(formats: ModelFormats, params: ChatParams, *, prefill: bool = False)
         resolve_enable_thinking(params),
         reasoning_effort=template_params.reasoning_effort,
         template_kwargs=template_params.template_kwargs,
-        prefill=prefill,
+        prefill=has_assistant_prefill,
     )
 
 
 def _is_output_marker(
     reasoning: ReasoningMarkers | None, get_tool_format: Callable[[], ToolCallFormat], token: str
 ) -> bool:
-    """Whether a token delimits reasoning or a tool call, which clients that parse those themselves send back."""
+    """Whether `token` is part of a marker that the model writes around its reasoning or its tool calls.
+
+    Some clients parse the raw output themselves, and send these markers back in assistant messages. The test is for a
+    substring because a marker can span several tokens, as `<|channel|>analysis<|message|>` does.
+    """
     markers = (reasoning.start, reasoning.end, reasoning.content_start, *reasoning.wrappers) if reasoning else ()
     return any(token in marker for marker in markers) or any(token in marker for marker in get_tool_format().markers)
 

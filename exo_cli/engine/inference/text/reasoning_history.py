@@ -9,7 +9,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
 
-_QUESTION, _REASONING, _RESULT = "exo0marker", "exo1marker", "exo2marker"
+_QUESTION_SENTINEL, _REASONING_SENTINEL, _RESULT_SENTINEL = "exo0marker", "exo1marker", "exo2marker"
 _PRESERVING_VALUES = {
     "preserve_thinking": True,
     "preserved_thinking": True,
@@ -36,24 +36,27 @@ def preserve_reasoning(params: ChatParams, template: ChatTemplate) -> ChatParams
 def inline_reasoning(
     params: ChatParams, markers: ReasoningMarkers | None, render: Callable[[ChatParams], str]
 ) -> ChatParams:
-    """Move the reasoning of earlier tool calls into their content, for templates that ignore the reasoning field.
+    """Move the reasoning of earlier tool-calling messages from their `reasoning` field into their content.
 
-    A template that removes reasoning from the content too, or adds an empty section of its own, is left alone.
+    This keeps the reasoning in the prompt if the chat template ignores that field. Other templates are unaffected.
     """
-    if markers is None or markers.wrappers:  # Such a format wraps the content, so reasoning cannot go inside it.
+    if markers is None:
+        return params
+    if markers.wrappers:  # The model writes tags around its content, and reasoning does not belong inside those tags.
         return params
     messages = list(params.messages)
     start = _find_kept_reasoning_start(params)
-    # A layout is the text before and after the reasoning. Probe once for calls with text, and once for those without.
-    layout_by_has_text = dict[bool, tuple[str, str] | None]()
     render_turn = partial(_render_probe, params, render)
+    # Finding the delimiters takes several renderings, so do it once for messages with content and once for the rest.
+    delimiters_by_has_content = dict[bool, tuple[str, str] | None]()
     for index, message in enumerate(messages[start:], start):
         if message.calls and message.reasoning:
-            has_text = bool(message.content)
-            if has_text not in layout_by_has_text:
-                layout_by_has_text[has_text] = _select_layout(markers, render_turn, message)
-            if layout := layout_by_has_text[has_text]:
-                messages[index] = _move_reasoning(message, *layout)
+            has_content = bool(message.content)
+            if has_content not in delimiters_by_has_content:
+                delimiters_by_has_content[has_content] = _find_reasoning_delimiters(markers, render_turn, message)
+            delimiters = delimiters_by_has_content[has_content]
+            if delimiters is not None:  # None means that moving the reasoning is unnecessary or does not work.
+                messages[index] = _move_reasoning(message, *delimiters)
     return params.model_copy(update={"messages": tuple(messages)})
 
 
@@ -65,39 +68,45 @@ def _find_kept_reasoning_start(params: ChatParams) -> int:
     return max((index for index, message in enumerate(params.messages) if message.role == "user"), default=0)
 
 
-def _select_layout(
+def _find_reasoning_delimiters(
     markers: ReasoningMarkers, render_turn: Callable[[ChatMessage], str], message: ChatMessage
 ) -> tuple[str, str] | None:
-    """Return the texts to put before and after reasoning in a call's content, so that it renders as reasoning.
+    """Return the texts to put before and after the reasoning when moving it into a tool-calling message's content.
 
-    Return None if the template renders the reasoning field itself, or if no layout works.
+    Return None if the template renders the `reasoning` field itself, or if no delimiters yield a valid reasoning block.
     """
-    call = message.calls[0].model_copy(update={"arguments": "{}"})
-    content = "text" if message.content else ""
-    probe = ChatMessage(role="assistant", content=content, reasoning=_REASONING, calls=(call,))
-    if _REASONING in render_turn(probe):
+    # The probe has the same shape as `message`, but dummy text, and a sentinel word as its reasoning.
+    dummy_call = message.calls[0].model_copy(update={"arguments": "{}"})
+    dummy_content = "text" if message.content else ""
+    probe = ChatMessage(role="assistant", content=dummy_content, reasoning=_REASONING_SENTINEL, calls=(dummy_call,))
+    if _REASONING_SENTINEL in render_turn(probe):
         return None
     with_markers = f"{markers.start}\n", f"\n{markers.end}\n"
-    without_markers = "", "\n\n"  # For gpt-oss, whose template writes a call's content as reasoning.
-    for layout in (with_markers, without_markers):
-        turn = render_turn(_move_reasoning(probe, *layout))
-        before, found, after = turn.partition(_REASONING)
-        _, _, since_start_marker = before.partition(markers.start)
-        is_in_first_section = before.count(markers.start) == 1 and markers.end not in since_start_marker
-        if found and is_in_first_section and markers.end in after:
-            return layout
+    without_markers = "", "\n\n"  # The template of gpt-oss adds reasoning markers around such content itself.
+    for delimiters in (with_markers, without_markers):
+        turn = render_turn(_move_reasoning(probe, *delimiters))
+        if _is_in_first_reasoning_block(_REASONING_SENTINEL, turn, markers):
+            return delimiters
     return None
+
+
+def _is_in_first_reasoning_block(word: str, turn: str, markers: ReasoningMarkers) -> bool:
+    """Whether `word` lies between the first start marker in `turn` and the end marker that closes that block."""
+    before_word, found_word, after_word = turn.partition(word)
+    _, _, since_start_marker = before_word.partition(markers.start)
+    is_first_block_open = before_word.count(markers.start) == 1 and markers.end not in since_start_marker
+    return bool(found_word) and is_first_block_open and markers.end in after_word
 
 
 def _render_probe(params: ChatParams, render: Callable[[ChatParams], str], message: ChatMessage) -> str:
     """Render the tool call `message` in a probe conversation. Return the text of its turn, or "" if that fails."""
-    result = ChatMessage(role="tool", content=_RESULT, call_id=message.calls[0].id)
+    result = ChatMessage(role="tool", content=_RESULT_SENTINEL, call_id=message.calls[0].id)
     next_call = ChatMessage(role="assistant", content="", calls=message.calls)
-    messages = (ChatMessage(role="user", content=_QUESTION), message, result, next_call, result)
+    messages = (ChatMessage(role="user", content=_QUESTION_SENTINEL), message, result, next_call, result)
     with suppress(EngineError):
         prompt = render(params.model_copy(update={"messages": messages}))
-        after_question = prompt.partition(_QUESTION)[2]
-        return after_question.partition(_RESULT)[0]
+        after_question = prompt.partition(_QUESTION_SENTINEL)[2]
+        return after_question.partition(_RESULT_SENTINEL)[0]
     return ""
 
 

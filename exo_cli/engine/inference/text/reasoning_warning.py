@@ -57,15 +57,22 @@ def _find_template_cause(params: ChatParams, markers: ReasoningMarkers, render: 
 def _is_reasoning_off(
     request: ChatParams, bare_request: ChatParams, markers: ReasoningMarkers, render: Callable[[ChatParams], str]
 ) -> bool:
-    """Return whether the prompt of `request` turns reasoning off, compared with that of a bare question."""
+    """Return whether the chat template turns reasoning off for `request`.
 
-    def obeys_think_option(params: ChatParams) -> bool:
-        return render(params) != render(params.model_copy(update={"think": False}))
+    `bare_request` shows the template's default behavior. It has one user question, and no system message or tools.
+    """
 
-    text = render(request).rstrip()
-    if text.endswith((markers.start, markers.end)) and not markers.message_start:
-        return text.endswith(markers.end)  # The prompt itself opens or closes the reasoning.
-    if obeys_think_option(bare_request):
-        return not obeys_think_option(request)  # If `think=False` changes nothing here, reasoning is already off.
-    # Without such an option, a template may ask for reasoning in its default system prompt.
-    return markers.start in render(bare_request) and markers.start not in text
+    def is_same_as_with_think_off(params: ChatParams) -> bool:
+        return render(params) == render(params.model_copy(update={"think": False}))
+
+    # The prompt may end by opening or closing the reasoning. That proves nothing in formats that have a marker to
+    # start a further message within the response, because the model may still reason in that message.
+    prompt = render(request).rstrip()
+    if prompt.endswith((markers.start, markers.end)) and not markers.message_start:
+        return prompt.endswith(markers.end)
+    template_has_think_option = not is_same_as_with_think_off(bare_request)
+    if template_has_think_option:
+        return is_same_as_with_think_off(request)
+    # A template without that option may ask for reasoning in its default system prompt, which a request can replace.
+    asks_for_reasoning_by_default = markers.start in render(bare_request)
+    return asks_for_reasoning_by_default and markers.start not in prompt

@@ -1,4 +1,5 @@
 """Constrain decoding to a JSON schema or a choice of strings with llguidance, which is imported on first use.
+A tool call is constrained piece by piece, with one `Step` constraint for the tool's name and one for each argument.
 
 Output can end only where the value is complete and valid. Whitespace is bounded so that a model cannot emit it forever.
 Unsupported keywords and unsatisfiable schemas are rejected.
@@ -263,7 +264,10 @@ class Grammar:
     def __init__(
         self, matcher: "LLMatcher", output_tokens: Sequence[int], spellings: Mapping[int, list[int]] | None = None
     ) -> None:
-        """`spellings` maps special tokens to the ordinary tokens of their text, and allows them wherever those are."""
+        """`spellings` maps a special token, such as `<think>`, to the ordinary tokens that spell the same text.
+
+        The special token is allowed at every position where the grammar allows that text.
+        """
         self._spellings = spellings or {}
         self._matcher = matcher
         self._output_tokens = output_tokens
@@ -292,8 +296,9 @@ class Grammar:
         self._consume_new_tokens()
         if not (mask_bytes := _compute_token_mask(self._matcher)):
             raise _enforcement_error(self._matcher)
-        mask = bytearray(mask_bytes)
-        for special_token, text_tokens in self._spellings.items():  # Allow a special token wherever its text is.
+        mask = bytearray(mask_bytes)  # One byte per token, which is 0 if the token is disallowed.
+        # Also allow a special token, such as `<think>`, if the grammar allows the ordinary tokens that spell its text.
+        for special_token, text_tokens in self._spellings.items():
             is_text_allowed = self._matcher.validate_tokens(text_tokens) == len(text_tokens)
             mask[special_token] |= is_text_allowed
         allowed = mx.array(cast("Any", memoryview(mask)))[: logits.shape[-1]]  # the stub omits buffers
@@ -327,26 +332,36 @@ class GrammarCompiler:
 
     @cached_property
     def _tokenizer(self) -> "LLTokenizer":
-        """The llguidance tokenizer, built on first use because it holds the GIL twice for about 0.1 s."""
+        """The llguidance tokenizer, which is slow to build and therefore built on first use."""
         from llguidance import LLTokenizer, TokenizerWrapper
 
         vocabulary = self._get_vocabulary()
         source = vocabulary if isinstance(vocabulary, str) else TokenizerWrapper(vocabulary)
+        # Slices are groups of tokens that llguidance precomputes, which makes masking five times faster.
+        # Each call below holds the GIL for about 0.1 s. Adding the slices separately lets other threads run in between.
         tokenizer = LLTokenizer(source, eos_token=self._eos_token_ids or None, slices=[])
-        # Slices make masking five times faster. A separate call lets other threads run in between.
         return tokenizer.with_slices(LLTokenizer.json_slices())
 
     def create_grammar(self, constraint: Constraint, output_tokens: Sequence[int]) -> Grammar:
-        """Create a grammar for the tokens appended from now on. Raises EngineError if the schema is rejected."""
-        # A model may quote a marker in a string, so map each marker's special token to the tokens of its text.
-        spellings = {}
+        """Create a grammar that constrains the tokens that the caller appends to `output_tokens` from now on.
+
+        Raises EngineError if the schema is rejected.
+        """
+        # A tool call's string argument may quote a marker such as `<think>`, which the model writes as a special token.
+        # The grammar needs the marker's spelling in ordinary tokens to accept that special token as text.
         markers = constraint.markers if isinstance(constraint, Step) else ()
+        spellings = self._spell_special_tokens(markers)
+        return Grammar(self.create_matcher(constraint), output_tokens, spellings)
+
+    def _spell_special_tokens(self, markers: Iterable[str]) -> dict[int, list[int]]:
+        """For each marker that is one special token other than EOS, map its ID to ordinary tokens of the same text."""
+        spellings = {}
         for marker in markers:
             tokens = self._tokenizer.tokenize_str(marker, parse_special=True)
             is_special_token = len(tokens) == 1 and self._tokenizer.is_special_token(tokens[0])
             if is_special_token and tokens[0] not in self._eos_token_ids:
                 spellings[tokens[0]] = self._tokenizer.greedy_tokenize(marker)
-        return Grammar(self.create_matcher(constraint), output_tokens, spellings)
+        return spellings
 
     @convert_panics()
     def create_matcher(self, constraint: Constraint) -> "LLMatcher":
@@ -363,7 +378,7 @@ class GrammarCompiler:
         if isinstance(constraint, Choice):
             return self._compile_lark_cached(constraint)
         if isinstance(constraint, Step):
-            # The prefix and markers do not affect the grammar.
+            # Only `parts` defines the grammar. Drop the step's other fields to keep them out of the cache key.
             return self._compile_lark_cached(Step(constraint.parts))
         matcher, _ = self._compile_schema_cached(constraint)
         return matcher
@@ -526,14 +541,15 @@ def check_schema_limits(schema: str) -> None:
 
 
 def to_llamacpp_grammar(constraint: Constraint, special_token_ids: Mapping[str, int]) -> str:
-    """Validate a constraint and convert it for llama.cpp, which bundles a different llguidance version."""
-    if isinstance(constraint, Step):  # The engine's `Guide` enforces it with our own llguidance.
+    """Convert a constraint to a Lark grammar for the llama.cpp engine. Raises EngineError if it is rejected."""
+    if isinstance(constraint, Step):  # exo enforces steps itself, so the llama.cpp server's limits do not apply.
         return _to_lark(constraint, special_token_ids, _COMPILE_OPTIONS)
+    # A plain string is a JSON schema, which is the same as a `Choice` with that schema as its only alternative.
     choice = constraint if isinstance(constraint, Choice) else Choice(schema=constraint)
     if choice.schema is not None and sum_array_bounds(_load_schema(choice.schema)) > MAX_LLAMACPP_ARRAY_ITEMS:
         reason = f"minItems and maxItems in the JSON schema add up to more than {MAX_LLAMACPP_ARRAY_ITEMS}"
         raise EngineError(f"{reason}, the limit of the llamacpp engine", "unsupported")
-    # llama.cpp's version allows unbounded whitespace unless the separators are fixed.
+    # The server bundles another llguidance version, which allows unbounded whitespace unless the separators are fixed.
     options: dict[str, object] = dict(_COMPILE_OPTIONS)
     options |= {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
     del options["whitespace_pattern"]
@@ -575,11 +591,14 @@ def _to_lark(constraint: Choice | Step, special_token_ids: Mapping[str, int], op
     if isinstance(constraint, Choice):
         writer = _LarkWriter(used_token_ids, options)
         return f"{_LARK_HEADER}\nstart: {writer.write_part(constraint)}"
-    # Allow escapes such as `\u00e9`, because masking the rest of one would force another character.
+    # Allow every `\uXXXX` escape. Otherwise a model that began `\u00e9` would be forced to end it with other digits.
     writer = _LarkWriter(used_token_ids, {**options, "json_allow_general_unicode_escapes": True})
-    start_rule = f"start: {writer.write_sequence(constraint.parts)} /(?s:.+)/?"  # Any text may follow a step.
+    any_text = "/(?s:.+)/?"  # The token that completes a step may also contain the start of the next step.
+    start_rule = f"start: {writer.write_sequence(constraint.parts)} {any_text}"
+    # The writer uses `WS` for the optional whitespace in a step. The bound keeps a model from emitting it forever.
+    whitespace_terminal = r"WS: /[ \t\n]{1,20}/"
     terminals = [f"{name}: {definition}" for definition, name in writer.terminal_names.items()]
-    return "\n".join([_LARK_HEADER, start_rule, r"WS: /[ \t\n]{1,20}/", *terminals])
+    return "\n".join([_LARK_HEADER, start_rule, whitespace_terminal, *terminals])
 
 
 class _LarkWriter:

@@ -103,8 +103,9 @@ class ModelTokenizer:
             self._require_compiler().compile(schema)
         validate_strict_tools(params.enabled_tools)
         if params.enabled_tools:
-            with suppress(EngineError, ImportError):  # Calls then go unconstrained, and count as such.
-                self._require_compiler().compile("{}")  # The first grammar is slow because it indexes the vocabulary.
+            # Warm up with a trivial schema, since the first compilation is slow: it has to index the vocabulary.
+            with suppress(EngineError, ImportError):  # Ordinary tool calls also work without a grammar.
+                self._require_compiler().compile("{}")
 
     def _require_compiler(self) -> GrammarCompiler:
         if self.grammar_compiler is None or not self.eos_token_ids:
@@ -190,10 +191,16 @@ def _create_encoder(encode_text: Callable[..., list[int]], bos_token: str | None
 
 
 def _find_control_tokens(added: Collection[Any], special: Iterable[str], template: ChatTemplate) -> ControlTokens:
-    """Select the control tokens from a tokenizer's `AddedToken`s and the tokens known to be `special`."""
-    flagged = (token.content for token in added if token.special)
+    """Return the tokens that give a prompt its structure, such as `<|im_end|>`. `added` holds `AddedToken` objects.
+
+    Some tokenizers do not flag all such tokens as special. `ControlTokens` therefore also receives the other added
+    tokens, and keeps those that look like `<|x|>`, are well-known tags, or appear in one of the chat templates.
+    """
+    flagged_as_special = (token.content for token in added if token.special)
     return ControlTokens(
-        [*flagged, *special], (token.content for token in added), template.source + template.tool_source
+        special=[*flagged_as_special, *special],
+        added=(token.content for token in added),
+        template=template.source + template.tool_source,
     )
 
 
@@ -253,7 +260,7 @@ def _read_special_tokens(folder: Path, tokenizer_config: dict[str, Any]) -> dict
 def _load_with_mlx_lm(
     folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool, has_python_template: bool
 ) -> ModelTokenizer:
-    """Load a tokenizer with mlx-lm and transformers, which also render a template that may involve Python code."""
+    """Load a tokenizer with mlx-lm and transformers. Unlike the fast path, this supports models with Python code."""
     if trust_remote_code:
         _prepare_for_remote_code()
     # Always pass this option, or transformers prompts on the terminal.
@@ -264,36 +271,40 @@ def _load_with_mlx_lm(
     has_token = tokenizer.get_vocab().__contains__
     all_eos_ids = frozenset(tokenizer.eos_token_ids)
     special_tokens = list(tokenizer.all_special_tokens)
-    compiler = None  # Grammars need a vocabulary from either `tokenizers` (the backend) or tiktoken.
+    # Grammars need a vocabulary exported from either `tokenizers` (the backend) or tiktoken.
+    # An exported vocabulary names only one EOS token, so it gets the lowest ID. The compiler gets all EOS IDs.
+    compiler = None
     if (backend := getattr(tokenizer, "backend_tokenizer", None)) is not None:
         compiler = GrammarCompiler(lambda: export_vocabulary(backend, min(all_eos_ids)), all_eos_ids)
     elif (encoding := _find_tiktoken_encoding(tokenizer._tokenizer)) is not None:
         compiler = GrammarCompiler(lambda: export_tiktoken_vocabulary(encoding, min(all_eos_ids)), all_eos_ids)
         special_tokens += encoding.special_tokens_set  # Kimi's code declares only some of them to transformers.
     return ModelTokenizer(
-        template,
-        _create_encoder(tokenizer.encode, tokenizer.bos_token),
-        tokenizer.decode,
-        all_eos_ids,
-        detect_reasoning_markers(has_token, template.source),
-        compiler,
-        detect_infill_format(has_token),
-        _find_control_tokens(tokenizer.added_tokens_decoder.values(), special_tokens, template),
+        template=template,
+        encode=_create_encoder(tokenizer.encode, tokenizer.bos_token),
+        decode=tokenizer.decode,
+        eos_token_ids=all_eos_ids,
+        reasoning_markers=detect_reasoning_markers(has_token, template.source),
+        grammar_compiler=compiler,
+        infill_format=detect_infill_format(has_token),
+        control_tokens=_find_control_tokens(tokenizer.added_tokens_decoder.values(), special_tokens, template),
     )
 
 
 def _create_mlx_lm_template(tokenizer: Any, *, has_python_code: bool) -> ChatTemplate:
-    """Return the chat template of an mlx-lm tokenizer. mlx-lm renders it if it may be more than plain Jinja."""
+    """Return the chat template of an mlx-lm tokenizer. exo renders plain Jinja, and leaves Python code to mlx-lm."""
 
-    def render_with_code(variables: dict[str, Any]) -> str:
-        variables.pop("thinking", None)  # mlx-lm translates enable_thinking to the model's own name.
+    def render_with_mlx_lm(variables: dict[str, Any]) -> str:
+        # exo sets both `thinking` and `enable_thinking`. mlx-lm needs only the latter, and renames it for the model.
+        variables.pop("thinking", None)
         return str(tokenizer.apply_chat_template(variables.pop("messages"), tokenize=False, **variables))
 
     source, tool_source = _select_templates(tokenizer.chat_template)
-    if tokenizer.has_chat_template and (has_python_code or not source):
-        return ChatTemplate(source, {}, tool_source, override=render_with_code)
+    may_need_python = has_python_code or not source  # A template that has no Jinja source is a Python function.
+    if tokenizer.has_chat_template and may_need_python:
+        return ChatTemplate(source, variables={}, tool_source=tool_source, override=render_with_mlx_lm)
     defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
-    return ChatTemplate(source, tokenizer.special_tokens_map | defaults, tool_source)
+    return ChatTemplate(source, variables=tokenizer.special_tokens_map | defaults, tool_source=tool_source)
 
 
 def _find_tiktoken_encoding(tokenizer: object) -> Any:

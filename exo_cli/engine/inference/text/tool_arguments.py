@@ -14,86 +14,114 @@ _BETWEEN_CALLS = re.compile(r"[\s,]*(?:\[(?=\s*\w)|\](?=\s*\Z))?\s*")
 
 
 class CallReader:
-    """Parses the calls of one tool syntax, with regexes derived from its templates.
+    """Parses the calls of one tool syntax, with regexes derived from its templates. If the syntax `is_tagged`, a value
+    is raw text up to a closing tag: `<function=f><parameter=city>Oslo</parameter></function>`. Otherwise a value is a
+    literal: `f(city="Oslo", days=3)`. A call's header is the text before its arguments, here `<function=f>` or `f`.
 
     `header` matches up to a call's arguments, `argument` up to a value, and `closing` the end of a call. Each skips
-    leading whitespace. If the syntax `is_tagged`, a value is raw text up to a closing tag. Otherwise it is a literal.
+    leading whitespace.
     """
 
     def __init__(self, syntax: ToolSyntax, header: str, names: tuple[str, ...]) -> None:
-        """`header` is the template of a call's header, and `names` are the tools' names as they are written in it."""
-        arguments = syntax.arguments
-        self._syntax = arguments
-        self.is_tagged = bool(arguments.value_end)
-        self._ends_with_section = not arguments.closing
-        closing_template = arguments.closing or syntax.end
-        before_key, _, _ = arguments.argument.partition(KEY)
-        opening = re.escape(arguments.opening)
-        separator = re.escape(arguments.separator)
-        closing = to_regex(closing_template)
-        # What may follow a value: another argument, the call's closing, or the end of the text.
-        self._next_tag = rf"\s*(?:{to_regex(before_key)}|{closing}|\Z)"
-        self._partial_tag = PrefixMatcher(f"\n{tag}" for tag in (before_key, closing_template))
+        """`header` is the template of a call's header, and `names` are the tools' names as they are written in it.
 
-        # If nothing follows the name in the header, the name ends where the arguments start.
-        ends_with_name = strip_optional(header).endswith(NAME)
-        lookahead = rf"(?=\s*{opening or self._next_tag})" if ends_with_name else ""
-        self.header = re.compile(r"\s*" + to_regex(header, names) + lookahead)
+        In a template, `NAME` and `KEY` stand for a tool's and an argument's name, and a line break for any whitespace.
+        """
+        arguments = syntax.arguments
+        self._argument_syntax = arguments
+        self.is_tagged = bool(arguments.value_end)  # `value_end` is the closing tag, such as `</parameter>`.
+        self._has_call_closing = bool(arguments.closing)  # Such as `</function>` or `)`.
+        closing_template = arguments.closing or syntax.end  # The fallback is an end marker such as `</tool_call>`.
+        before_key, _, _ = arguments.argument.partition(KEY)  # Such as `<parameter=`.
+        opening = re.escape(arguments.opening)  # Such as `(`.
+        separator = re.escape(arguments.separator)  # Such as `,`.
+        closing = to_regex(closing_template)
+
+        # The tag after a value either starts another argument or closes the call.
+        next_tag = f"{to_regex(before_key)}|{closing}"
+        self._next_tag = rf"\s*(?:{next_tag})"
+        self._next_tag_or_end_of_text = rf"\s*(?:{next_tag}|\Z)"
+        self._partial_tag = PrefixMatcher(f"\n{template}" for template in (before_key, closing_template))
+
+        header_pattern = to_regex(header, names)
+        if strip_optional(header).endswith(NAME):  # Only the text after the header shows where the name ends.
+            after_name = opening or self._next_tag_or_end_of_text
+            header_pattern += rf"(?=\s*{after_name})"
+        self.header = re.compile(rf"\s*{header_pattern}")
         self.argument = re.compile(rf"\s*(?:{opening}|{separator})\s*{to_regex(arguments.argument)}")
         self.closing = re.compile(rf"\s*(?:{opening}|{separator})?\s*{closing}")
 
     def find_value(self, text: str, start: int, key: str, *, is_streaming: bool = False) -> tuple[str, int] | None:
-        """Return the text of the value at `start` and the position after it, or None if it has not ended."""
-        syntax = self._syntax
+        """Return the text of the value that begins at `start`, and the position after the value and any closing tag.
+
+        Return None if the value has not ended. `key` is the argument's name. With `is_streaming`, `text` may grow.
+        """
+        syntax = self._argument_syntax
         if not self.is_tagged:
             end = find_literal_end(text, start, syntax.quotes)
             return None if end is None else (text[start:end], end)
-        closer = syntax.value_end.rstrip("\n").replace(KEY, key)
-        if syntax.escape:  # Delimiters such as CDATA may enclose the value.
+        # In the closing tag's template, a line break stands for optional whitespace, and `KEY` for the argument's name.
+        closing_tag = syntax.value_end.rstrip("\n").replace(KEY, key)
+        if syntax.escape:  # The value may be enclosed in delimiters, as in `<![CDATA[value]]>`.
             escape_start, escape_end = syntax.escape
             body = text[start:].lstrip()
             if body.startswith(escape_start):
-                value, is_closed, rest = body.removeprefix(escape_start).partition(escape_end + closer)
-                return (value, len(text) - len(rest)) if is_closed else None
+                value, found_end, rest = body.removeprefix(escape_start).partition(escape_end + closing_tag)
+                return (value, len(text) - len(rest)) if found_end else None
+        return self._find_raw_value(text, start, key, closing_tag, is_streaming=is_streaming)
 
-        lookahead = self._build_closer_lookahead(is_streaming=is_streaming)
-        for match in re.compile(f"{re.escape(closer)}(?={lookahead})").finditer(text, start):
+    def _find_raw_value(
+        self, text: str, start: int, key: str, closing_tag: str, *, is_streaming: bool
+    ) -> tuple[str, int] | None:
+        """Return the text from `start` to the `closing_tag` that ends the value, and the position after that tag.
+
+        Return None if there is no such tag yet. Padding, such as a line break on each side of the value, is removed.
+        """
+        syntax = self._argument_syntax
+        # A value may contain the closing tag as text, so the tag counts only if suitable text follows it.
+        after_tag = self._build_pattern_after_closing_tag(is_streaming=is_streaming)
+        for match in re.compile(f"{re.escape(closing_tag)}(?={after_tag})").finditer(text, start):
             value = text[start : match.start()]
-            if KEY in syntax.value_end:  # Tags are named after their keys, so a nested element may have the same tag.
-                opener = syntax.argument.replace(KEY, key)
-                if value.count(opener) > value.count(closer):
-                    continue  # This tag closes the nested element.
+            if KEY in syntax.value_end:  # Tags are named after their keys and can nest, as in `<a><a>1</a></a>`.
+                opening_tag = syntax.argument.replace(KEY, key)
+                if value.count(opening_tag) > value.count(closing_tag):
+                    continue  # This tag closes a nested element.
             return value.removeprefix(syntax.padding).removesuffix(syntax.padding), match.end()
         return None
 
-    def _build_closer_lookahead(self, *, is_streaming: bool) -> str:
-        """Return the regex that must follow a closing tag to end a value, since a value may contain the tag as text."""
+    def _build_pattern_after_closing_tag(self, *, is_streaming: bool) -> str:
+        """Return a regex for the text that is required after a value's closing tag, such as `</parameter>`.
+
+        A value may contain that tag as ordinary text, so the tag alone does not prove that the value has ended.
+        """
         if not is_streaming:
-            return self._next_tag
-        if not self._syntax.value_end.endswith("\n"):
-            return ""  # The format has no line break to wait for.
-        # A line break is enough, so that a grammar can constrain the next tag. The end of the text so far is not.
-        return r"\n|" + self._next_tag.replace(r"|\Z", "")
+            return self._next_tag_or_end_of_text
+        writes_line_break_after_tag = self._argument_syntax.value_end.endswith("\n")
+        if not writes_line_break_after_tag:
+            return ""  # Accept the closing tag at once, whatever follows it.
+        # Accept a line break without waiting for the next tag, so that a grammar can still constrain the next tag.
+        return r"\n|" + self._next_tag
 
     def may_have_closed_value(self, text: str) -> bool:
         """Whether `text` ends with a value's closing tag and part of a next tag, so that the value may have ended."""
         if not self.is_tagged:
             return False
-        _, closer, rest = text.rpartition(self._syntax.value_end.rstrip("\n"))
+        _, closer, rest = text.rpartition(self._argument_syntax.value_end.rstrip("\n"))
         return bool(closer) and self._partial_tag.match(rest) is Partial.MATCH
 
     def ends_in_value(self, text: str) -> bool:
         """Whether `text`, which starts at a call's header, ends inside an argument's value."""
         if not self.is_tagged:
-            return ends_in_string(text, self._syntax.quotes)
+            return ends_in_string(text, self._argument_syntax.quotes)
         position = 0
         while match := self.argument.search(text, position):
-            found = self.find_value(text, match.end(), match["key"])
-            if found is None:
-                # If tags are named after their keys, a closing tag or a call's own tag also looks like an argument.
-                is_other_tag = match["key"].startswith(("/", "invoke "))
-                return not is_other_tag
-            _, position = found
+            value_and_end = self.find_value(text, match.end(), match["key"])
+            if value_and_end is None:  # The value has no closing tag.
+                # One syntax writes arguments as `<city>Oslo</city>`, so its `argument` regex matches any tag.
+                # The tags around its calls, `<invoke name="f">` and `</invoke>`, do not start a value.
+                is_call_tag_or_closing_tag = match["key"].startswith(("invoke ", "/"))
+                return not is_call_tag_or_closing_tag
+            _, position = value_and_end
         return False
 
     def parse(self, text: str, schemas: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
@@ -107,16 +135,17 @@ class CallReader:
             arguments, position = self._parse_arguments(text, header.end(), schemas.get(header["name"], {}))
             if closing := self.closing.match(text, position):
                 position = closing.end()
-            else:  # Only the last call of a syntax that has no closing of its own may end without one.
-                ends_with_text = self._ends_with_section and not text[position:].strip()
-                if not ends_with_text:
+            else:
+                # Some syntaxes have no call closing such as `</function>`. Their last call just ends with the text.
+                is_at_end_of_text = not text[position:].strip()
+                if self._has_call_closing or not is_at_end_of_text:
                     raise ValueError("expected the end of the call")
             calls.append({"name": header["name"], "arguments": arguments})
         return calls
 
     def _parse_arguments(self, text: str, position: int, schema: Mapping[str, Any]) -> tuple[Any, int]:
         """Parse the arguments at `position`, as one JSON block or one by one. Return them and the position after."""
-        syntax = self._syntax
+        syntax = self._argument_syntax
         if syntax.json_block:
             block_start, block_end = syntax.json_block
             if block := re.compile(to_regex(block_start)).match(text, position):
@@ -137,11 +166,19 @@ class CallReader:
         return arguments, position
 
     def _decode_value(self, value: str, key: str, type_label: str | None, schema: Mapping[str, Any]) -> Any:
+        """Convert the text of the argument `key` to a Python value, using the tool's `schema`.
+
+        In some syntaxes, the opening tag declares the value's type, as in `type="number"`. That is the `type_label`.
+        """
         if not self.is_tagged:
-            return decode_literal(value, self._syntax.quotes)
-        if type_label and type_label == self._syntax.type_labels[0]:  # The first label marks a string.
+            return decode_literal(value, self._argument_syntax.quotes)
+        if not type_label:
+            return decode_untyped_value(value, key, schema)
+        string_label = self._argument_syntax.type_labels[0]
+        if type_label == string_label:
             return value
-        return decode_untyped_value(value, key, schema, prefers_json=bool(type_label))
+        # Any other label is taken to mean only "not a string". The schema and the text decide the exact type.
+        return decode_untyped_value(value, key, schema, prefers_json=True)
 
 
 def _skip_between_calls(text: str, position: int) -> int:

@@ -140,24 +140,30 @@ _PROBE_QUESTION = ChatMessage(role="user", content="Probe question")
 
 @lru_cache(1)
 def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
-    """Return the format in which a chat template renders tool calls, or else the generic format."""
+    """Return the format in which a chat template renders tool calls, or else the generic `<tool_call>` JSON format.
+
+    If the result has `needs_tool_prompt` set, as `GENERIC_FORMAT` does, exo describes the tools to the model itself.
+    """
     try:
         prompt = template.render([_PROBE_QUESTION], [_PROBE_TOOL], normalize=False)
     except EngineError:
         return GENERIC_FORMAT
     _, _, generation_prompt = prompt.partition(_PROBE_QUESTION.content)
-    tool_format = _find_round_trip_format(template, generation_prompt)
+    template_lists_tools = _PROBE_TOOL.name in prompt
+    tool_format = _find_format_that_parses_probe_call(template, generation_prompt)
     if tool_format is None:
-        # SmolLM3's template asks for calls in the generic format, but does not render them.
-        describes_format = all(text in prompt for text in (_PROBE_TOOL.name, GENERIC_FORMAT.start, '"arguments"'))
-        return replace(GENERIC_FORMAT, needs_tool_prompt=False) if describes_format else GENERIC_FORMAT
-    if _PROBE_TOOL.name in prompt:
+        # SmolLM3's template lists the tools and asks for calls in the generic format, but does not render calls.
+        asks_for_generic_calls = template_lists_tools and GENERIC_FORMAT.start in prompt and '"arguments"' in prompt
+        return replace(GENERIC_FORMAT, needs_tool_prompt=False) if asks_for_generic_calls else GENERIC_FORMAT
+    if template_lists_tools:
         return tool_format
-    # The template omits the tool's definition, so exo's own prompt must describe the format. That takes a `call_start`.
-    return replace(tool_format, needs_tool_prompt=True) if tool_format.call_start else GENERIC_FORMAT
+    # Apart from the generic format, exo can describe only formats like DeepSeek's. Those put all calls between one
+    # pair of markers, and begin each call with another marker, `call_start`.
+    can_describe_format = bool(tool_format.call_start)
+    return replace(tool_format, needs_tool_prompt=True) if can_describe_format else GENERIC_FORMAT
 
 
-def _find_round_trip_format(template: "ChatTemplate", generation_prompt: str) -> ToolCallFormat | None:
+def _find_format_that_parses_probe_call(template: "ChatTemplate", generation_prompt: str) -> ToolCallFormat | None:
     """Render a probe call with the template, and return the first format that parses it back, if any."""
     render_turn = cache(partial(_render_probe_turn, template))  # Most formats share a call ID.
     for tool_format in TOOL_FORMATS.values():

@@ -22,49 +22,56 @@ _WINDOWS_PATH = re.compile(r"(?<!\w)[A-Za-z]:\\[^\\]")
 def _compile_lexer(quotes: tuple[str, ...]) -> re.Pattern[str]:
     """Compile a regex for the next token of a literal whose strings are delimited by `quotes` or JSON's quote.
 
-    A token is a bracket, a comma, or one of the groups `string`, `open` (an unterminated string) and `word`.
+    A token is a bracket, a comma, or one of the groups `string`, `unterminated_string` and `word`.
     """
-    string_patterns = []
     all_quotes = dict.fromkeys((*quotes, *JSON_QUOTES))
-    is_python = "'" in quotes
-    for quote in map(re.escape, all_quotes):
-        if quote not in PYTHON_QUOTES:  # Gemma's quote token has no escapes.
-            string_patterns.append(f"{quote}.*?{quote}")
-            continue
-        triple_quote = quote * 3
-        if is_python:
-            string_patterns.append(rf"{triple_quote}(?:[^\\]|\\.)*?{triple_quote}")
-        # An ordinary string with escapes. The lookahead keeps an open triple quote from matching as an empty string.
-        string_patterns.append(rf"(?!{triple_quote}){quote}(?:[^{quote}\\]++|\\.)*+{quote}")
-    string = "|".join(string_patterns)
+    is_python = "'" in quotes  # Only Python's syntax has single quotes.
+    string = "|".join(_build_string_pattern(quote, allows_triple_quotes=is_python) for quote in all_quotes)
     any_quote = "|".join(map(re.escape, all_quotes))
-    open_string = rf"(?:{any_quote}).*"
+    unterminated_string = rf"(?:{any_quote}).*"
     word = rf"(?:(?!{any_quote})[^\s,:\[\](){{}}])+"  # Runs up to a quote, a space or punctuation.
     comma_or_bracket = r"[,\[\](){}]"
-    return re.compile(rf"(?P<string>{string})|(?P<open>{open_string})|(?P<word>{word})|{comma_or_bracket}", re.DOTALL)
+    groups = f"(?P<string>{string})|(?P<unterminated_string>{unterminated_string})|(?P<word>{word})"
+    return re.compile(f"{groups}|{comma_or_bracket}", re.DOTALL)
+
+
+def _build_string_pattern(quote: str, *, allows_triple_quotes: bool) -> str:
+    """Return a regex for a complete string that starts and ends with `quote`."""
+    if quote not in ('"', "'"):  # Gemma quotes strings with a special token, and has no backslash escapes.
+        return f"{re.escape(quote)}.*?{re.escape(quote)}"
+    triple_quote = quote * 3
+    triple_quoted_string = rf"{triple_quote}(?:[^\\]|\\.)*?{triple_quote}"
+    characters_and_escapes = rf"(?:[^{quote}\\]++|\\.)*+"  # The possessive `++` and `*+` only prevent backtracking.
+    # The lookahead keeps the first two characters of a triple quote from matching as an empty string.
+    ordinary_string = f"(?!{triple_quote}){quote}{characters_and_escapes}{quote}"
+    return f"{triple_quoted_string}|{ordinary_string}" if allows_triple_quotes else ordinary_string
 
 
 def ends_in_string(text: str, quotes: tuple[str, ...] = JSON_QUOTES) -> bool:
     """Whether `text` ends inside a string."""
-    return any(token["open"] for token in _compile_lexer(quotes).finditer(text))
+    return any(token["unterminated_string"] for token in _compile_lexer(quotes).finditer(text))
 
 
 def find_literal_end(text: str, start: int = 0, quotes: tuple[str, ...] = JSON_QUOTES) -> int | None:
     """Return where the literal at `start` ends, or None if more text could extend it."""
     depth = 0
     for token in _compile_lexer(quotes).finditer(text, start):
-        if token["word"] or token["open"]:
-            continue  # More text could extend a bare word or an unterminated string.
-        if token[0] in ("[", "{", "("):
+        if token["word"] or token["unterminated_string"]:
+            continue  # More text could extend either of these.
+        token_text = token.group()
+        if token_text in ("[", "{", "("):
             depth += 1
-            continue
-        if depth == 0 and not token["string"]:  # A comma or closing bracket ends a bare word or number.
+        elif depth > 0:
+            if token_text in ("]", "}", ")"):
+                depth -= 1
+                if depth == 0:  # The outermost bracket has closed.
+                    return token.end()
+        elif token["string"]:  # The literal is a single string.
+            is_python = "'" in quotes  # Only Python's syntax has single quotes.
+            may_become_triple_quote = is_python and token_text in ('""', "''") and token.end() == len(text)
+            return None if may_become_triple_quote else token.end()
+        else:  # The literal is a bare word or number, which ends before this comma or closing bracket.
             return token.start()
-        if token[0] in ("]", "}", ")"):
-            depth -= 1
-        if depth == 0:  # The outermost bracket has closed, or the literal is a single string.
-            may_be_triple_quote = "'" in quotes and token.end() == len(text) and token[0] in ('""', "''")
-            return None if may_be_triple_quote else token.end()
     return None
 
 
@@ -137,16 +144,20 @@ def list_json_repairs(text: str, *, is_terminated: bool) -> Iterator[str]:
 
 
 def _repair_token(token: re.Match[str]) -> str:
-    r"""Translate a Python constant to JSON, or double the backslash of each escape that JSON lacks, such as `\d`."""
+    r"""Translate a Python constant to JSON, or double the backslash of each escape that JSON lacks, such as `\d`.
+
+    Raises ValueError if the meaning of a backslash in the string is ambiguous.
+    """
     if not token["string"]:
         return _CONSTANTS.get(token[0], token[0])
     string = token[0]
     escaped_characters = set(_ESCAPE.findall(string))
     if escaped_characters <= _JSON_ESCAPES:
         return string
-    # Some backslash is literal, so others may be: `\b` may be a regex's word boundary, and `\n` may start a folder.
+    # The model left a backslash unescaped, so other sequences in this string may not be meant as escapes either.
+    # `\b` may be a regex's word boundary, `\f` may start LaTeX's `\frac`, and `\'` may or may not mean just a quote.
     has_ambiguous_escape = escaped_characters & {"'", "b", "f"}
-    has_ambiguous_path = _WINDOWS_PATH.search(string) and escaped_characters & {"n", "r", "t"}
+    has_ambiguous_path = _WINDOWS_PATH.search(string) and escaped_characters & {"n", "r", "t"}  # As in `C:\dir\new`.
     if has_ambiguous_escape or has_ambiguous_path:
         raise ValueError("ambiguous escapes")
     return _escape_stray_backslashes(string, _JSON_ESCAPES)

@@ -32,7 +32,10 @@ CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 _NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function", "tool"), ("arguments", "parameters", "args", "input")
 _CALL_KEYS = frozenset({*_NAME_KEYS, *_ARGUMENT_KEYS, "id", "type", "tool_call_id"})
-_JSON_OPENER = "\n$([\n$){"
+# In a template, a line break is optional whitespace, and `$(` and `$)` enclose optional text.
+_OPTIONAL_SPACE = "\n"
+_OPTIONAL_LIST_BRACKET = "$([\n$)"
+_JSON_OPENER = _OPTIONAL_SPACE + _OPTIONAL_LIST_BRACKET + "{"
 _BARE_JSON_OPENERS = tuple(
     f"{_JSON_OPENER}\n{quote}{key}{quote}" for quote in PYTHON_QUOTES for key in sorted(_CALL_KEYS)
 )
@@ -117,6 +120,11 @@ def _starts_with_json_object(text: str) -> bool:
     return text.lstrip("[ \n").startswith("{")
 
 
+def _has_complete_match(matcher: PrefixMatcher, text: str) -> bool:
+    """Whether `matcher` matches the start of `text`. A partial match, which needs more text, does not count."""
+    return isinstance(matcher.match(text), re.Match)
+
+
 def decode_json_objects(text: str) -> Iterator[dict[str, Any]]:
     """Yield the objects in a text, ignoring the punctuation of lists around them."""
     while text := text.lstrip(" \t\r\n,;[]"):
@@ -141,7 +149,7 @@ class ToolCallParser:
         only_offered_tools: bool = False,
         n_earlier_calls: int = 0,
     ) -> None:
-        """`is_constrained` means that the engine can enforce grammars. With `requires_grammar`, it must.
+        """Set `is_constrained` if the engine constrains calls with a grammar, and `requires_grammar` if it has to.
 
         A call may name an unknown tool, unless `requires_grammar` or `only_offered_tools` is set.
         """
@@ -151,13 +159,19 @@ class ToolCallParser:
         self.requires_grammar = requires_grammar
         self.start = tool_format.start
         self.end = tool_format.end
-        self.call_prefix = self.start or ("" if is_constrained else "{")  # What a prompt ends with to force a call.
+        # `call_prefix` is appended to the prompt to force a call.
+        if self.start:
+            self.call_prefix = self.start
+        elif is_constrained:
+            self.call_prefix = ""  # The format has no start marker, but the grammar allows nothing other than a call.
+        else:
+            self.call_prefix = "{"  # Begin the call's JSON object for the model.
         self.tools = {tool.name: tool for tool in tools}
         self.schemas: Schemas = {tool.name: tool.parameters for tool in tools}
-        # A call starts with the marker alone, or in some formats with a recipient that names its tool before that.
-        marker = self.start or PYTHON_TAG
-        addressed_markers = {tool_format.recipient.replace(NAME, name) + marker for name in self.tools}
-        self.start_markers = tuple(sorted({marker, *addressed_markers}))
+        marker = self.start or PYTHON_TAG  # Llama's format needs no start marker, but the model may write this one.
+        # Some formats may address the tool before the marker, with a recipient such as ` to=get_weather<|message|>`.
+        markers_with_recipient = {tool_format.recipient.replace(NAME, name) + marker for name in self.tools}
+        self.start_markers = tuple(sorted({marker, *markers_with_recipient}))
         self.task_id = task_id
         self.issues = Counter[CallIssue]()
         self.n_calls = 0
@@ -173,19 +187,23 @@ class ToolCallParser:
 
     @cached_property
     def _header_templates(self) -> list[str]:
-        """The templates that recognize the start of a call, each long enough that prose does not match by chance."""
+        """The templates that recognize the start of a call, each long enough that prose does not match by chance.
+
+        They are based on the call's header, such as `<function=NAME>`. `NAME` and `KEY` are placeholders for the names
+        of a tool and of an argument.
+        """
         syntax = self.format.arguments
-        # In a template, a line break is optional whitespace, and `$(` and `$)` enclose optional text.
-        leading_space = "\n$([\n$)" if self.format.allows_list else "\n"
-        header = leading_space + self.format.header_template
+        list_bracket = _OPTIONAL_LIST_BRACKET if self.format.allows_list else ""
+        header = _OPTIONAL_SPACE + list_bracket + self.format.header_template
         if not strip_optional(header).endswith(NAME):
             return [header]
-        # The header ends with the tool's name, which any word would match, so add what must follow it.
-        if syntax.opening:
+        # The header ends with the tool's name, which any word would match, so add what must follow the name.
+        if syntax.opening:  # A bracket directly follows the name, as in `get_weather(`.
             return [header + syntax.opening]
-        argument_start = syntax.argument.partition(KEY)[0]
-        call_end = syntax.closing or self.end
-        return [f"{header}\n{text}" for text in (argument_start, call_end, "{")]  # The last starts JSON.
+        argument_start, _, _ = syntax.argument.partition(KEY)  # Such as `<arg_key>`.
+        call_end = syntax.closing or self.end  # Such as `</tool_call>`, for a call without arguments.
+        json_start = "{"
+        return [header + _OPTIONAL_SPACE + text for text in (argument_start, call_end, json_start)]
 
     @cached_property
     def _header(self) -> PrefixMatcher:
@@ -195,17 +213,28 @@ class ToolCallParser:
 
     @cached_property
     def opener(self) -> PrefixMatcher:
-        """Matches the text after a start marker if that text begins a call. It stops before the name if it can."""
-        before_name = self.format.header_template.partition(NAME)[0]
+        """Matches the text after a start marker, such as `<tool_call>`, if that text begins a call and is not prose."""
+        header = self.format.header_template  # The text before a call's arguments, with `NAME` for the tool's name.
+        before_name, _, _ = header.partition(NAME)
         if before_name.startswith("{"):  # The call is a JSON object.
             return PrefixMatcher([_JSON_OPENER])
-        is_distinctive = len(before_name) > 1  # One character is too little to recognize a call by.
-        templates = [f"\n{before_name}"] if is_distinctive else self._header_templates
-        if INDEX in before_name:  # Also match before the call's index, so that the grammar supplies it.
-            before_index = before_name.partition(INDEX)[0].replace("$(", "")  # Drop a `$(` that the cut left open.
-            templates = [*templates, f"\n{before_index}"]
-        # Whatever the format, a model may write plain JSON, and Mistral's may put an ID after the name.
-        return PrefixMatcher([*templates, *_BARE_JSON_OPENERS, f"\n{NAME}[CALL_ID]"])
+        # Also accept two variations: a plain JSON call, and Mistral's habit of writing an ID after the name.
+        name_with_id = f"{_OPTIONAL_SPACE}{NAME}[CALL_ID]"
+        return PrefixMatcher([*self._list_opener_templates(before_name), *_BARE_JSON_OPENERS, name_with_id])
+
+    def _list_opener_templates(self, before_name: str) -> list[str]:
+        """Return templates for the start of a call, given the text before the tool's name, such as `<function=`.
+
+        The templates are as short as possible, because a grammar can constrain the call only after it is recognized.
+        """
+        is_distinctive = len(before_name) > 1  # With one character or none, the whole header has to match.
+        templates = [_OPTIONAL_SPACE + before_name] if is_distinctive else self._header_templates
+        if INDEX not in before_name:  # `INDEX` is the placeholder for a call's number.
+            return templates
+        # Also recognize the call before its number, so that the grammar can force the right number.
+        before_index, _, _ = before_name.partition(INDEX)
+        before_index = before_index.replace("$(", "")  # `$(` opens optional text, and its `$)` has been cut off.
+        return [*templates, _OPTIONAL_SPACE + before_index]
 
     @cached_property
     def bare_opener(self) -> PrefixMatcher:
@@ -229,20 +258,23 @@ class ToolCallParser:
         return has_reached_arguments and self.reader.ends_in_value(body)
 
     def split_sections(self, text: str, fillers: Sequence[str], *, is_complete: bool) -> list[str] | None:
-        """Split `text` into sections that each look like calls, skipping separators and `fillers` between them.
+        """Split `text` into sections that each look like tool calls, or return None if it contains anything else.
 
-        Return None if it contains anything else. Until the text `is_complete`, a short remainder is ignored, since it
-        may still become the start of a call.
+        Punctuation, end markers such as `</tool_call>`, and the strings in `fillers` are skipped between sections.
+        Until the text `is_complete`, a short remainder is ignored, since it may still become the start of a call.
         """
         sections = list[str]()
-        filler_patterns = [re.escape(each) for each in (self.end, *fillers) if each]
+        filler_patterns = [re.escape(filler) for filler in (self.end, *fillers) if filler]
         separator = re.compile("|".join([r"[\s,;]", *filler_patterns]))
         while text:
-            has_marker = text.startswith(self.start_markers)
-            is_between_calls = bool(sections) and not has_marker
+            has_start_marker = text.startswith(self.start_markers)
+            is_between_calls = bool(sections) and not has_start_marker
             if is_between_calls and (skipped := separator.match(text)):
                 text = text[skipped.end() :]
-            elif has_marker or isinstance(self.bare_opener.match(text), re.Match):
+                continue
+            # `bare_opener` recognizes a call whose start marker is missing.
+            starts_call = has_start_marker or _has_complete_match(self.bare_opener, text)
+            if starts_call:
                 length = self._measure_section(text)
                 sections.append(text[:length])
                 text = text[length:]
@@ -277,16 +309,18 @@ class ToolCallParser:
 
     def parse_misplaced(self, sections: Sequence[str]) -> list[ToolCall]:
         """Parse calls that lack their markers, or were found in reasoning or a quotation. Return [] if in doubt."""
-        calls_by_section = [self._read(section, needs_arguments=True)[0] for section in sections]
+        parse_results = [self._read(section, needs_arguments=True) for section in sections]
+        calls_by_section = [section_calls for section_calls, _is_repaired in parse_results]
         if not all(calls_by_section):  # Every section must hold a call.
             return []
         calls = [call for section_calls in calls_by_section for call in section_calls]
-        # In a format without a start marker, a call that starts with its header is written as it should be.
-        is_own_format = not self.start and all(isinstance(self._header.match(text), re.Match) for text in sections)
-        if is_own_format:
+        # Some formats have no start marker at all. Their calls are well formed if they begin with the usual header.
+        format_has_start_marker = bool(self.start)
+        if not format_has_start_marker and all(_has_complete_match(self._header, section) for section in sections):
             return self._accept(calls, is_repaired=False)
-        are_offered = all(call.name in self.tools for call in calls)  # Other text counts only if it names known tools.
-        return self._accept(calls, is_repaired=True) if are_offered else []
+        # The text may only resemble calls, so accept it only if every call names a tool that the request offers.
+        are_all_tools_offered = all(call.name in self.tools for call in calls)
+        return self._accept(calls, is_repaired=True) if are_all_tools_offered else []
 
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
@@ -296,7 +330,8 @@ class ToolCallParser:
     def create_call(self, name: str, arguments: object, call_id: str | None = None) -> ToolCall:
         """Create the response's next call. Raises ValueError if `arguments` is not a valid JSON object."""
         arguments_json = encode_json(arguments)
-        if not arguments_json.encode().startswith(b"{"):  # Encoding rejects lone surrogates.
+        arguments_json.encode("utf-8")  # Only a check: a lone surrogate raises UnicodeEncodeError, a ValueError.
+        if not arguments_json.startswith("{"):
             raise ValueError("the arguments are not an object")
         self.n_calls += 1
         return ToolCall(
@@ -357,14 +392,16 @@ class ToolCallParser:
                 yield parse, repaired
 
     def _list_tag_repairs(self, body: str) -> Iterator[str]:
-        """Yield `body` with the call's closing tag added, and then with that of its last value."""
-        value_end, call_end = self.format.arguments.value_end, self.format.arguments.closing
-        if not value_end or not call_end or KEY in value_end:  # Both tags must exist, and be fixed text.
+        """Yield alternative repairs of a call's `body`, each of which adds one closing tag that may be missing."""
+        value_end = self.format.arguments.value_end  # Such as `</parameter>`.
+        call_end = self.format.arguments.closing  # Such as `</function>`.
+        value_end_depends_on_key = KEY in value_end  # `KEY` is a placeholder for the argument's name, as in `</city>`.
+        if not value_end or not call_end or value_end_depends_on_key:
             return
         yield body + call_end
-        before_end, has_call_end, after_end = body.rpartition(call_end)
-        if has_call_end and not after_end.strip():
-            yield before_end + value_end + call_end
+        before_call_end, found_call_end, after_call_end = body.rpartition(call_end)
+        if found_call_end and not after_call_end.strip():  # The call is closed, but its last value may not be.
+            yield before_call_end + value_end + call_end
 
     def _to_parsed_call(self, parsed: dict[str, Any]) -> ParsedCall:
         """Validate a call's name, decode arguments that are JSON text, and drop an unusable ID. Raises ValueError."""
