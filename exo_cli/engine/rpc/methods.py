@@ -42,8 +42,10 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
     rotation = SecretRotationHandlers(node, nursery)
     self_test = SelfTestHandlers(node)
     restarts = RestartHandlers(node)
-    # Without a secret, other local users must not be able to set one and expose the node to the network.
-    secret_methods = bind(rpc.prepare_secret, rotation.prepare) | bind(rpc.commit_secret, rotation.commit)
+    secret_methods: dict[str, RpcMethod] = {}
+    # On a node without a secret, these methods would let another local user set one and expose the node to the network.
+    if node.secret is not None:
+        secret_methods = bind(rpc.prepare_secret, rotation.prepare) | bind(rpc.commit_secret, rotation.commit)
     return {
         **bind(rpc.status, status.status),
         **bind(rpc.nodes, status.nodes),
@@ -94,5 +96,5 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.cluster_models, ClusterModelHandlers(node).cluster_models),
         **bind(rpc.model_info, ModelInfoHandlers(node).show),
         **model_methods(node),
-        **(secret_methods if node.secret is not None else {}),
+        **secret_methods,
     }

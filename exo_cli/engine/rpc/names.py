@@ -103,19 +103,18 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     return _match_alias(name, placed, stored)
 
 
-def _match_alias(name: str, placed: set[str], stored: set[str]) -> str:
-    """Return the model that `name` means, given the IDs of the placed models and the names of the stored ones.
+def _match_alias(name: str, placed_ids: set[str], known_names: set[str]) -> str:
+    """Return the model that `name` means. `known_names` are the models on this node and the catalog's short names.
 
-    The first rule that applies wins: an exact stored name, an alias of a placed model, an alias of a stored model, an
-    Ollama-style tag of a catalog model. If none applies, return `name`.
+    The first rule that applies wins: an exact known name, an alias of a placed model, an alias of a model on this node,
+    an Ollama-style tag of a catalog model. If none applies, return `name`.
     """
-    without_revisions = {model.partition("@")[0] for model in stored}
-    if name in stored or name in without_revisions:
+    without_revisions = {model.partition("@")[0] for model in known_names}
+    if name in known_names or name in without_revisions:
         return name
-    # `stored` lists every catalog name, downloaded or not. As an alias target, one could hide a peer's model whose name
-    # differs only in case, so leave them out.
-    stored_ids = {model for model in stored if not _is_catalog_name(model)}
-    for candidates in (placed, stored_ids):
+    # Aliases ignore case. Skip the catalog's names, or its "foo" would hide a model "Foo" that only another node has.
+    local_ids = {model for model in known_names if not _is_catalog_name(model)}
+    for candidates in (placed_ids, local_ids):
         matches = sorted(candidate for candidate in candidates if is_model_alias(name, candidate))
         if matches:
             _require_unique(name, matches, "model", "exo models")
@@ -137,31 +136,43 @@ def _normalize_path(name: str, placed_paths: list[Path]) -> str:
 
 
 async def resolve_model_name(node: ModelHost, name: str) -> str:
-    """Expand a model alias or preset in a name that may also be a host name or an ID. Those stay unchanged."""
-    is_host = any(member.facts.name == name for member in node.state.nodes.values())
-    name = name if is_host else await expand_alias(node, name)
+    """Replace a model alias or a preset name with the model that it stands for. Other names, such as IDs, are kept.
+
+    A host name is never treated as an alias, but a preset with the same name takes precedence over the host.
+    """
+    is_host_name = any(member.facts.name == name for member in node.state.nodes.values())
+    if not is_host_name:
+        name = await expand_alias(node, name)
     preset = await find_preset(node, name)
     return preset.served_model if preset else name
 
 
 async def resolve_model_source(node: ModelHost, name: str) -> str:
-    """Return the name, preset or path under which the store finds the model that a name or instance ID refers to."""
-    target = await resolve_request_target(node, name)
-    instance = next((instance for instance in desired_instances(node.state) if serves_model(instance, target)), None)
+    """Translate what the user typed into a model name, preset name or path that the model store understands.
+
+    The user may also have typed an alias, or the ID of an instance that runs the model.
+    """
+    source = await resolve_request_target(node, name)  # For an instance ID, this returns the ID of its placement.
+    instance = next((instance for instance in desired_instances(node.state) if serves_model(instance, source)), None)
     if instance is None:
-        return target
+        return source
     card = instance.served_card
-    is_instance_id = placement_status(node.state, target).latest_instance is not None
-    model = card.model_id if is_instance_id else target
+    if _is_placement_id(node.state, source):
+        source = card.model_id
 
     # A model that this node placed by path has a bare name, which the store may not know.
     is_from_this_node = card.origin in {None, node.node_id}
-    is_bare_name = "/" not in model
+    is_bare_name = "/" not in source
     if card.path and is_from_this_node and is_bare_name:
         stored_names = await trio.to_thread.run_sync(node.store.names)
-        if model not in stored_names:
+        if source not in stored_names:
             return card.path
-    return model
+    return source
+
+
+def _is_placement_id(state: State, name: str) -> bool:
+    """Return whether `name` identifies a placement that has an instance or is waiting to be rescheduled."""
+    return placement_status(state, name).latest_instance is not None
 
 
 # Instances and runners
@@ -216,22 +227,24 @@ def resolve_instance(query: str, state: State, items: list[rpc.Instance]) -> rpc
 def match_runners(
     query: str, state: State, items: list[rpc.Runner], *, identity: Literal["instance_id", "runner_id"] = "instance_id"
 ) -> list[rpc.Runner]:
-    """Return the runners that `query` selects: a runner ID, instance, model, node or ID prefix, in that order.
+    """Return the runners in `items` that `query` selects. The first rule below that matches any runner wins.
 
     Raises NotFoundError if there are none, and UsageError if they differ in the field `identity`.
     """
-    latest = placement_status(state, query).latest_instance
+    # If `query` is the ID of a lost or moved instance, this finds the instance that replaced it.
+    successor = placement_status(state, query).latest_instance
     model_instance_ids = {each.instance_id for each in state.instances.values() if serves_model(each, query)}
     node_ids = {key for key, node in state.nodes.items() if query.lower() in {key, node.facts.name.lower()}}
-    rules_by_precedence: list[Callable[[rpc.Runner], bool]] = [
-        lambda item: query in (item["runner_id"], item["instance_id"]),
-        lambda item: latest is not None and item["instance_id"] == latest.instance_id,
-        lambda item: item["instance_id"] in model_instance_ids,
-        lambda item: item["node_id"] in node_ids,
-        lambda item: query != "" and item["runner_id"].startswith(query),
-        lambda item: query.startswith("n-") and (item["node_id"] or "").startswith(query),
-    ]
-    for rule in rules_by_precedence:
+    may_be_node_id = query.startswith("n-")  # Node IDs have the form n-RANDOM.
+    rules: dict[str, Callable[[rpc.Runner], bool]] = {
+        "runner or instance ID": lambda item: query in (item["runner_id"], item["instance_id"]),
+        "former instance ID": lambda item: successor is not None and item["instance_id"] == successor.instance_id,
+        "model": lambda item: item["instance_id"] in model_instance_ids,
+        "node ID or name": lambda item: item["node_id"] in node_ids,
+        "runner ID prefix": lambda item: query != "" and item["runner_id"].startswith(query),
+        "node ID prefix": lambda item: may_be_node_id and (item["node_id"] or "").startswith(query),
+    }
+    for rule in rules.values():
         if matches := list(filter(rule, items)):
             _require_unique(query, (item[identity] for item in matches), "runner", "exo runners")
             return matches
@@ -241,9 +254,13 @@ def match_runners(
 def resolve_instance_or_host(query: str, state: State) -> rpc.Instance:
     """Like `resolve_instance`, but a runner ID or a node with one instance also selects that instance."""
     items = instance_items(state)
-    with suppress(NotFoundError):
+    try:
         return resolve_instance(query, state, items)
-    with suppress(NotFoundError):
+    except NotFoundError as error:
+        instance_not_found = error
+    try:
+        # This matches runner IDs and nodes. It raises UsageError if the runners belong to several instances.
         runners = match_runners(query, state, runner_items(state))
-        query = runners[0]["instance_id"]  # They all belong to one instance.
-    return resolve_instance(query, state, items)  # If no runner matched either, this raises the first error again.
+    except NotFoundError:
+        raise instance_not_found from None
+    return resolve_instance(runners[0]["instance_id"], state, items)

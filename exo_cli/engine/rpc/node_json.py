@@ -12,6 +12,7 @@ from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, diagnose_condition
 from exo_cli.engine.core.hints import split_hint
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol import rpc
@@ -248,18 +249,22 @@ def _local_problems(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Faul
 
 
 def _lost_member_problems(
-    node: RpcContext, nodes: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
+    node: RpcContext, members: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
 ) -> Iterator[rpc.Fault]:
-    """Yield a fault for each unresponsive member but clients. `impaired_links` holds (source, destination) node IDs."""
-    for member in nodes:
+    """Yield a fault for each member that does not respond to `node`. Client members, which run no models, are exempt.
+
+    `impaired_links` holds (source, destination) pairs of node IDs.
+    """
+    for member in members:
         if member["client"]:
             continue
         member_id = member["node_id"]
         if impaired_links & {(node.node_id, member_id), (member_id, node.node_id)}:
             continue  # The link's fault already explains the missing heartbeats.
-        # A node that boots alone and takes over has no heartbeats from its peers, but does not suspect them yet.
         is_alive = member_id == node.node_id or node.replica.membership.is_alive(member_id, trio.current_time())
-        if member["state"] == "suspect" or (node.replica.is_master and not is_alive):
+        # A node that boots alone and becomes master has never heard from its peers, so they are not marked "suspect".
+        is_missed_by_master = node.replica.is_master and not is_alive
+        if member["state"] == "suspect" or is_missed_by_master:
             yield _diagnosed_item("node_lost", member_id, member["name"], NODE_LOST.fill(host=member["name"]))
 
 
@@ -277,29 +282,42 @@ def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
 
 
 def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
-    """Yield a fault for each instance that is not ready, with a remedy if a runner failed."""
-    for instance in instances:
-        status = instance["status"]
-        progress = instance["progress"] or ""
-        if status == "ready":
+    """Yield a fault for each instance that is not ready. An instance that only needs time is marked as `starting`."""
+    for item in instances:
+        if item["status"] == "ready":
             continue
-        summary = progress if progress.startswith(status) else f"{status}: {progress}"
-        has_failed = status == "failed"
-        verb = "has" if has_failed else "is"
-        item = _problem_item(instance["instance_id"], f"({instance['model']}) {verb} {summary}", fatal=has_failed)
+        has_failed = item["status"] == "failed"
+        fault = _problem_item(item["instance_id"], _describe_unready_instance(item), fatal=has_failed)
+        instance = state.instances.get(item["instance_id"])  # None while the instance waits to be rescheduled.
+        if instance is not None:
+            _add_remedy(fault, state, instance, is_failed_for_good=has_failed)
 
-        placed = state.instances.get(instance["instance_id"])  # None if the placement is pending.
-        if placed and (hints := list_failure_hints(state, placed, is_retried=not has_failed)):
-            item["host"] = find_failure(state, placed).host
-            item["remedy"], advice = split_hint(hints[0])
-            if advice:
-                item["advice"] = advice
+        reports_trouble = has_failed or item["error"] or item["pending_reason"]
+        is_stuck = reports_trouble or (instance is not None and find_blocked_hop(state, instance))
+        if not is_stuck:
+            fault["starting"] = True
+        yield fault
 
-        has_trouble = has_failed or instance["error"] or instance["pending_reason"]
-        if has_trouble or (placed and find_blocked_hop(state, placed)):
-            yield item
-        else:  # Nothing is in its way, so it only needs time.
-            yield {**item, "starting": True}
+
+def _describe_unready_instance(item: rpc.Instance) -> str:
+    """Return text such as "(MODEL) is loading layer 3/28" or "(MODEL) has failed: REASON"."""
+    status = item["status"]
+    progress = item["progress"] or ""
+    progress_repeats_status = progress.startswith(status)
+    summary = progress if progress_repeats_status else f"{status}: {progress}"
+    verb = "has" if status == "failed" else "is"
+    return f"({item['model']}) {verb} {summary}"
+
+
+def _add_remedy(fault: rpc.Fault, state: State, instance: Instance, *, is_failed_for_good: bool) -> None:
+    """If there is a hint for an instance's failure, add the host, the command to run and any advice to `fault`."""
+    hints = list_failure_hints(state, instance, is_retried=not is_failed_for_good)
+    if not hints:
+        return
+    fault["host"] = find_failure(state, instance).host
+    fault["remedy"], advice = split_hint(hints[0])
+    if advice:
+        fault["advice"] = advice
 
 
 def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:

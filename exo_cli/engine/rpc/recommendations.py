@@ -124,12 +124,13 @@ class Recommender:
         return f"{gain}, or models up to {new_largest.name} ({format_bytes(new_largest.storage_bytes)})"
 
     def describe_unused_cards(self) -> Iterator[str]:
-        """Yield a note for each GPU that llama.cpp cannot use, and then what a GPU build of it would gain."""
+        """Yield a note for each graphics card that llama.cpp cannot use, and then what a GPU build would gain."""
         unused_gpus = []
         for node in self.state.nodes.values():
+            advice_by_unused_gpu_id = advise(node.facts.devices, engine="llamacpp")
             for device in node.facts.devices:
-                is_unused = device.device_id in advise(node.facts.devices, engine="llamacpp")  # Keyed by idle GPU.
-                if is_unused and device.backend != "metal":
+                is_apple_gpu = device.backend == "metal"  # MLX can use an Apple GPU, so it gets no note.
+                if device.device_id in advice_by_unused_gpu_id and not is_apple_gpu:
                     unused_gpus.append((node.facts.name, device))
         if not unused_gpus:
             return

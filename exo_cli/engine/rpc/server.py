@@ -194,7 +194,11 @@ class _Connection:
         self._cancel_scopes: dict[int, trio.CancelScope] = {}
 
     async def run(self, hello: rpc.Hello) -> None:
-        """Send the hello frame, then dispatch requests until the client disconnects."""
+        """Send the hello frame, then dispatch each line as a request until the client disconnects.
+
+        Once a line exceeds the size limit, the rest of it is read but not buffered, so that the client can finish
+        sending. When that line ends, `_dispatch_line` sees that it is too long and replies with an error.
+        """
         await self._send({"hello": hello})
         async with trio.open_nursery() as nursery:
             partial_line = bytearray()
@@ -203,12 +207,11 @@ class _Connection:
                 for piece in terminated_pieces:
                     self._dispatch_line(bytes(partial_line) + piece, nursery)
                     partial_line.clear()
-                if len(partial_line) <= LINE_LIMIT_BYTES:
+                is_over_limit = len(partial_line) > LINE_LIMIT_BYTES
+                if not is_over_limit:
                     partial_line += unterminated_piece
-                    continue
-                # The line is too long. Read and drop its rest, so that the client can finish sending and get the error.
-                if not _LEADING_ID.match(partial_line):
-                    break  # Without a request ID, no error can be sent.
+                elif not _LEADING_ID.match(partial_line):
+                    break  # An error reply needs the request ID from the start of the line, so just disconnect.
             nursery.cancel_scope.cancel()
 
     def _dispatch_line(self, line: bytes, nursery: trio.Nursery) -> None:

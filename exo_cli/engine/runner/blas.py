@@ -73,7 +73,11 @@ def _can_preload(library: Path) -> bool:
 
 @cache
 def _copy_to_memory(library: Path) -> Path:
-    """Copy a library into a memfd, and return a path to it that children can load while this process lives."""
+    """Copy a library into a memfd, and return a path to it that children can load while this process lives.
+
+    This is for a library whose own path LD_PRELOAD cannot use, such as a path with a space or on a noexec mount.
+    Only Linux has memfds, so elsewhere `library` is returned as it is.
+    """
     if sys.platform != "linux":
         return library
     content = library.read_bytes()

@@ -97,13 +97,14 @@ class RunnerLoop:
         self._writer = writer
         self._options = options
         self._status: RunnerStatus = RunnerIdle()
-        self._setting: EngineConfig | None = None
+        self._setting: EngineConfig | None = None  # The Assign command creates the config and the engine.
         self._assigned_engine: Engine | None = None
         self._worker: Worker | None = None
-        self._cache_limit: LimitCache | None = None
+        self._last_cache_limit_command: LimitCache | None = None
+        # Whether the node has asked for reports of prefill progress, and of fallbacks such as from GPU to CPU.
         self._reports_prefill = self._reports_fallbacks = False
         self._model_bytes = 0
-        self._note: str | None = None
+        self._precision_note: str | None = None
         self._ring_probe: RingProbe | None = None
         inbox.on_ping = self._answer_ping
 
@@ -187,12 +188,13 @@ class RunnerLoop:
     def _assign_shard(self, command: Assign) -> None:
         """Create the engine for this runner's shard, and connect its interruption and failure hooks to the inbox."""
         shard = command.instance.shard_for_runner(command.runner_id)
-        if shard is None or self._setting is not None:
+        is_already_assigned = self._setting is not None
+        if shard is None or is_already_assigned:
             raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
         self._inbox.may_reject = shard.rank == 0  # Only rank 0 may drop a waiting task. The others follow it.
         self._reports_prefill = command.reports_prefill
         self._reports_fallbacks = command.reports_fallbacks
-        config = EngineConfig(command.instance, shard, command.threads, command.precision, *self._options)
+        config = EngineConfig(command.instance, shard, command.threads, command.precision, **self._options._asdict())
         self._setting = config
         config.resources.is_interrupted = self._inbox.is_stopping
         config.resources.on_failure = self._inbox.fail
@@ -246,8 +248,10 @@ class RunnerLoop:
 
         result = self._engine.load(Path(command.model_path), report_load_progress, self._inbox.is_stopping)
         self._model_bytes = result.model_bytes
-        self._report_status(RunnerLoaded(device_bytes=result.device_bytes if self._reports_fallbacks else ()))
-        self._note = result.note
+        # A node of an older release does not know the field `device_bytes`. Only newer nodes ask for fallback reports.
+        is_old_node = not self._reports_fallbacks
+        self._report_status(RunnerLoaded(device_bytes=() if is_old_node else result.device_bytes))
+        self._precision_note = result.note
         self._report_memory()
 
     def _warm_up(self, command: Warmup) -> None:
@@ -281,11 +285,11 @@ class RunnerLoop:
     def _limit_cache(self) -> None:
         """Apply the inbox's latest prefix cache limit, if it is new and the engine's cache can be resized."""
         limit = self._inbox.cache_limit
-        if limit is None or limit is self._cache_limit:
+        if limit is None or limit is self._last_cache_limit_command:
             return
         engine = self._engine
         if isinstance(engine, ElasticCache):
-            self._cache_limit = limit
+            self._last_cache_limit_command = limit
             engine.set_spare_bytes(limit.spare_bytes)
             self._report_memory()
 
@@ -356,7 +360,7 @@ class RunnerLoop:
                 cache_bytes=engine.cache_bytes,
                 prompt_tokens=worker.prompt_tokens if worker else 0,
                 cached_tokens=worker.cached_tokens if worker else 0,
-                note=self._note,
+                note=self._precision_note,
             )
         )
 
@@ -365,9 +369,10 @@ def _run_runner(options: RunnerOptions) -> int:
     # Ctrl-C reaches the whole process group, but only the node decides when a runner stops.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    # Subprocesses must not inherit the preloaded library.
+    # The node preloads OpenBLAS into this process. The runner's own subprocesses must not inherit that.
     os.environ.pop("LD_PRELOAD", None)
-    # On CUDA, MLX counts the misses of its graph and cuDNN caches for life, and raises on each after a few hundred.
+    # On CUDA, MLX starts to raise errors after a few hundred misses in its graph or cuDNN caches.
+    # A long-running server reaches that count in normal use, so turn the check off.
     os.environ.setdefault("MLX_ENABLE_CACHE_THRASHING_CHECK", "0")
     command_fd, report_fd = detach_stdio_pipes()
     writer = ReportWriter(report_fd)

@@ -24,10 +24,11 @@ class HealthJudge:
     """
 
     def __init__(self, engine: Engine, rank: int, send: Callable[[Done], None]) -> None:
+        # Only rank 0 runs health checks, and only if its engine supports them. None disables the checks.
         self._engine = engine if rank == 0 and isinstance(engine, CheckableEngine) else None
         self._send = send
         self._held: list[Done] = []
-        self._shortages: list[str] = []
+        self._resource_errors: list[str] = []  # Messages such as "out of memory" since the last successful task.
         self._is_check_due = self._has_invalid_output = False
 
     @property
@@ -37,27 +38,35 @@ class HealthJudge:
 
     def report(self, done: Done, error: Exception | None) -> None:
         """Send a task's result, or hold it back if its `error` may mean that the engine is broken."""
-        # `_engine` is None where no check can run: on other ranks, and for an engine that has none.
-        if self._engine is not None and error is not None and is_suspect(error):
+        can_check_engine = self._engine is not None
+        if can_check_engine and error is not None and is_suspect(error):
             self._handle_suspect_failure(done, error)
             return
         has_succeeded = done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings)
         if has_succeeded:
-            self._shortages.clear()  # Only consecutive shortages count.
+            # Errors such as "out of memory" stop the runner only if several occur in a row.
+            self._resource_errors.clear()
         self._send(done)
 
     def _handle_suspect_failure(self, done: Done, error: Exception) -> None:
-        """Make a health check due, hold back the result if that is safe, and count a shortage (of memory, say)."""
+        """Handle a task failure that may mean that the engine is broken.
+
+        Schedule a health check, and hold back the task's result until the engine is known to work. If the task ran
+        out of a resource, such as memory or disk space, also record that error.
+        """
         self._is_check_due = True
-        if done.code == INVALID_OUTPUT:  # Holding it back could get its invalid text resumed on another runner.
-            self._has_invalid_output = True  # Only a check clears this: tokens of other requests prove nothing.
+        if done.code == INVALID_OUTPUT:
+            self._has_invalid_output = True  # No new request starts until the health check has run.
+            # The client has already received garbage, so fail the request now. If the result were held back and the
+            # check failed, another runner would resume the request and continue from that garbage.
             self._send(done)
             return
         self._held.append(done)
-        is_system_error = isinstance(error, MemoryError | OSError | RuntimeError)  # Other types may quote a request.
+        # Search only system errors. Other messages may quote a prompt that happens to say "out of memory".
+        is_system_error = isinstance(error, MemoryError | OSError | RuntimeError)
         is_first_held = len(self._held) == 1  # Tasks that fail together count once.
         if is_system_error and is_first_held and (shortage := find_shortage(done.error or "")):
-            self._shortages.append(shortage.evidence)
+            self._resource_errors.append(shortage.evidence)
 
     def note_late_output(self, output: EngineOutput) -> None:
         """Take note of an output for a task that has already finished. The engine expects a check after it too."""
@@ -80,8 +89,10 @@ class HealthJudge:
         if self._engine is None or not self._is_check_due:
             return
         self._is_check_due = self._has_invalid_output = False
-        if len(self._shortages) >= MAX_SHORTAGES:
-            raise HealthCheckError(f"{len(self._shortages)} requests in a row failed with {self._shortages[-1]}")
+        if len(self._resource_errors) >= MAX_SHORTAGES:
+            raise HealthCheckError(
+                f"{len(self._resource_errors)} requests in a row failed with {self._resource_errors[-1]}"
+            )
         try:
             with convert_panics():
                 self._engine.check_health(cancelled)

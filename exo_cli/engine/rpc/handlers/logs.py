@@ -61,7 +61,11 @@ class LogFileHandlers:
         return await self._stream_lines(_NODE_SUBJECT, item["node_id"], params, emit)
 
     async def local_lines(self, params: rpc.LogPageParams, _emit: object) -> rpc.LogPage:
-        """Return a local log's `lines` after the cursor `place`, and the next cursor. `of` is a runner ID or "node"."""
+        """Return the lines of a log file on this node, and the cursor for the next call.
+
+        In `params`, `of` selects the log (a runner ID or "node") and `place` is the cursor to start from. `whole` asks
+        for all of the text, including a partial last line that has no newline yet.
+        """
         cursor = _parse_cursor(params.get("place"))
         path = self._log_path(params.get("of") or _NODE_SUBJECT)
         include_partial = bool(params.get("whole"))

@@ -72,18 +72,20 @@ class LocalModelHandlers:
         self._node = node
 
     async def models(self, params: rpc.ModelParams, _emit: object) -> rpc.ListResult[rpc.Model]:
-        """List the local copies of `model` (default: all models), complete ones first.
+        """List the local copies of `model` (default: all models).
 
-        Presets precede them unless `presets` is false. Cached GGUF conversions come last. With `details`, the copies
-        of `model` also have its size and precision.
+        The order is presets (unless `presets` is false), stored models, and cached conversions of GGUF files. With
+        `details`, the copies of `model` also have its size and precision.
         """
         requested = params.get("model")
         store = self._node.store
         name = await self._resolve_to_stored_name(requested) if requested else requested
-        items = [] if params.get("presets") is False else await preset_items(self._node, name)
+        presets = [] if params.get("presets") is False else await preset_items(self._node, name)
         conversions = await trio.to_thread.run_sync(store.conversions.entries, name)
-        is_preset_or_conversion = name is not None and bool(items or conversions)
-        if not is_preset_or_conversion:  # For a preset, the store would list the copies of its base model.
+        items = list(presets)
+        # Presets and conversions have names of their own. Asking for such a name does not list the underlying model.
+        asks_for_preset_or_conversion = name is not None and bool(presets or conversions)
+        if not asks_for_preset_or_conversion:
             stored = await trio.to_thread.run_sync(store.models, name)
             items += map(self._model_item, stored)
         items += map(self._model_item, conversions)
@@ -115,7 +117,7 @@ class LocalModelHandlers:
             await self._fetch(name, await self._resolve_card(name, emit), emit)
 
     async def _resolve_card(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> "ModelCard":
-        """Return a model's card after the load check. Retry while that check runs or a peer hashes the model."""
+        """Return a model's card, after checking that the mlx engine can load the model. Emit progress meanwhile."""
         while True:
             try:
                 card = await self._node.store.resolve(name)
@@ -123,7 +125,9 @@ class LocalModelHandlers:
                     await self._node.store.check_model(card)
                 return card
             except UnavailableError as error:
-                if error.code != "hashing":  # Both waits use this code.
+                # A slow store call blocks for several seconds and then raises this code, while its work continues.
+                is_still_running = error.code == "hashing"
+                if not is_still_running:
                     raise
                 await emit(progress_event(name, "fetching", error.message))
 
@@ -340,18 +344,18 @@ class _DownloadMeter:
         self._total = total_bytes
 
     def poll_event(self, now: float) -> rpc.ProgressEvent | None:
-        """Return a progress event, or None if no bytes arrived. Its text changes only with the percentage."""
+        """Return a progress event, or None if no bytes arrived since the last call. Refresh its text every 0.1 %."""
         if self._total == 0 or self._downloaded == self._last_downloaded:
             return None
         self._last_downloaded = self._downloaded
         permille = 1000 * self._downloaded // self._total
         if permille != self._last_permille:
+            self._last_permille = permille
             self._update_detail(now, permille)
         return progress_event(self._name, "fetching", self._detail, self._downloaded, self._total)
 
     def _update_detail(self, now: float, permille: int) -> None:
         """Rebuild the progress text: the percentage, plus the rate and time left once there are two samples."""
-        self._last_permille = permille
         if self._first_sample is None:
             self._first_sample = (now, self._downloaded)
         detail = f"{permille / 10:.1f} % of {format_bytes(self._total)}"
@@ -532,11 +536,13 @@ def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[An
 
 def _needs_hardware_probe(request: rpc.Request[Any, Any], store: ModelStore) -> bool:
     """Return whether a request depends on the hardware: it asks what fits, or must choose between MLX and GGUF."""
-    name = str(request.params.get("model") or request.params.get("from"))  # `from` is a new preset's base model.
-    model_ids = list_model_ids(resolve_tagged_name(name) or name)  # A catalog name can have an MLX and a GGUF ID.
-    has_one_format = len(model_ids) == 1
-    if has_one_format:
-        return request.method in (rpc.fit_models, rpc.recommend_models)  # These ask what fits.
+    name = request.params.get("model") or request.params.get("from")  # `from` is a new preset's base model.
+    model_ids = list_model_ids(resolve_tagged_name(str(name)) or str(name))
+    if request.method in (rpc.fit_models, rpc.recommend_models):  # These ask what fits.
+        return True
+    has_both_formats = len(model_ids) > 1  # Only a catalog name can stand for both an MLX and a GGUF model.
+    if not has_both_formats:  # This includes a request that names no model.
+        return False
     if request.method in (rpc.pull_model, rpc.add_preset):  # These may choose a format that is not stored yet.
         return True
     # Other methods choose only among the stored formats, so there is a choice only if both are stored.

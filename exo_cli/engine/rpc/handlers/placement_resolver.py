@@ -164,11 +164,13 @@ class ResolvedPlacement(NamedTuple):
 
 
 def can_wait(params: rpc.PlaceParams) -> bool:
-    """Return whether a placement is for a request that queues until the models in its way are idle.
+    """Return whether a placement can wait for the other models to become idle, and then evict them.
 
-    It must not settle for a worse engine or format, and download that, only because those models are busy now.
+    The engine and format of such a placement are chosen as if the other models were already gone.
     """
-    return bool(params.get("again") and params.get("evict"))
+    is_on_demand = params.get("again")  # This is set when a model is placed automatically, as for a chat request.
+    may_evict = params.get("evict")
+    return bool(is_on_demand and may_evict)
 
 
 def _choose_variant(state: State, request: PlacementRequest, params: rpc.PlaceParams) -> Variant:
@@ -254,12 +256,14 @@ class PlacementResolver:
     async def _resolve_with_speeds(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Resolve a model, and measure the nodes whose unknown speed matters to its plan."""
         resolved = await self._resolve_model(name, params)
-        lists_all = bool(params.get("all"))
-        ids_to_measure = await plan_in_thread(self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all)
+        lists_all_plans = bool(params.get("all"))  # A dry run can ask for every alternative plan.
+        ids_to_measure = await plan_in_thread(
+            self._node, list_unmeasured_nodes, resolved.command, lists_all=lists_all_plans
+        )
         if not ids_to_measure:
             return resolved
-        # Clients written for 0.1.0, which do not send `retry_hashing`, may wait only 15 seconds for the response.
-        timeout_seconds = 30.0 if params.get("retry_hashing") else 3.0
+        is_old_client = not params.get("retry_hashing")  # Only clients newer than exo 0.1.0 send this flag.
+        timeout_seconds = 3.0 if is_old_client else 30.0  # An old client may give up after 15 seconds.
         still_unmeasured = await SpeedHandlers(self._node).measure_nodes(ids_to_measure, timeout_seconds)
         if len(still_unmeasured) < len(ids_to_measure):  # The new speeds may favor another engine or format.
             resolved = await self._resolve_model(name, params)
@@ -268,7 +272,10 @@ class PlacementResolver:
         return resolved
 
     async def _resolve_model(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
-        """Choose a format by the catalog's estimates and read its files. If they do not fit, try the other format."""
+        """Choose MLX or GGUF by the catalog's size estimates, and read the files of that format.
+
+        If the real files turn out not to fit in memory and the other format does, switch to the other format.
+        """
         chosen_name, note = await self._resolve_format(name, params)
         chosen = await self._resolve_files(chosen_name, params, typed_name=name)
         other_id = await plan_in_thread(self._node, _find_better_format, chosen)
@@ -279,52 +286,66 @@ class PlacementResolver:
         try:
             other = await self._resolve_files(other_id, params, typed_name=name)
         except (AuthError, NotFoundError, UnavailableError) as error:
-            if error.code == "hashing":  # Only a delay: hashing or the load check is still running.
+            is_temporary = error.code == "hashing"  # The files are still being hashed or checked.
+            if is_temporary:
                 raise
-            # The other format cannot be obtained, so drop it from the request.
-            return chosen._replace(request=replace(chosen.request, formats=chosen.request.formats[:1]))
+            # The other format cannot be obtained. Keep only the chosen format, and add no note about the choice.
+            chosen_format = chosen.request.formats[0]
+            return chosen._replace(request=replace(chosen.request, formats=[chosen_format]))
         chosen_id = chosen.command.model_card.model_id
         other.notes["format_note"] = f"{name} is {other_id} here, because {chosen_id} does not fit"
         return other
 
     async def _resolve_files(self, name: str, params: rpc.PlaceParams, *, typed_name: str) -> ResolvedPlacement:
-        """Read the model, adapter and draft of one format, choose an engine, and check that it can load them.
+        """Read the files of the model `name`, choose an engine, and check that the engine can load them.
 
-        `typed_name` is the name before a format was chosen.
+        `typed_name` is what the user asked for, which may be a catalog name that stands for several formats.
         """
         engine = self._node.engine_name(params.get("engine"))
         resolve_card = partial(self._resolve_card, engine=engine, context_tokens=params.get("context_tokens"))
-        name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
-        for instance in desired_instances(self._node.state):  # Reject an adapter whose name is taken by other files.
-            if adapter and instance.served_card.model_id == adapter.model_id:
+        base_name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
+        if adapter:
+            await self._check_adapter_name(adapter)
+        model_format = await self._read_format(card, engine)
+        file_problem = await warning_field(self._node, card)  # For example, the weights may be corrupt.
+        notes: rpc.PlacementNotes = {"warning": file_problem["warning"]} if file_problem else {}
+        request = await self._build_request(model_format, adapter, engine, params)
+
+        engine_choice = await plan_in_thread(self._node, _choose_variant, request, params)
+        if engine_choice.error:
+            raise engine_choice.error
+        command = await self._check_models(engine_choice.command, params)
+        is_gguf = bool(model_format.headers)
+        if not is_gguf:  # The check may have replaced the card's estimated sizes with measured ones.
+            model_format = replace(model_format, card=command.model_card)
+
+        # Add the catalog's other formats and quantizations, as alternatives in case this model does not fit.
+        full_request = await add_related_formats(self._node, typed_name, replace(request, formats=[model_format]))
+        return ResolvedPlacement(base_name, full_request, command, params, notes)
+
+    async def _check_adapter_name(self, adapter: ModelCard) -> None:
+        """Raise ConflictError if an adapter of the same name is already placed from another path."""
+        for instance in desired_instances(self._node.state):
+            if instance.served_card.model_id == adapter.model_id:
                 await trio.to_thread.run_sync(check_same_files, adapter, instance)
 
-        # Build a request that has only this format.
-        model_format = await self._read_format(card, engine)
-        warning = await warning_field(self._node, card)
+    async def _build_request(
+        self, model_format: ModelFormat, adapter: ModelCard | None, engine: str, params: rpc.PlaceParams
+    ) -> PlacementRequest:
+        """Build the request to place one format of a model, with its adapter and the draft model in `params`."""
+        card = model_format.card
         keep_alive_seconds = self._find_default_keep_alive((adapter or card).model_id, params)
-        nodes = await self._list_nameable_nodes(params)
+        nodes = await self._list_members_and_lost_nodes(params)
         command = build_place_command(params, card, engine, nodes, keep_alive_seconds)
-        draft = await self._resolve_draft(params.get("draft"), engine, card)
+        draft = await self._resolve_draft(params.get("draft"), engine, target=card)
         draft_format = await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None
-        request = PlacementRequest(
+        return PlacementRequest(
             command.model_copy(update={"draft": draft, "adapter": adapter}),
             [model_format],
             draft_format,
             has_secret=self._node.secret is not None,
             capability=params.get("capability"),
         )
-
-        # Choose the engine, and run its load check.
-        variant = await plan_in_thread(self._node, _choose_variant, request, params)
-        if variant.error:
-            raise variant.error
-        checked_command = await self._check_models(variant.command, client_retries=bool(params.get("retry_hashing")))
-        if not model_format.headers:  # Not a GGUF file, so the load check may have added measured sizes to the card.
-            model_format = replace(model_format, card=checked_command.model_card)
-        request = await add_related_formats(self._node, typed_name, replace(request, formats=[model_format]))
-        notes: rpc.PlacementNotes = {"warning": warning["warning"]} if warning else {}
-        return ResolvedPlacement(name, request, checked_command, params, notes)
 
     def _find_default_keep_alive(self, model_id: str, params: rpc.PlaceParams) -> int | None:
         """Return the keep-alive for a request that gives none. A model placed again on demand inherits its last one."""
@@ -336,25 +357,26 @@ class PlacementResolver:
         was_told_to_unload = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
         return node_default if was_deleted_by_user or was_told_to_unload else deletion.keep_alive_seconds
 
-    async def _check_models(self, command: PlaceInstance, *, client_retries: bool) -> PlaceInstance:
+    async def _check_models(self, command: PlaceInstance, params: rpc.PlaceParams) -> PlaceInstance:
         """Check that the mlx engine can load the model and its draft, and raise if it cannot.
 
-        Return the command with the pipeline cut points and sizes that the check found. The check is skipped if no
-        instance would be created. If it is still running, raise only for a client that retries.
+        For some architectures, the check also measures the model's sizes and finds where a pipeline can split it.
+        Return the command with those results. The check is skipped if no instance would be created.
         """
         if command.engine != "mlx" or find_existing_instance(self._node.state, command):
             return command
         _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
-        # Still check a rejected model whose cut points are unknown: its measured sizes may fit where estimates do not.
-        if isinstance(plan, Rejection) and not needs_split_check(command.model_card.family):
-            return command
+        check_measures_sizes = needs_split_check(command.model_card.family)
+        if isinstance(plan, Rejection) and not check_measures_sizes:
+            return command  # The placement is rejected, and the check would not change the sizes that were planned.
         try:
             checked_card = await self._node.store.check_model(command.model_card)
             command = command.model_copy(update={"model_card": checked_card})
             if isinstance(command.draft, ModelCard):
                 await self._node.store.check_model(command.draft)
-        except UnavailableError:
-            if client_retries:
+        except UnavailableError:  # The check is slow, and continues in the background.
+            client_will_retry = params.get("retry_hashing")
+            if client_will_retry:
                 raise
         return command
 
@@ -365,19 +387,23 @@ class PlacementResolver:
         return ModelFormat(card, headers, supports_architecture(card.family))
 
     async def _resolve_format(self, name: str, params: rpc.PlaceParams) -> ResolvedName:
-        """Choose a catalog name's format. An adapter, or a fixed engine other than llama.cpp, leaves the name as is."""
+        """Choose between the MLX and GGUF formats of a catalog name, by planning a placement of each.
+
+        The name is returned as it is if the request has an adapter, or names an engine other than llama.cpp.
+        """
         engine = self._node.engine_name(params.get("engine"))
         if engine not in {AUTO, "llamacpp"} or params.get("adapter") is not None:
             return ResolvedName(name)
 
         async def build_command(card: ModelCard) -> PlaceInstance:
-            # Leave the context out of the validation, because only the real files tell its maximum.
-            options = {**params, "context_tokens": None}
-            command = build_place_command(options, card, engine, await self._list_nameable_nodes(params))
-            # Without a target, a catalog draft resolves to None. It exists in both formats, so it favors neither.
+            # Add the context length after validation, because only the real files tell the model's maximum.
+            params_without_context = {**params, "context_tokens": None}
+            nodes = await self._list_members_and_lost_nodes(params)
+            command = build_place_command(params_without_context, card, engine, nodes)
+            # `target=None` leaves out a draft model that exists in both formats, since it cannot affect the choice.
             draft = await self._resolve_draft(params.get("draft"), engine, target=None)
             requested_tokens = params.get("context_tokens") or 0
-            context_tokens = requested_tokens if requested_tokens > 0 else None
+            context_tokens = requested_tokens if requested_tokens > 0 else None  # Invalid lengths are rejected later.
             return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
 
         return await resolve_catalog_name(self._node, name, build_command, can_wait=can_wait(params))
@@ -400,7 +426,7 @@ class PlacementResolver:
                 name = entry.gguf
         return await self._resolve_card(name, engine)
 
-    async def _list_nameable_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
+    async def _list_members_and_lost_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
         """List the nodes that the `nodes` option may name: members, and lost nodes that a placement is pinned to."""
         members = node_items(self._node)
         requested = params.get("nodes")

@@ -44,30 +44,30 @@ class PresetHandlers:
         `from` is a model, or a preset whose settings are inherited. `replace` allows overwriting an existing preset.
         """
         name = (params.get("name") or "").removesuffix(":latest")
-        store = self._node.store
         await self._check_name(name, params)
         settings = _preset_settings(params)
         with _blame_field("from"):
             source = await resolve_model_source(self._node, params.get("from") or "")
             parent = await find_preset(self._node, source)
-            needs_mlx_format = "adapter" in settings or settings.get("draft") == "mtp"
-            if not needs_mlx_format:  # A catalog name may then stand for the model's GGUF file.
-                source, _ = await resolve_catalog_name(self._node, source)
-            card = await store.resolve(source)
-        # Store the name the cluster uses, so that the preset means the same model on another machine.
-        if parent:
-            model = parent.model
-        elif source == card.model_id:
-            model = source
-        else:
-            model = card.path or card.model_id
-        requested = _validate_preset({"name": name, "model": model, **settings})
+            model_name, card = await self._resolve_model(source, settings)
+        requested = _validate_preset({"name": name, "model": parent.model if parent else model_name, **settings})
         if parent:
             requested = _merge_with_parent(requested, parent)
         preset = await self._check_options(requested, card)
-        await trio.to_thread.run_sync(store.presets.save, preset)
+        await trio.to_thread.run_sync(self._node.store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
+
+    async def _resolve_model(self, source: str, settings: JsonObject) -> tuple[str, ModelCard]:
+        """Return the full name (an ID or a path) and the card of the model that a new preset is based on."""
+        needs_mlx_format = "adapter" in settings or settings.get("draft") == "mtp"
+        if not needs_mlx_format:  # A catalog name means the MLX model, unless this step chooses the GGUF file.
+            source, _format_note = await resolve_catalog_name(self._node, source)
+        card = await self._node.store.resolve(source)
+        if source == card.model_id:
+            return source, card
+        # `source` is a path or a short name. A short name is not saved, because catalogs may differ between machines.
+        return card.path or card.model_id, card
 
     async def _check_name(self, name: str, params: rpc.PresetParams) -> None:
         """Raise if a name is invalid, belongs to a model, or belongs to a preset that is not to be replaced."""
@@ -115,10 +115,11 @@ def _blame_field(field: str) -> Iterator[None]:
 
 
 def _preset_settings(params: Mapping[str, object]) -> JsonObject:
+    """Return the preset settings that are set in `params`."""
     settings = {key: params[key] for key in _SETTINGS if params.get(key) is not None}
     system = settings.get("system")
     if isinstance(system, str):
-        settings["system"] = system.strip()  # As --system-file does, which can then read it back unchanged.
+        settings["system"] = system.strip()  # Match `--system-file`, which also strips the system prompt.
     return settings
 
 
@@ -149,6 +150,7 @@ async def preset_items(node: ModelHost, name: str | None) -> list[rpc.Model]:
 
 
 def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> rpc.Model:
+    """Describe a preset for the model list. `copies` are the local copies of its base model, the preferred first."""
     instance_ids = [
         instance.instance_id
         for instance in node.state.instances.values()
@@ -163,18 +165,21 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
         "missing": [],
         "path": None,
     }
+    # The keys of these two dicts vary. Casting to an empty TypedDict lets mypy accept them in the result.
+    placement_options = cast("rpc.Empty", option_values(preset, PresetOptions))
+    chat_options = cast("rpc.Empty", preset.model_dump(mode="json", include={"stop", "messages"}, exclude_none=True))
     return {
         **(stored_model_item(copies[0]) if copies else absent),
-        "model": preset.name,
+        "model": preset.name,  # A stored copy would have the base model's name here.
         "source": "preset",
         "instances": instance_ids,
         "from": preset.model,
         "context_tokens": preset.context_tokens,
-        **cast("rpc.Empty", option_values(preset, PresetOptions)),
+        **placement_options,
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,
-        **cast("rpc.Empty", preset.model_dump(mode="json", include={"stop", "messages"}, exclude_none=True)),
+        **chat_options,
     }
 
 

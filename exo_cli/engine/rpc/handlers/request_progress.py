@@ -12,7 +12,7 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice, host_name, require_enabled
 
-_INVISIBLE_EVENTS = frozenset({"started", "prompt", "prompt_logprobs"})
+_UNDISPLAYED_EVENTS = frozenset({"started", "prompt", "prompt_logprobs"})
 
 
 class RequestProgress:
@@ -26,22 +26,24 @@ class RequestProgress:
         self._task_id: str | None = None
         self._frame: Frame | None = None
         self._has_output = False
-        self._has_new_frame = False  # Whether the runner has sent a frame since the client last saw anything.
+        self._has_unreported_progress = False  # Whether the runner has sent a frame since the user last saw anything.
 
     async def emit(self, event: rpc.GenerationEvent) -> None:
-        """Send an event to the client. An event that the user sees postpones the next `waiting` notice."""
+        """Send an event to the client, and update the facts from which the periodic `waiting` notices are built.
+
+        Clients do not display every event. Only an event that they display postpones the next notice.
+        """
         event_type = event["type"]
-        if event_type == "waiting":  # Later notices repeat its text, until the next task starts.
+        if event_type == "waiting":  # The request is waiting for an instance, so it has no running task.
             self._status = event["text"]
             self._task_id = None
             self._instance = self._find_instance(event.get("instance_id", "")) or self._instance
-        # Clients show no prefill in the middle of a response.
-        is_hidden_prefill = event_type == "prefill" and self._has_output
-        is_hidden = event_type in _INVISIBLE_EVENTS or is_hidden_prefill
-        if not is_hidden:
-            is_output = event_type not in {"waiting", "prefill"}
-            self._has_output |= is_output
-            self._has_new_frame = False
+        is_prefill_after_output = event_type == "prefill" and self._has_output
+        is_displayed = event_type not in _UNDISPLAYED_EVENTS and not is_prefill_after_output
+        if is_displayed:
+            if event_type not in {"waiting", "prefill"}:
+                self._has_output = True
+            self._has_unreported_progress = False
             self.notifier.reset()
         await self.notifier.send(event)
 
@@ -53,7 +55,7 @@ class RequestProgress:
     def add_frame(self, frame: Frame) -> None:
         if not isinstance(frame, PromptChunk):
             self._frame = frame
-            self._has_new_frame = True
+            self._has_unreported_progress = True
 
     def _find_instance(self, instance_id: str) -> Instance | None:
         state = self._node.state
@@ -61,24 +63,30 @@ class RequestProgress:
         return state.instances.get(instance_id) or next((i for i in pending if i.instance_id == instance_id), None)
 
     def _build_notice(self, seconds: float) -> rpc.GenerationEvent:
-        """Return a `waiting` event. Raise instead if the request is stalled and this node cannot apply the log."""
-        can_progress = self._has_new_frame or self._can_finish_on_stale_state()
+        """Return a `waiting` event that says why the request has been silent for `seconds`.
+
+        Raises UnavailableError if the request would wait forever because this node's view of the cluster is stale.
+        """
+        can_progress = self._has_unreported_progress or self._can_finish_on_stale_state()
         if not can_progress:
-            require_enabled(self._node)  # If the node's state is stale, the request would wait forever.
+            require_enabled(self._node)  # This raises if the view is stale.
         instances = [self._instance] if self._instance else []
         status = self._describe_task(self._instance) if self._instance and self._task_id else self._status
-        self._has_new_frame = False
+        self._has_unreported_progress = False
         return {"type": "waiting", "text": format_notice(self._node, status, seconds, instances)}
 
     def _can_finish_on_stale_state(self) -> bool:
-        """Return whether the task can end without this node's state: it runs elsewhere, or in a lone local runner."""
+        """Return whether the request's task can finish even if this node's view of the cluster is stale."""
         if self._instance is None or self._task_id is None:
-            return False
+            return False  # The task has not started.
         if self._node.node_id not in self._instance.node_ids:
-            return True
-        runner = self._node.replica.reconciler.local.runners.get(self._instance.runner_ids[0])
-        runner_has_task = runner is not None and runner.status_name in SERVING and self._task_id in runner.forwarded
-        return runner_has_task and len(self._instance.shards) == 1
+            return True  # The task runs entirely on other nodes.
+        if len(self._instance.shards) > 1:
+            return False  # The other nodes treat a stale node as lost, which interrupts a model that is split with it.
+        # The whole model runs on this node. The task can finish if the runner process has already received it.
+        local_runners = self._node.replica.reconciler.local.runners
+        runner = local_runners.get(self._instance.runner_ids[0])
+        return runner is not None and runner.status_name in SERVING and self._task_id in runner.forwarded
 
     def _describe_task(self, instance: Instance) -> str:
         """Say what the task is doing, judging by the last frame that its runner sent."""
@@ -92,7 +100,7 @@ class RequestProgress:
                 return f"waiting behind {format_count(n_ahead, 'earlier request')} on {hosts}"
             case None:
                 return f"no output from {hosts} yet"
-            case _ if self._has_new_frame:
+            case _ if self._has_unreported_progress:
                 return f"generating on {hosts}, with nothing to show yet"
             case _:
                 return f"no further output from {hosts}"

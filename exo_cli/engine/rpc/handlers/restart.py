@@ -39,10 +39,12 @@ class RestartHandlers:
         return await self._restart_with(merge_options(current, params.get("options") or {}))
 
     async def _restart_with(self, options: JsonObject) -> rpc.Restarting:
+        """Begin to restart this node with `options`, and return its identity from before the restart."""
         node = self._node
-        if node.options.solo:
+        if node.options.solo:  # A solo node is a temporary one that `exo chat` has started for itself.
             raise ConflictError("an open chat is running its own node", "exo node stop && exo node start --detach")
-        if node.options.peers and not node.replica.is_member:  # it is still joining
+        # `--peer` applies to one start only, but a node that has not joined its cluster yet needs the addresses again.
+        if node.options.peers and not node.replica.is_member:
             options = {"peer": list(node.options.peers), **options}
         await node.request_restart(options)
         return {"node_id": node.node_id, "incarnation": node.replica.context.incarnation, "pid": os.getpid()}

@@ -55,7 +55,8 @@ class RolloutHandlers:
         resolved = dict[str, PlacementRequest]()
         distinct_requests = dict(zip(keys, requests, strict=True))
         for key, request in distinct_requests.items():
-            # Resolve with `force`, so that the load check runs although memory is short for now. Then plan without it.
+            # The resolver checks that the engine can load a model only if the model fits in memory or is forced.
+            # This model may fit only after the rollout's deletions, so set `force` just while resolving.
             forced: rpc.PlaceParams = {**request, "force": True}
             placement = await self._resolver.resolve(forced)
             resolved[key] = placement.request.amend(force=False)
@@ -98,14 +99,18 @@ async def _plan_steps(state: State, requests: list[PlacementRequest], obsolete: 
 
 
 def _schedule_deletions(state: State, steps: Sequence[RolloutStep], deletions: dict[str, str]) -> list[rpc.RolloutStep]:
-    """List the instance IDs to delete before each step. `deletions` maps obsolete placements to their instance IDs."""
+    """Convert the planner's steps to RPC items, which list the instance IDs to delete before each step.
+
+    `deletions` maps the ID of each obsolete placement to its instance ID.
+    """
+    # Pending placements are waiting to be rescheduled, and would take the memory that an eviction frees.
+    # The obsolete ones are therefore deleted just before the first eviction.
     pending_ids = [deletions[placement_id] for placement_id in deletions if placement_id in state.pending_placements]
     items = list[rpc.RolloutStep]()
     for step in steps:
         evicted_ids = [deletions[instance.placement_id] for instance in step.evicted]
         delete_first = list(dict.fromkeys(evicted_ids))
         if delete_first:
-            # Pending placements go with the first eviction, or the rescheduler would give them its memory.
             delete_first = [*pending_ids, *delete_first]
             pending_ids = []
         items.append({"delete_first": delete_first})

@@ -49,6 +49,7 @@ from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, pl
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
+from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.rpc.wait_notices import require_enabled
 from exo_cli.engine.store.presets import Preset
 
@@ -71,6 +72,12 @@ class _Requirements(NamedTuple):
     context_tokens: int | None
 
 
+class _Postponed(NamedTuple):
+    """The reason why a model cannot be placed yet."""
+
+    reason: str
+
+
 class RequestRouter:
     """Finds the instance that will serve a generation request."""
 
@@ -78,8 +85,9 @@ class RequestRouter:
         self._node = node
         self._commands = InstanceHandlers(node)
         self.conversations = ConversationHistory()
-        self._fallback_key = os.urandom(32)
-        """Without a key, a reader of the log could confirm a guessed prompt from its digest."""
+        # Routing logs an HMAC of each prompt, because a plain hash would let a reader of the log confirm a guess.
+        # The HMAC key is the cluster secret, or this random key if the node has no secret.
+        self._fallback_digest_key = os.urandom(32)
 
     async def route(
         self,
@@ -100,24 +108,20 @@ class RequestRouter:
         Raises:
             ExoError: no instance can become ready.
         """
-        last_text = ""
-        awaited_id = awaited_placement_id = ""  # Of the instance that the request last waited for.
+        last_wait_reason = ""
+        awaited_id = awaited_placement_id = ""  # These identify the instance that the request last waited for.
         requirements = _Requirements(model, context_tokens)
         if preset:
             requirements = _Requirements(preset.served_model, context_tokens or preset.context_tokens)
         while True:
             state = self._node.state
             instances, pending = _find_candidates(state, request, requirements)
-            ready = [instance for instance in instances if is_serving(state, instance)]
-            if model is None:  # The request uses the default model, which must be unambiguous.
-                pending_instances = [item.instance for item in pending]
-                _require_single_model((ready or instances) + pending_instances, request.capability)
-            if ready:
-                return self._choose_replica(ready, request)
+            if (route := self._route_if_ready(model, request, instances, pending)) is not None:
+                return route
 
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)
-            starting = [instance for instance in instances if instance_status(state, instance)[0] != "failed"]
+            starting = [instance for instance in instances if not _has_failed(state, instance)]
             if not instances and awaited_id and is_deleted_by_user(state, awaited_id, awaited_placement_id):
                 raise instance_deleted_error(awaited_id)  # do not undo a user's deletion by placing it again
             if deadline is not None:
@@ -125,20 +129,34 @@ class RequestRouter:
             if starting or pending:
                 awaited, progress = _choose_instance_to_await(state, starting, pending)
                 awaited_id, awaited_placement_id = awaited.instance_id, awaited.placement_id
-                text = f"waiting for {awaited_id}: {progress}"
+                wait_reason = f"waiting for {awaited_id}: {progress}"
             else:
-                error = self._no_instance_error(model, instances, request)
-                outcome = await self._place_on_demand(error, model, request.capability, auto_place, deadline)
-                if isinstance(outcome, dict):  # An instance was placed, which the next lookup will find.
-                    awaited_id, awaited_placement_id = outcome["instance_id"], ""
+                placed = await self._place_on_demand(model, request, instances, auto_place, deadline)
+                if isinstance(placed, _Postponed):
+                    wait_reason = placed.reason
+                else:
+                    awaited_id, awaited_placement_id = placed["instance_id"], ""
                     self._require_capability(awaited_id, request.capability)
-                    requirements = _update_requirements(requirements, outcome, auto_place, preset)
-                    continue
-                text = outcome  # Nothing can be placed yet, and this is the reason.
-            if text != last_text:
-                last_text = text
-                await emit({"type": "waiting", "text": text, "instance_id": awaited_id})
+                    requirements = _update_requirements(requirements, placed, auto_place, preset)
+                    continue  # The next lookup finds the new instance.
+            if wait_reason != last_wait_reason:
+                last_wait_reason = wait_reason
+                await emit({"type": "waiting", "text": wait_reason, "instance_id": awaited_id})
             await self._node.wait_changed(1.0)
+
+    def _route_if_ready(
+        self, model: str | None, request: GenerationParams, instances: list[Instance], pending: list[PendingPlacement]
+    ) -> Route | None:
+        """Return the route to one of the ready `instances`, or None if none is ready.
+
+        Raises UsageError if the request names no model and several models could be meant.
+        """
+        ready = [instance for instance in instances if is_serving(self._node.state, instance)]
+        if model is None:
+            placed_candidates = ready or instances  # Instances that are not ready count only if none is ready.
+            pending_candidates = [placement.instance for placement in pending]  # These await rescheduling.
+            _require_single_model(placed_candidates + pending_candidates, request.capability)
+        return self._choose_replica(ready, request) if ready else None
 
     async def reroute(
         self, policy: MigrationPolicy, request: GenerationParams, emit: rpc.Emit[rpc.GenerationEvent], min_context: int
@@ -178,16 +196,17 @@ class RequestRouter:
 
     async def _place_on_demand(
         self,
-        routing_error: ExoError,
         model: str | None,
-        capability: Capability,
+        request: GenerationParams,
+        failed_instances: list[Instance],
         options: rpc.PlaceParams | None,
         deadline: WaitDeadline | None,
-    ) -> rpc.Instance | str:
-        """Place a missing model, evicting idle instances if needed; return the instance or the reason to wait.
+    ) -> rpc.Instance | _Postponed:
+        """Place a missing model, evicting idle instances if needed. Return the instance or the reason to wait.
 
-        Raises `routing_error` if automatic placement is off or would not help.
+        If automatic placement is off (`options` is None) or would not help, raise why no instance can serve `request`.
         """
+        routing_error = self._no_instance_error(model, failed_instances, request)
         is_model_missing = routing_error.code in {"no_instance", "no_image_engine"}
         if not is_model_missing or model is None or options is None:
             raise routing_error
@@ -195,27 +214,29 @@ class RequestRouter:
             **options,
             "model": model,
             "evict": True,
-            "again": True,  # Inherit the keep-alive of the model's last instance.
-            "retry_hashing": True,
-            "capability": capability,
+            "again": True,  # If the model was placed before, place it again with the same keep-alive.
+            "retry_hashing": True,  # Let `place` raise the "hashing" error below, because the caller will retry.
+            "capability": request.capability,
         }
+        # With this option, `context_tokens` is only a lower bound. The option is handled here instead of by `place`.
+        context_is_minimum = params.pop("context_is_minimum", False)
         try:
-            if params.pop("context_is_minimum", False):
+            if context_is_minimum:
                 await self._enlarge_context(params)
-            reply = await self._commands.place(params, None)
+            reply = await self._commands.place(params, discard_event)
             return reply["item"]
         except UnavailableError as error:  # "hashing" means that the model is still being hashed or checked.
             if error.code != "hashing":
                 raise
             if deadline is not None:
                 deadline.observe_hashing(error.message)
-            return error.message
+            return _Postponed(error.message)
         except InfeasibleError as error:
             in_use = error.details.get("in_use")  # The busy instances whose eviction would make room.
             if not isinstance(in_use, list):
                 raise
             names = ", ".join(map(str, cast("list[object]", in_use)))
-            return f"{model} is queued: waiting for {names} to become idle"
+            return _Postponed(f"{model} is queued: waiting for {names} to become idle")
 
     async def _enlarge_context(self, params: rpc.PlaceParams) -> None:
         """Replace the minimum context in `params` with a longer one if possible: other clients share the instance."""
@@ -294,7 +315,7 @@ class RequestRouter:
         if len(ready) > 1:
             ready = prefer_unimpaired(state, ready, node.list_conditions(), request)
         ready = prefer_not_draining(state, ready)
-        digest_key = node.secret.key if node.secret else self._fallback_key
+        digest_key = node.secret.key if node.secret else self._fallback_digest_key
         instance, routing = node.routing_table.choose(state, ready, request, node.now().at, digest_key)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
 
@@ -319,6 +340,11 @@ def _find_candidates(
     instances = [instance for instance in state.instances.values() if can_serve(instance)]
     pending = [placement for placement in state.pending_placements.values() if can_serve(placement.instance)]
     return instances, pending
+
+
+def _has_failed(state: State, instance: Instance) -> bool:
+    status, _progress = instance_status(state, instance)
+    return status == "failed"
 
 
 def _update_requirements(

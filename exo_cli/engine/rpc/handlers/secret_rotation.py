@@ -7,7 +7,7 @@ Only a committed peer accepts it, so acceptance tells the node to commit too.
 
 import logging
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -30,7 +30,15 @@ RECOVERY_POLL_SECONDS, HEARTBEAT_GRACE_SECONDS = 3.0, 3.0
 PREPARE_LEASE_SECONDS = 30.0  # blocks rotations by other coordinators
 RETIREMENT_WAIT_SECONDS, RETIREMENT_TIMEOUT_SECONDS = 3.0, 120.0
 _RESPONSE_FLUSH_SECONDS = 0.1  # time for a response to be sent before its connection is closed
+_LIVENESS_POLL_SECONDS = 0.1
 _LOG = logging.getLogger(__name__)
+
+
+class _LeaseHolder(NamedTuple):
+    """The node that is coordinating a rotation. Its `incarnation` changes if it restarts."""
+
+    node_id: str
+    incarnation: int | None
 
 
 class SecretRotationHandlers:
@@ -40,8 +48,9 @@ class SecretRotationHandlers:
         """Start the recovery task in `nursery` if the node has a secret."""
         self._node = node
         self._nursery = nursery
-        self._lease_holder: tuple[str, int | None] = ("", None)
-        self._prepared_at = float("-inf")
+        # The coordinator of a rotation holds a lease, which blocks other rotations. At first, nobody holds it.
+        self._lease_holder = _LeaseHolder(node_id="", incarnation=None)
+        self._lease_started_at = float("-inf")
         if node.secret is not None:
             nursery.start_soon(self._recover_missed_commit)
 
@@ -81,11 +90,15 @@ class SecretRotationHandlers:
         return {"revision": node.state.index, "item": item}
 
     async def _retire(self, node_ids: list[str], is_logged: trio.Event) -> None:
-        """Commit that locked-out nodes will not return, retrying while there is no master. Then set `is_logged`."""
+        """Record in the event log that nodes which missed the new secret will not return, and then set `is_logged`.
+
+        Retry while there is no master. After a timeout, only print a warning and leave `is_logged` unset.
+        """
         with trio.move_on_after(RETIREMENT_TIMEOUT_SECONDS):
             for node_id in node_ids:
                 report = ReportNodeLost(node_id=node_id, reason="retired")
-                submission = Submission(command_id=random_id("x"), by=By(node=self._node.node_id), command=report)
+                command_id = random_id(prefix="x")  # Command IDs have the form x-RANDOM.
+                submission = Submission(command_id=command_id, by=By(node=self._node.node_id), command=report)
                 while not await self._is_accepted(submission):  # noqa: ASYNC110 - a retry
                     await trio.sleep(RECOVERY_POLL_SECONDS)
             is_logged.set()
@@ -109,7 +122,7 @@ class SecretRotationHandlers:
             alive = [peer for peer in peers if membership.is_alive(peer["node_id"], now)]
             if len(alive) == len(peers) or now >= deadline:
                 break
-            await trio.sleep(_RESPONSE_FLUSH_SECONDS)
+            await trio.sleep(_LIVENESS_POLL_SECONDS)
         lost = await node.discovery.known_peers.lost_peers()  # lost nodes drop out of the node list after ten seconds
         unreachable = [peer for peer in peers if peer not in alive]
         unreachable += [{"node_id": node_id, "name": name} for node_id, name in lost.items()]
@@ -183,27 +196,29 @@ class SecretRotationHandlers:
     # Participant
 
     async def prepare(self, params: rpc.SecretParams, _emit: object) -> rpc.Empty:
-        """Stage `secret` for the coordinator node `by`, or discard the staged secret if none is given."""
+        """Stage `secret` for the coordinator node `by`, or discard the staged secret if none is given.
+
+        Staging gives the coordinator a short lease. Raises ConflictError while another coordinator holds the lease.
+        """
         coordinator = params.get("by") or ""
         secret = params.get("secret")
         file = self._node.paths.next_secret
-        holder_id, _ = self._lease_holder
-        if coordinator != holder_id and self._is_lease_held:
+        if coordinator != self._lease_holder.node_id and self._is_lease_held:
             raise ConflictError("another node is already rotating the cluster secret", "exo cluster show")
         if secret is None:
             file.unlink(missing_ok=True)
-            self._prepared_at = float("-inf")
+            self._lease_started_at = float("-inf")  # This makes the lease expire.
         else:
             write_secret(file, parse_secret(secret))
-            self._lease_holder = (coordinator, self._live_incarnation(coordinator))
-            self._prepared_at = trio.current_time()
+            self._lease_holder = _LeaseHolder(coordinator, self._live_incarnation(coordinator))
+            self._lease_started_at = trio.current_time()
         return {}
 
     @property
     def _is_lease_held(self) -> bool:
         """Whether the last coordinator may still commit: it prepared recently and was not lost or restarted since."""
         coordinator, incarnation = self._lease_holder
-        is_recent = trio.current_time() - self._prepared_at < PREPARE_LEASE_SECONDS
+        is_recent = trio.current_time() - self._lease_started_at < PREPARE_LEASE_SECONDS
         return is_recent and incarnation == self._live_incarnation(coordinator)
 
     def _live_incarnation(self, node_id: str) -> int | None:
@@ -237,7 +252,7 @@ class SecretRotationHandlers:
         except OSError as error:
             _LOG.error("cannot write the new cluster secret: %s", error)
             return
-        self._prepared_at = float("-inf")
+        self._lease_started_at = float("-inf")
         node.rekey(secret)
         _LOG.info("rotated the cluster secret (fingerprint %s)", secret.fingerprint)
 
@@ -251,7 +266,10 @@ class SecretRotationHandlers:
                     self._activate(staged)
 
     async def _is_active_on_peer(self, secret: Secret) -> bool:
-        """Return whether an unreachable peer accepts `secret`, which proves that it committed the rotation."""
+        """Return whether some peer accepts the staged `secret`, which proves that the peer committed the rotation.
+
+        Such a peer rejects this node's old secret and therefore seems dead, so only peers that seem dead are probed.
+        """
         node = self._node
         now = trio.current_time()
         accepting = list[str]()
@@ -259,9 +277,9 @@ class SecretRotationHandlers:
         addresses = read_peers(peers_file(node.paths)).addresses | membership.peer_addresses(node.state, node.node_id)
 
         async def contact_peer(address: str) -> None:
-            with suppress(ValueError):
+            with suppress(ValueError):  # Skip a malformed address.
                 probes = await trio.to_thread.run_sync(probe_node_ports, address, secret, abandon_on_cancel=True)
-                control_port = probes[0]
+                control_port = probes[0]  # The order is control, events, data.
                 if control_port["status"] == PORT_HEALTHY:
                     accepting.append(address)
 

@@ -21,16 +21,21 @@ MIN_MODEL_BYTES = 1 << 30
 
 
 def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
-    """Return the IDs of the nodes whose speed should be measured before `command` is planned."""
-    unmeasured = [node_id for node_id in state.nodes if _can_measure(state, command, node_id)]
+    """Return the IDs of the nodes whose speed should be measured before `command` is planned.
+
+    `lists_all` means that the user asked for a list of all alternative plans, rather than only the best one.
+    """
+    unmeasured = [node_id for node_id in state.nodes if _is_unmeasured_candidate(state, command, node_id)]
     if command.engine not in {"mlx", "llamacpp"} or not unmeasured:
         return []
-    if lists_all:  # A list of all alternatives compares every node, except for llama.cpp on a lone node.
-        is_llamacpp_on_lone_node = command.engine == "llamacpp" and len(state.nodes) == 1
-        return [] if is_llamacpp_on_lone_node else unmeasured
+    if lists_all:
+        if command.engine == "mlx":
+            return unmeasured
+        has_nodes_to_compare = len(state.nodes) > 1  # For llama.cpp, nodes are measured only to compare them.
+        return unmeasured if has_nodes_to_compare else []
     if command.layers or find_existing_instance(state, command):  # The split is already decided.
         return []
-    if command.strategy == AUTO_STRATEGY:  # It compares every node.
+    if command.strategy == AUTO_STRATEGY:  # The automatic strategy compares every node.
         return unmeasured
     if command.model_card.storage_bytes < MIN_MODEL_BYTES:  # The model loads about as fast as a node is measured.
         return []
@@ -42,7 +47,7 @@ def _list_split_nodes(state: State, command: PlaceInstance) -> tuple[str, ...]:
     return plan.node_ids if isinstance(plan, Plan) and len(plan.shards) > 1 else ()
 
 
-def _can_measure(state: State, command: PlaceInstance, node_id: str) -> bool:
+def _is_unmeasured_candidate(state: State, command: PlaceInstance, node_id: str) -> bool:
     facts = state.nodes[node_id].facts
     is_allowed = not command.nodes or node_id in command.nodes
     return facts.speed is None and runs_on("mlx", facts) and is_allowed and node_id not in state.cordons

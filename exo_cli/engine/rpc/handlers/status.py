@@ -151,11 +151,13 @@ class StatusHandlers:
         return {"revision": revision, "items": [item for item in items if not has_exited(item)]}
 
     def _add_local_processes(self, items: list[rpc.Runner]) -> None:
+        """Add the `memory` and `pid` of this node's runner processes to their `items`."""
         for item in items:
             memory = self._node.runner_memory.get(item["runner_id"])
             item["memory"] = cast("rpc.Memory", memory.model_dump(exclude={"type"})) if memory else None
             pid = self._node.runner_pids.get(item["runner_id"])
-            if pid and item.get("process") != "untracked":  # An untracked process has no runner in the state.
+            # An "untracked" item describes a leftover process. `pid` may belong to a newer one with the same runner ID.
+            if pid and item.get("process") != "untracked":
                 item["pid"] = pid
 
     async def _add_remote_processes(self, items: list[rpc.Runner]) -> set[str]:

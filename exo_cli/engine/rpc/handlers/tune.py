@@ -57,6 +57,14 @@ class _Trial(NamedTuple):
     row: rpc.TuningTrial
 
 
+class _Incumbent(NamedTuple):
+    """The best options so far: an instance that has them, their latest timings, and their row in the report."""
+
+    instance: Instance
+    profile: Profile
+    row: rpc.TuningTrial
+
+
 class _Challenger(NamedTuple):
     profile: Profile
     options: TunableOptions
@@ -64,6 +72,11 @@ class _Challenger(NamedTuple):
 
 class _InterruptedError(BadStateError):
     """Something else used or changed the instance, so no further trial would be valid."""
+
+
+def _busy_error() -> _InterruptedError:
+    message = "cannot tune an instance that is serving other requests; it keeps its options"
+    return _InterruptedError(message, "exo tasks", code="busy")
 
 
 class _TuningSession:
@@ -83,7 +96,6 @@ class _TuningSession:
         self._emit = emit
         self._origin: rpc.CommandMetadata = {"client": params.get("client"), "user": params.get("user")}
         self._original = instance
-        self._best = instance
         self._workload = copy_with(workload, {"prompt_tokens": workload.prompt_tokens or self._choose_prompt_tokens()})
         self._rows = list[rpc.TuningTrial]()
         self._baseline: Profile | None = None
@@ -98,22 +110,22 @@ class _TuningSession:
     async def run(self) -> list[rpc.TuningTrial]:
         """Tune each option in turn, load and save the best options, and return a row for each trial."""
         original = TunableOptions.of(self._original)
-        winning_trial = await self._measure(original, "original")
+        first_trial = await self._measure(original, label="original")
+        best = _Incumbent(self._original, first_trial.profile, first_trial.row)
         for key in TUNED_KEYS:
-            winning_trial = await self._tune_option(key, winning_trial)
-        tuned = TunableOptions.of(self._best)  # `_tune_option` has stored each winning value in `_best`.
-        winning_trial.row["is_chosen"] = True
+            best = await self._tune_option(key, best)
+        tuned = TunableOptions.of(best.instance)
         instance = await self._load(tuned, is_trial=False)
         if tuned != original:
             changes = {key: value for key, value in tuned if value != getattr(original, key)}
             await self._save(changes)
-        return [{**row, "instance_id": instance.instance_id} for row in self._rows]
+        return [{**row, "instance_id": instance.instance_id, "is_chosen": row is best.row} for row in self._rows]
 
-    async def _tune_option(self, key: str, incumbent: _Trial) -> _Trial:
-        """Try each value of the option `key`, and return the best trial so far, which may still be `incumbent`."""
-        best_options = TunableOptions.of(self._best)
+    async def _tune_option(self, key: str, incumbent: _Incumbent) -> _Incumbent:
+        """Try each value of the option `key`, and return the best options so far, which may still be `incumbent`."""
+        best_options = TunableOptions.of(incumbent.instance)
         challengers = list[_Challenger]()
-        for value in list_trial_values(self._node.state, self._best, key):
+        for value in list_trial_values(self._node.state, incumbent.instance, key):
             options = copy_with(best_options, {key: value})
             trial = await self._try_options(options, incumbent.profile)
             if trial and trial.profile.has_better_median(incumbent.profile):
@@ -121,19 +133,17 @@ class _TuningSession:
         if not challengers:
             return incumbent
         fastest = min(challengers, key=lambda challenger: challenger.profile.median_seconds)
-        return await self._run_best_of_three(fastest, incumbent, best_options)
+        return await self._run_best_of_three(fastest, incumbent)
 
-    async def _run_best_of_three(
-        self, challenger: _Challenger, incumbent: _Trial, incumbent_options: TunableOptions
-    ) -> _Trial:
-        """Return the challenger's last trial if it is clearly faster in two of three rounds, else the incumbent's."""
+    async def _run_best_of_three(self, challenger: _Challenger, incumbent: _Incumbent) -> _Incumbent:
+        """Return the winner of up to three rounds. The challenger wins only if it is clearly faster in two."""
         # The measurements so far are the first round.
         n_wins = int(challenger.profile.is_clearly_faster(incumbent.profile))
         n_losses = 1 - n_wins
         while n_losses < _ROUNDS_TO_WIN:
             # Measure the incumbent again: other load may have slowed its earlier runs.
-            repeated = await self._measure(incumbent_options, "repeated")
-            incumbent = _Trial(repeated.profile, incumbent.row)
+            remeasured = await self._measure(TunableOptions.of(incumbent.instance), label="repeated")
+            incumbent = incumbent._replace(profile=remeasured.profile)
             trial = await self._try_options(challenger.options, incumbent.profile)
             if trial is None:  # The challenger failed to run.
                 break
@@ -142,8 +152,8 @@ class _TuningSession:
             else:
                 n_losses += 1
             if n_wins == _ROUNDS_TO_WIN:
-                self._best = self._require_instance()  # It is still loaded with the challenger's options.
-                return trial
+                instance = self._require_instance()  # The instance is still loaded with the challenger's options.
+                return _Incumbent(instance, trial.profile, trial.row)
         return incumbent
 
     async def _try_options(self, options: TunableOptions, rival: Profile) -> _Trial | None:
@@ -162,8 +172,8 @@ class _TuningSession:
             row["result"] = "slower"
         return _Trial(profile, row)
 
-    async def _measure(self, options: TunableOptions, result: str) -> _Trial:
-        """Reload the instance with `options`, benchmark it, and add a row labelled `result` to the report.
+    async def _measure(self, options: TunableOptions, label: str) -> _Trial:
+        """Reload the instance with `options`, benchmark it, and add a row with `label` to the report.
 
         Speedups are relative to the session's first measurement. Raises _InterruptedError if other requests interfere.
         """
@@ -171,25 +181,24 @@ class _TuningSession:
         async def emit_progress(event: rpc.ProgressEvent) -> None:
             await self._emit({"type": "progress", "text": f"{options.format() or 'defaults'}: {event.get('text')}"})
 
-        self._require_idle(is_shared=await has_requests(self._node, self._require_instance()))
+        if await has_requests(self._node, self._require_instance()):
+            raise _busy_error()
         await emit_progress({"type": "progress", "text": "loading"})
-        is_trial = options != TunableOptions.of(self._original)  # The scheduler corrects no plan if a trial fails.
-        instance = await self._load(options, is_trial=is_trial)
+        has_changed_options = options != TunableOptions.of(self._original)
+        # If the model fails with the changed options, `is_trial` keeps the scheduler from placing it differently.
+        instance = await self._load(options, is_trial=has_changed_options)
         session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
         profile = await session.measure_profile()
-        self._require_idle(is_shared=session.was_shared)
+        if session.was_shared:  # Another request ran during the benchmark.
+            raise _busy_error()
         if self._baseline is None:
             self._baseline = profile
-        row = self._add_row(options, result)
+        row = self._add_row(options, label)
         row["prefill_tokens_per_second"], row["decode_tokens_per_second"], row["edit_tokens_per_second"] = profile.rates
         row["speedup"] = self._baseline.median_seconds / profile.median_seconds
-        row["samples"] = [self._baseline.median_seconds / seconds for seconds in profile.seconds]
+        speedup_of_each_run = [self._baseline.median_seconds / seconds for seconds in profile.seconds]
+        row["samples"] = speedup_of_each_run
         return _Trial(profile, row)
-
-    def _require_idle(self, *, is_shared: bool) -> None:
-        if is_shared:
-            message = "cannot tune an instance that is serving other requests; it keeps its options"
-            raise _InterruptedError(message, "exo tasks", code="busy")
 
     def _add_row(self, options: TunableOptions, result: str) -> rpc.TuningTrial:
         row: rpc.TuningTrial = {

@@ -73,6 +73,10 @@ class ResourceKind(NamedTuple, Generic[_ItemT]):
     is_running: Callable[[_ItemT, State], bool]
     terminal_error: Callable[[str, _ItemT | None, State], ExoError | None]
 
+    @property
+    def id_key(self) -> str:
+        return self.keys[0]
+
 
 def _is_runner_running(runner_id: str, state: State) -> bool:
     runner = state.runners.get(runner_id)
@@ -233,7 +237,10 @@ class StateCursor:
         return True
 
     async def seek(self, index: int, term: int) -> None:
-        """Move to the state after record (`index`, `term`), or to the latest with a gap if it cannot be rebuilt."""
+        """Move to the state just after the record with this `index` and `term`.
+
+        If the log does not have that record, move to the latest state instead and set `has_gap`.
+        """
         live_state = self._node.state
         header = self._node.event_log.header
         is_in_log = header.base_index <= index <= live_state.index
@@ -241,19 +248,23 @@ class StateCursor:
             self._reset(live_state=live_state, state=load(header.state))
             while self.state.index < index and not self.has_gap:
                 await self.advance()
-        if (self.state.index, self.state.term) != (index, term):  # The log does not have that record.
+        if (self.state.index, self.state.term) != (index, term):
             self._skip_to_latest()
 
 
 WAIT_CONDITIONS = ("ready", "running", "created", "deleted")
 
 
-def _is_model_reference(kind: str, target: str) -> bool:
-    """Return whether `target` is a model path or org/name, rather than a misspelled kind such as instances/ID."""
+def _is_model_reference(target: str) -> bool:
+    """Return whether a `target` with a slash is a model's path or ORG/NAME, rather than a mistyped KIND/ID."""
     if target.startswith("/"):
         return True
     name_error = validate_model_name(target)
-    return not name_error and not get_close_matches(kind, (*RESOURCE_KINDS, "model"))
+    if name_error:
+        return False
+    prefix, _, _ = target.partition("/")
+    similar_kinds = get_close_matches(prefix, (*RESOURCE_KINDS, "model"))  # "instnace" is similar to "instance".
+    return not similar_kinds
 
 
 def _parse_target(target: str) -> tuple[tuple[str, ...], str]:
@@ -263,7 +274,7 @@ def _parse_target(target: str) -> tuple[tuple[str, ...], str]:
         return tuple(RESOURCE_KINDS), target
     if kind in RESOURCE_KINDS and name:
         return (kind,), name
-    if slash and kind not in RESOURCE_KINDS and _is_model_reference(kind, target):
+    if slash and kind not in RESOURCE_KINDS and _is_model_reference(target):
         return ("instance",), target
     valid_forms = ", ".join(f"{prefix}/ID" for prefix in RESOURCE_KINDS)
     raise UsageError(f"invalid target {target!a}: expected {valid_forms} or an ID", "exo wait --help")
@@ -306,7 +317,7 @@ class WaitTarget:
         self._id = name if existed else None
 
     def evaluate(self, state: State, *, must_exist: bool) -> None:
-        """Update `item`, `is_done` and `error` from `state`, unless the outcome is already final.
+        """Update `is_done`, `error` and `item` (the resource as JSON) from `state`, unless the outcome is final.
 
         Raises:
             UsageError: the name is ambiguous.
@@ -314,13 +325,11 @@ class WaitTarget:
         """
         if self.is_done or self.error is not None:
             return
-        live_item = self._find_item(state)
+        live_item = self._bind_and_find_item(state)  # This sets `_id` when the resource is first found.
         if live_item is not None:
             self.item = live_item
-        elif self._id is not None:  # It existed earlier, so keep its last fields and report the deletion.
-            id_key = self._kind.keys[0]
-            status = "deleting" if self._node.has_runner_process(self._id) else "deleted"
-            self.item = {id_key: self._id, **self.item, "status": status, "progress": None}
+        elif self._id is not None:  # The resource existed earlier, and is gone now.
+            self.item = self._describe_deleted(self._id)
         elif must_exist:
             raise NotFoundError(f"{self._target!a} not found", self._kind.hint)
 
@@ -329,6 +338,12 @@ class WaitTarget:
             return
         if self._id is not None:
             self.error = self._kind.terminal_error(self._id, live_item, state)
+
+    def _describe_deleted(self, resource_id: str) -> JsonObject:
+        """Return the last known fields of a deleted resource. Its status is "deleting" until its processes exit."""
+        status = "deleting" if self._node.has_runner_process(resource_id) else "deleted"
+        last_known_fields: JsonObject = {self._kind.id_key: resource_id, **self.item}
+        return {**last_known_fields, "status": status, "progress": None}
 
     @property
     def _kind(self) -> ResourceKind[Any]:
@@ -339,32 +354,37 @@ class WaitTarget:
         self._candidate_kinds = (kind_name,)
         self._id = resource_id
 
-    def _follow_placement(self, state: State) -> None:
-        """Retarget the wait to the instance that has replaced the target, e.g. after a node was lost."""
-        current_id = self._id or self._name
-        latest = placement_status(state, current_id).latest_instance
+    def _bind_to_latest_instance(self, state: State) -> None:
+        """If the target is an instance ID, bind the target to that instance or to its replacement after a failover."""
+        instance_id = self._id or self._name  # Before the first binding, the name that the user typed may be an ID.
+        latest = placement_status(state, instance_id).latest_instance
         if latest is None:
             return
         if self.condition == "deleted" and self._was_moved(state):
-            self._bind("instance", current_id)  # A move, as by a drain, counts as a deletion, so do not follow it.
+            # Moving an instance, as a drain does, counts as deleting it. Bind the old ID to ignore the replacement.
+            self._bind("instance", instance_id)
         else:
             self._bind("instance", latest.instance_id)
 
-    def _find_item(self, state: State) -> JsonObject | None:
-        """Return the target's item, or None if it is absent. The first match fixes the target's kind and ID."""
+    def _bind_and_find_item(self, state: State) -> JsonObject | None:
+        """Return the JSON item of the awaited resource, or None if the resource is absent.
+
+        The first match binds the target to a kind and an ID. If an instance is replaced, the target is bound anew.
+        """
         if "instance" in self._candidate_kinds:
-            self._follow_placement(state)
+            self._bind_to_latest_instance(state)
         if self._id is None:
             return self._bind_by_name(state)
-        id_key = self._kind.keys[0]
-        items = self._kind.items(self._node, state)
-        return next((item for item in items if item[id_key] == self._id), None)
+        list_items = self._kind.items
+        return next((item for item in list_items(self._node, state) if item[self._kind.id_key] == self._id), None)
 
     def _bind_by_name(self, state: State) -> JsonObject | None:
-        """Bind the target to the first resource that its name selects, and return that one's item, if it has any."""
+        """Bind the target to the first resource that its name selects, and return that resource as a JSON item.
+
+        Return None if no resource matches. If the name is the ID of a deleted instance, still bind the target to it.
+        """
         for kind_name in self._candidate_kinds:
             kind = RESOURCE_KINDS[kind_name]
-            id_key = kind.keys[0]
             items = kind.items(self._node, state)
             item: Any
             try:
@@ -376,9 +396,9 @@ class WaitTarget:
                     item = resolve_item(self._name, items, kind.keys, kind_name, kind.hint)
             except NotFoundError:
                 continue
-            self._bind(kind_name, item[id_key])
+            self._bind(kind_name, item[kind.id_key])
             return cast("JsonObject", item)
-        if "instance" in self._candidate_kinds and self._name in state.past_instances:  # Deleted before the wait.
+        if "instance" in self._candidate_kinds and self._name in state.past_instances:
             self._bind("instance", self._name)
         return None
 
@@ -555,13 +575,15 @@ class WatchHandlers:
         await self._node.wait_changed(min(remaining_seconds, _POLL_SECONDS))
 
     async def _parse_targets(self, params: rpc.WaitParams) -> list[WaitTarget]:
+        """Build the targets of a wait from `instance_id`, or else from the names in `targets`."""
         condition = params.get("for") or "ready"
         if (instance_id := params.get("instance_id")) is not None:
+            # The caller knows that this exact instance existed, so its absence means that it was deleted.
             return [WaitTarget(self._node, f"instance/{instance_id}", condition, existed=True)]
-        if not (targets := params.get("targets")):
+        if not (typed_names := params.get("targets")):
             raise UsageError("no targets to wait for", "exo wait --help")
-        names = [await resolve_model_name(self._node, name) for name in targets]
-        return [WaitTarget(self._node, name, condition) for target in names for name in self._expand_replicas(target)]
+        names = [await resolve_model_name(self._node, name) for name in typed_names]
+        return [WaitTarget(self._node, target, condition) for name in names for target in self._expand_replicas(name)]
 
     def _expand_replicas(self, target: str) -> list[str]:
         """Expand a model with several instances into one target per current instance."""
@@ -579,18 +601,20 @@ def _changed_event(state: State, items: list[Any], *, gap: bool) -> rpc.ListChan
 
 
 def _satisfied_targets(targets: list[WaitTarget], *, is_any: bool) -> list[WaitTarget]:
-    """Return the satisfied targets once the wait is over (any or all of them, by `is_any`), and [] until then.
+    """Return the satisfied targets if the wait is over, or [] if it must continue.
 
+    With `is_any`, one satisfied target ends the wait. Otherwise all targets must be satisfied.
     Raises the first of the targets' errors once the wait can no longer succeed.
     """
     satisfied = [target for target in targets if target.is_done]
     errors = [target.error for target in targets if target.error is not None]
-    needs_all = not is_any
-    have_all_failed = len(errors) == len(targets)
-    if errors and (needs_all or have_all_failed):
+    if is_any:
+        if errors and len(errors) == len(targets):
+            raise errors[0]
+        return satisfied
+    if errors:
         raise errors[0]
-    is_complete = is_any or len(satisfied) == len(targets)
-    return satisfied if is_complete else []
+    return satisfied if len(satisfied) == len(targets) else []
 
 
 def _timeout_error(targets: list[WaitTarget], timeout_seconds: float, *, is_total: bool) -> ExoError:

@@ -199,18 +199,22 @@ async def run_llamacpp_trials(names: Mapping[str, str], environment: Mapping[str
 
 
 def describe_nodes(node: RpcContext) -> dict[str, rpc.SelfTestNode]:
-    """List this node, the other members and the refused nodes. `detail` says why one cannot take part."""
+    """Build the report entries for this node, the other members, and the peers with an incompatible protocol.
+
+    Every status starts as "skipped" and is updated once the node is tested. `detail` says why a node cannot take part.
+    """
     items = dict[str, rpc.SelfTestNode]()
     this_node_first = sorted(node.state.nodes, key=lambda node_id: node_id != node.node_id)
     for node_id in this_node_first:
         facts = node.state.nodes[node_id].facts
         resources = format_count(facts.cores, "core"), format_bytes(facts.memory_bytes)
+        default_backend = facts.backends[:1]  # This is empty if the node has no backend.
         items[node_id] = {
             "node": label_node(node_id),
             "status": "skipped",
             "detail": _explain_exclusion(node, node_id),
             "version": facts.version,
-            "system": ", ".join((facts.platform, *facts.backends[:1], *resources)),
+            "system": ", ".join((facts.platform, *default_backend, *resources)),
         }
     for node_id, protocol in node.refused_protocols.items():
         detail = f"it uses {describe_protocol(protocol)} and cannot join; install the same exo version everywhere"

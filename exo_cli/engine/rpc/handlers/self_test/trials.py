@@ -84,15 +84,17 @@ class TrialRunner:
         references: Mapping[str, Mapping[str, Sequence[Reference]]],
         emit: rpc.Emit[rpc.ProgressEvent],
     ) -> None:
+        """`references[model][mode]` has the expected logprobs for each prompt of a test mode, such as "speculative"."""
         self._node = node
         self._folder = folder
         self._references = references
         self._emit = emit
         self._instances = InstanceHandlers(node)
         self._generation = GenerationHandlers(node)
-        self._initial_state = node.state.copy()  # A node that is lost later must still be redacted.
-        self._replicas = defaultdict[str, set[str]](set)
-        self._timed_out_groups = set[tuple[str, ...]]()
+        # The report hides host names in error messages. This copy keeps the names of nodes that leave during the test.
+        self._initial_state = node.state.copy()
+        self._replicas = defaultdict[str, set[str]](set)  # The names of the models copied to each peer, by node ID.
+        self._timed_out_node_id_groups = set[tuple[str, ...]]()
         self.facts = {node_id: member.facts for node_id, member in node.state.nodes.items()}
         self.models = list(references)
         self.results = list[rpc.SelfTestTrial]()
@@ -121,7 +123,7 @@ class TrialRunner:
             "mlx_lm_tokens_per_second": baseline,
         }
         self.results.append(trial)
-        if node_ids in self._timed_out_groups:
+        if node_ids in self._timed_out_node_id_groups:
             trial["detail"] = "an earlier trial timed out"
             return trial["status"]
         await self._emit({"type": "progress", "text": f"{'+'.join(trial['nodes'])}: {model} {strategy or 'model'}"})
@@ -133,7 +135,7 @@ class TrialRunner:
                 await self._measure(instance, trial)
         except ExoError as error:
             if isinstance(error, WaitTimeoutError):
-                self._timed_out_groups.add(node_ids)
+                self._timed_out_node_id_groups.add(node_ids)
             trial["status"] = "skipped" if isinstance(error, _RefusedError) else "failed"
             trial["detail"] = redact_message(error.message, self._initial_state, self._node.state)
         return trial["status"]
