@@ -1,12 +1,14 @@
 """Translate GGUF metadata into `config.json`. A key that the translation does not read makes the model unsupported."""
 
 from collections.abc import Mapping
+from typing import Final
 
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
 
 _MAX_LAYERS = 10_000
+_REQUIRED: Final = None  # With this default, `get_number` raises if its key is unset.
 
 
 def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, object], shapes: Shapes) -> Config:
@@ -18,12 +20,13 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
     metadata = GgufMetadata(header_metadata, architecture.per_layer_keys)
     hidden = metadata.get_number("embedding_length")
     heads = metadata.get_number("attention.head_count")
-    n_layers = metadata.get_number("block_count") - metadata.get_number("nextn_predict_layers", 0)
+    n_blocks = metadata.get_number("block_count")  # This includes any multi-token prediction layers, which MLX omits.
+    n_layers = n_blocks - metadata.get_number("nextn_predict_layers", 0)
     if not 0 < n_layers <= _MAX_LAYERS:
         raise metadata.refuse("block_count")
-    # A default of None makes a key required: the RMS epsilon if the other is unset, and the size of a dense MLP.
-    fallback_epsilon = metadata.get_number("attention.layer_norm_epsilon", 0.0) or None
-    default_mlp_size = None if architecture.has_dense_mlp else 0
+    layer_norm_epsilon = metadata.get_number("attention.layer_norm_epsilon", 0.0)
+    default_rms_epsilon = layer_norm_epsilon or _REQUIRED
+    default_mlp_size = _REQUIRED if architecture.has_dense_mlp else 0
     config: Config = {
         "model_type": architecture.model_type,
         "hidden_size": hidden,
@@ -32,7 +35,8 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
         "num_attention_heads": heads,
         "num_key_value_heads": metadata.get_number("attention.head_count_kv", heads),
         "head_dim": metadata.get_number("attention.key_length", max(1, hidden // heads)),
-        "rms_norm_eps": metadata.get_number("attention.layer_norm_rms_epsilon", fallback_epsilon, is_real=True),
+        # `is_real` allows a value that is not an integer.
+        "rms_norm_eps": metadata.get_number("attention.layer_norm_rms_epsilon", default_rms_epsilon, is_real=True),
         "max_position_embeddings": metadata.get_number("context_length"),
         "rope_theta": metadata.get_number("rope.freq_base", 10000.0),
         "tie_word_embeddings": "output.weight" not in shapes,

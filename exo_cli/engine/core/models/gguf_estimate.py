@@ -8,7 +8,7 @@ _K_QUANT_GROWTH = 1.1
 """Q4_K_M and its relatives take about 4.9 bits per weight, and MLX's 4-bit format 4.5. Other types have MLX's size."""
 _K_BLOCK_SIZE, _FALLBACK_GROWTH = 256, 1.28
 """Rows that are not whole blocks fall back to Q5_0 and Q8_0."""
-_MLX_BITS, _Q6_K_BITS, _Q8_0_BITS = 4.5, 6.5625, 8.5
+_MLX_4BIT_BITS, _Q6_K_BITS, _Q8_0_BITS = 4.5, 6.5625, 8.5
 _MATRICES_PER_MLP = 3
 
 
@@ -16,39 +16,58 @@ def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float) -
     """Estimate the card of the GGUF model `model_id` (`org/name:TAG`). The result is only fit for planning.
 
     Args:
-        card: The card of an MLX conversion with as many bits, which must have a layout.
+        card: The card of the same model in MLX format, quantized to the same number of bits as TAG.
         routed_fraction: The fraction of a layer's experts that a token uses.
     """
     assert card.layout is not None, "every card of a language model has a layout"
-    is_k_quant = "_K" in parse_hub_name(model_id).tag
-    has_whole_blocks = card.hidden_size % _K_BLOCK_SIZE == 0
-    size_ratio = 1.0
-    if is_k_quant:
-        size_ratio = _K_QUANT_GROWTH if has_whole_blocks else _FALLBACK_GROWTH
-    specs = tuple(_convert_layer(spec, size_ratio, routed_fraction) for spec in card.layout.specs)
+    is_k_quant = "_K" in parse_hub_name(model_id).tag  # Such as Q4_K_M. Other types are as large as in MLX.
+    growth = _estimate_k_quant_growth(card) if is_k_quant else 1.0
+    specs = tuple(_convert_layer(spec, growth, routed_fraction) for spec in card.layout.specs)
+    storage_bytes = int(card.storage_bytes * growth)
+    is_tied = _has_tied_embeddings(card)
+    if is_tied and is_k_quant:
+        storage_bytes += _count_extra_embedding_bytes(card, growth)
 
-    storage_bytes = int(card.storage_bytes * size_ratio)
-    n_embedding_weights = card.vocab_size * card.hidden_size
-    untied_bits = 2 * n_embedding_weights * (card.bits or 16)
-    is_tied = 8 * card.embedding_bytes < untied_bits  # These bytes are too few for separate input and output tables.
-    if is_tied and is_k_quant:  # The embeddings, which are much of a small model, get an output head's precision.
-        head_bits = _Q6_K_BITS if has_whole_blocks else _Q8_0_BITS
-        extra_bits_per_weight = head_bits - _MLX_BITS * size_ratio
-        storage_bytes += int(n_embedding_weights * extra_bits_per_weight / 8)
-
-    # What the layers leave is one tied table, or an input and an output table of equal size.
-    non_layer_bytes = storage_bytes - sum(specs[i].dense_bytes + specs[i].expert_bytes for i in card.layout.pattern)
-    embedding_table_bytes = non_layer_bytes if is_tied else non_layer_bytes // 2
+    # The bytes outside the layers belong to the input and output embeddings, which share one table if they are tied.
+    layer_bytes = sum(specs[i].dense_bytes + specs[i].expert_bytes for i in card.layout.pattern)
+    n_embedding_tables = 1 if is_tied else 2
+    embedding_table_bytes = (storage_bytes - layer_bytes) // n_embedding_tables
+    # Most of a layer is its MLP, so the largest tensor is about one of the MLP's equally large matrices.
+    largest_mlp_bytes = max(max(spec.dense_bytes, spec.expert_bytes) for spec in specs)
     layout = GgufLayout(
         specs=specs,
         pattern=card.layout.pattern,
         input_bytes=embedding_table_bytes,
         output_bytes=embedding_table_bytes,
-        largest_tensor_bytes=max(max(spec.dense_bytes, spec.expert_bytes) for spec in specs) // _MATRICES_PER_MLP,
+        largest_tensor_bytes=largest_mlp_bytes // _MATRICES_PER_MLP,
         activation_size=max(spec.activation_size for spec in card.layout.specs),
     )
     size_fields = {"storage_bytes": storage_bytes, "layout": None, "gguf_layout": layout}
     return card.model_copy(update={"model_id": model_id, "source": "gguf", "capabilities": None, **size_fields})
+
+
+def _estimate_k_quant_growth(card: ModelCard) -> float:
+    """Return the size of a model's K-quant file as a multiple of the model's size in MLX format."""
+    # K-quants need rows that consist of whole blocks. For other rows, llama.cpp falls back to larger types.
+    return _K_QUANT_GROWTH if card.hidden_size % _K_BLOCK_SIZE == 0 else _FALLBACK_GROWTH
+
+
+def _has_tied_embeddings(card: ModelCard) -> bool:
+    """Return whether the card's embeddings are too small to be two separate tables, for input and output."""
+    one_table_bits = card.vocab_size * card.hidden_size * (card.bits or 16)
+    return 8 * card.embedding_bytes < 2 * one_table_bits
+
+
+def _count_extra_embedding_bytes(card: ModelCard, growth: float) -> int:
+    """Return the bytes to add for tied embeddings, which a 4-bit K-quant file stores more precisely than its layers.
+
+    The caller has already counted the embeddings as `growth` times their size in MLX format.
+    """
+    counted_bits_per_weight = _MLX_4BIT_BITS * growth
+    # Q6_K needs rows that consist of whole blocks. For other rows, llama.cpp falls back to Q8_0.
+    stored_bits_per_weight = _Q6_K_BITS if card.hidden_size % _K_BLOCK_SIZE == 0 else _Q8_0_BITS
+    n_weights = card.vocab_size * card.hidden_size
+    return int(n_weights * (stored_bits_per_weight - counted_bits_per_weight) / 8)
 
 
 def _convert_layer(spec: LayerSpec, growth: float, routed_fraction: float) -> GgufLayer:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, TensorType
 
 MAX_GROWTH = 1.2
+_MAX_TYPE_GROWTH_PERCENT = 220
 UNDECODABLE_TYPES = frozenset({"Q8_1", "Q8_K", "Q1_0", "Q2_0", "F8_E4M3", "I8", "I16", "I32", "I64", "F64"})
 NATIVE_TYPES = frozenset(
     {"Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0", "Q2_K", "Q3_K", "Q4_K", "Q5_K", "Q6_K", "IQ4_NL", "IQ4_XS", "MXFP4"}
@@ -58,26 +59,29 @@ _LOSSY_FORMATS = [Format(bits, group_size) for bits in (3, 4, 5, 6, 8) for group
 
 
 def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_bytes: int) -> Mapping[Source, Format]:
-    """Return the finest MLX format for each source type with which the model grows by at most `MAX_GROWTH`.
+    """Return the most precise MLX format for each GGUF type that keeps the model within `MAX_GROWTH` times its size.
 
-    All requantized types get the same limit on their growth, which is lowered until the total fits. A model of under
-    three bits per weight never does. Weights that are not in `n_weights` take `other_stored_bytes` in the file, and
-    `other_bytes` once converted.
+    Args:
+        n_weights: The number of quantized weights of each GGUF type.
+        other_stored_bytes: The size of all other weights in the GGUF file.
+        other_bytes: The size of those other weights after the conversion.
     """
 
-    def select(growth: float) -> dict[Source, Format]:
-        return {source: _select_format(source, growth) for source in n_weights}
+    def select(max_type_growth: float) -> dict[Source, Format]:
+        return {source: _select_format(source, max_type_growth) for source in n_weights}
 
     stored_bits = sum(count * source.type.bits_per_weight for source, count in n_weights.items())
     file_bits = stored_bits + 8 * other_stored_bytes
-    limit_bits = MAX_GROWTH * file_bits - 8 * other_bytes  # what remains for the weights in `n_weights`
-    # One type may grow by far more than MAX_GROWTH, if the others leave room.
-    for growth_percent in range(220, 99, -1):
-        formats = select(growth_percent / 100)
-        total_bits = sum(count * formats[source].bits_per_weight for source, count in n_weights.items())
-        if total_bits <= limit_bits:
+    budget_bits = MAX_GROWTH * file_bits - 8 * other_bytes  # What remains for the weights in `n_weights`.
+    # One type may grow by more than `MAX_GROWTH` if the other types leave room. So start with a generous limit for
+    # each type, and lower that limit until the total fits.
+    for type_growth_percent in range(_MAX_TYPE_GROWTH_PERCENT, 99, -1):
+        formats = select(type_growth_percent / 100)
+        converted_bits = sum(count * formats[source].bits_per_weight for source, count in n_weights.items())
+        if converted_bits <= budget_bits:
             return formats
-    return select(MAX_GROWTH)  # The total never fits, so apply the limit to each type alone.
+    # Nothing fits, as with a file of under three bits per weight. Ignore the total, and limit each type separately.
+    return select(MAX_GROWTH)
 
 
 def _select_format(source: Source, growth: float) -> Format:

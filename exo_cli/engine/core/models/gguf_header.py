@@ -126,11 +126,14 @@ class _Reader:
         """Advance by `count` bytes and return the previous offset."""
         start = self.offset
         self.offset = self.offset + count
-        if self.offset > self.file_bytes:
-            raise ValueError("the GGUF header extends past the end of the file")
-        if self.offset > len(self.head):
-            raise ShortHeaderError("the GGUF header extends past the bytes read")
+        self._check_bounds(self.offset)
         return start
+
+    def _check_bounds(self, end_offset: int) -> None:
+        if end_offset > self.file_bytes:
+            raise ValueError("the GGUF header extends past the end of the file")
+        if end_offset > len(self.head):
+            raise ShortHeaderError("the GGUF header extends past the bytes read")
 
     def unpack(self, fmt: str) -> tuple[int, ...]:
         """Read little-endian values in the `struct` format `fmt`."""
@@ -157,7 +160,10 @@ class _Reader:
         return self._read_array(full_array=full_array)
 
     def _read_array(self, *, full_array: bool) -> object:
-        """Return a list if `full_array` is set or the array has per-layer flags, and otherwise (length, maximum)."""
+        """Read an array. Return a list if `full_array` is set, and otherwise only the summary (length, maximum).
+
+        An array with a flag for each layer is always returned as a list. The maximum of a string array is None.
+        """
         element_type = self.read_scalar("I")
         count = self.read_scalar("Q")
         if element_type in _SCALAR_FORMATS:
@@ -166,31 +172,37 @@ class _Reader:
             is_layer_flags = element_type == _BOOL and count <= _MAX_LAYERS
             if full_array or is_layer_flags:
                 return list(struct.unpack_from(f"<{count}{fmt}", self.head, start))
+            # Only settings that vary by layer need the maximum, so the rest of a longer array is ignored.
             leading_values = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{fmt}", self.head, start)
             return (count, max(leading_values, default=None))
-        if element_type != _STRING or count > self.strings_left:
+        has_too_many_strings = count > self.strings_left  # All arrays of a header share one limit, to bound the work.
+        if element_type != _STRING or has_too_many_strings:
             raise ValueError(f"the GGUF header has an unsupported array of {count} values of type {element_type}")
+        self.strings_left -= count
         strings = self._scan_strings(count, decode=full_array)
         return strings if full_array else (count, None)
 
     def _scan_strings(self, count: int, *, decode: bool) -> list[str]:
-        """Advance past `count` strings, each after its 8-byte length. Return them if `decode` is set, or else []."""
+        """Advance past `count` strings, each preceded by its 8-byte length. Return them if `decode` is set, or else [].
+
+        A string longer than `_MAX_TEXT_BYTES` is returned as an empty string.
+        """
         strings: list[str] = []
-        self.strings_left -= count
-        if self.offset + 8 * count > self.file_bytes:
+        if self.offset + 8 * count > self.file_bytes:  # Even an empty string takes 8 bytes.
             raise ValueError("the GGUF header extends past the end of the file")
         # A vocabulary has very many strings, so this loop reads their lengths directly instead of with `read_string`.
-        last_length_offset = len(self.head) - 8
+        head_size = len(self.head)
         unpack_length = _LENGTH.unpack_from
         for _ in range(count):
-            if self.offset > last_length_offset:
-                self.skip(8)  # The next length is out of bounds, so this raises ShortHeaderError or ValueError.
-            start = self.offset + 8
-            self.offset = start + unpack_length(self.head, self.offset)[0]
+            text_start = self.offset + 8
+            if text_start > head_size:  # For speed, call the bounds check only when it will raise.
+                self._check_bounds(text_start)
+            text_size = unpack_length(self.head, self.offset)[0]
+            self.offset = text_start + text_size
             if decode:
-                text = self.head[start : self.offset] if self.offset - start <= _MAX_TEXT_BYTES else b""
+                text = self.head[text_start : self.offset] if text_size <= _MAX_TEXT_BYTES else b""
                 strings.append(text.decode("utf-8", "replace"))
-        self.skip(0)  # Checks that the last string is within bounds.
+        self._check_bounds(self.offset)
         return strings
 
     def read_tensor(self) -> Tensor:
@@ -261,14 +273,16 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     if architecture == _PROJECTOR_ARCHITECTURE:
         raise ValueError("this is an image projector: name the model that it belongs to, which loads it")
     hidden = _require_positive_int(metadata, f"{architecture}.embedding_length")
-    # Recurrent models state zero heads. Counting one leaves room for their state.
+    # A recurrent model has zeros in its attention settings. Drop the zeros, so that the defaults below apply.
     metadata = {key: value for key, value in metadata.items() if not (".attention." in key and value == 0)}
-    heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", 1)
+    # With a default of one head, a recurrent model is budgeted a small KV cache, which makes room for its state.
+    heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", default=1)
     n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
     _check_layer_count(n_layers, tensors)
     # A file mixes tensor types. The card takes its bits from the largest tensor in the layers.
     layer_tensors = filter(lambda tensor: tensor.name.startswith("blk."), tensors)
     bits = max(layer_tensors, key=lambda tensor: tensor.size_bytes, default=tensors[0]).type.bits
+    is_quantized = bits < 16
     n_tokens = _array_length(metadata.get("tokenizer.ggml.tokens"))
     card = ModelCard(
         model_id=model_id,
@@ -282,8 +296,8 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
         embedding_bytes=sum(tensor.size_bytes for tensor in tensors if tensor.name.startswith(EMBEDDING_PREFIXES)),
         context_length=_require_positive_int(metadata, f"{architecture}.context_length", 2048),
         family=architecture,
-        bits=bits if bits != 16 else None,
-        group_size=GROUP_SIZE if bits < 16 else None,
+        bits=None if bits == 16 else bits,  # On a card, None stands for 16 bits.
+        group_size=GROUP_SIZE if is_quantized else None,
         inner_size=parse_optional_size(metadata.get(f"{architecture}.feed_forward_length")),
         source="gguf",
         path=path,

@@ -21,7 +21,8 @@ _EXPERT_TENSOR = re.compile(r"ffn_\w+_(ch)?exps\.")
 _INPUT_PREFIXES = ("token_embd.", "per_layer_token_embd.", "position_embd.", "token_types.")
 _RECURRENT_PREFIXES = ("ssm_", "shortconv.", "time_mix_")
 _MAX_SIZE = 1 << 48
-"""Bounds what a forged header can claim, so that the layout stays valid."""
+_HIDDEN_STATES_PER_LAYER = 6
+"""An allowance for the intermediate results of a layer that are as wide as the hidden state."""
 
 Tensors = Mapping[str, Tensor]
 """The tensors of one layer, by their names without `blk.N.`."""
@@ -45,7 +46,7 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         input_bytes=input_bytes,
         output_bytes=sum(non_layer_sizes.values()) - input_bytes + tied_bytes,
         largest_tensor_bytes=max(tensor_sizes, default=0),
-        activation_size=min(_MAX_SIZE, max(map(reader.count_activations, by_layer))),
+        activation_size=_clamp_untrusted(max(map(reader.count_activations, by_layer))),
         is_tied=bool(tied_bytes),
         draft_head=reader.read_draft_head(by_layer, non_layer_sizes),
         pooling=pooling,
@@ -83,11 +84,17 @@ class _LayerReader:
         self._is_sliding = self._read_window_pattern()
 
     def _get_size(self, key: str) -> int:
-        """Return a setting, or 0 if it is absent. Of a value per layer, return the largest."""
+        """Return an integer setting, or 0 if it is absent or invalid. For an array, return the largest element."""
         value = self._metadata.get(f"{self._card.family}.{key}")
-        if isinstance(value, tuple):
-            _length, value = value
+        if isinstance(value, tuple):  # The header parser summarizes an array as (length, maximum).
+            _length, maximum = value
+            return parse_optional_size(maximum) or 0
         return parse_optional_size(value) or 0
+
+    def _get_array_length(self, key: str) -> int:
+        """Return the length of an array setting, which the header parser summarizes as (length, maximum), or 0."""
+        summary = self._metadata.get(f"{self._card.family}.{key}")
+        return summary[0] if isinstance(summary, tuple) else 0
 
     def _read_window_pattern(self) -> list[bool]:
         """Return whether each layer has a sliding window: from the header's flags or period, else from the family."""
@@ -106,43 +113,50 @@ class _LayerReader:
         """Return the sizes of a layer's weights, KV cache and recurrent state."""
         expert_bytes = sum(tensor.size_bytes for name, tensor in tensors.items() if _EXPERT_TENSOR.match(name))
         is_recurrent = any(name.startswith(_RECURRENT_PREFIXES) for name in tensors)
-        # A recurrent layer without its own `ssm_in` may use attention's tensor names for its input projections.
-        is_only_recurrent = is_recurrent and "ssm_in.weight" not in tensors
-        may_attend = index < self._n_cached and not is_only_recurrent
+        # A recurrent block without an `ssm_in` tensor may store its input projections as `attn_*` tensors.
+        # Those tensors must not be mistaken for attention, which would need a KV cache.
+        has_misleading_attn_names = is_recurrent and "ssm_in.weight" not in tensors
+        is_cached_layer = index < self._n_cached  # The last layers of a model may have no KV cache of their own.
+        may_have_kv_cache = is_cached_layer and not has_misleading_attn_names
         return GgufLayer(
             dense_bytes=sum(tensor.size_bytes for tensor in tensors.values()) - expert_bytes,
             expert_bytes=expert_bytes,
-            inactive_bytes=self._count_inactive_bytes(expert_bytes),
-            kv_size=min(_MAX_SIZE, self._count_kv_elements(tensors)) if may_attend else 0,
+            inactive_bytes=self._count_inactive_bytes(expert_bytes),  # The experts that a token is not routed to.
+            kv_size=_clamp_untrusted(self._count_kv_elements(tensors)) if may_have_kv_cache else 0,
             window=self._window if self._window and self._is_sliding[index] else None,
-            state_size=min(_MAX_SIZE, self._count_state_elements(tensors)) if is_recurrent else 0,
+            state_size=_clamp_untrusted(self._count_state_elements(tensors)) if is_recurrent else 0,
         )
 
     def read_draft_head(self, layers: Sequence[Tensors], other_names: Collection[str]) -> DraftHead | None:
-        """Describe the draft head that is the whole file, or the MTP layers after the model's own, or return None."""
+        """Describe the file's draft head for speculative decoding, or return None if the file has none.
+
+        A file may hold only a head, or a model that is followed by multi-token prediction (MTP) layers.
+        `other_names` are the names of the tensors outside the `layers`.
+        """
         card = self._card
         if card.family in {"eagle3", "dflash"}:
             return self._read_feature_head(other_names)
-        if card.family == "gemma4-assistant":  # It attends to the model's caches.
+        if card.family == "gemma4-assistant":  # This head reads the target model's KV caches, so it has no `kv_size`.
             return DraftHead(kind="mtp", hidden_size=self._get_size("embedding_length_out"))
-        uncached_layers = layers[self._n_cached :]
-        mtp_layers = [tensors for tensors in uncached_layers if "nextn.eh_proj.weight" in tensors]
+        trailing_layers = layers[self._n_cached :]  # MTP layers come after all layers that have a regular KV cache.
+        mtp_layers = [tensors for tensors in trailing_layers if "nextn.eh_proj.weight" in tensors]
         if not mtp_layers:
             return None
-        kv_size = min(_MAX_SIZE, sum(map(self._count_kv_elements, mtp_layers)))
-        has_model_layers = bool(layers[0])
-        return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=not has_model_layers)
+        kv_size = _clamp_untrusted(sum(map(self._count_kv_elements, mtp_layers)))
+        is_head_only = not layers[0]  # A file with only a head declares the model's layers, but omits their tensors.
+        return DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=kv_size, is_whole_file=is_head_only)
 
     def _read_feature_head(self, tensor_names: Collection[str]) -> DraftHead:
-        """Describe an EAGLE-3, DFlash or DSpark head, whose inputs are the hidden states of some target layers."""
+        """Describe an EAGLE-3, DFlash or DSpark draft head, which reads hidden states from the target's layers."""
         card = self._card
-        target_layers = self._metadata.get(f"{card.family}.target_layers")  # Summarized as (length, maximum).
+        # DSpark files declare the DFlash architecture, and are recognized by a tensor that only DSpark has.
         dflash_kind: Literal["dspark", "dflash"] = "dspark" if "markov_w1.weight" in tensor_names else "dflash"
+        # `target_layers` is an array with the indexes of the layers that the head reads.
         return DraftHead(
             kind="eagle3" if card.family == "eagle3" else dflash_kind,
             hidden_size=self._get_size("target_hidden_size") or card.hidden_size,
-            n_inputs=target_layers[0] if isinstance(target_layers, tuple) else 0,
-            last_input_layer=self._get_size("target_layers"),  # This gives the maximum.
+            n_inputs=self._get_array_length("target_layers"),
+            last_input_layer=self._get_size("target_layers"),  # For an array, `_get_size` returns the largest element.
         )
 
     def _count_inactive_bytes(self, expert_bytes: int) -> int:
@@ -178,16 +192,24 @@ class _LayerReader:
         return conv_size + max(mamba_size, kimi_delta_size, rwkv_size)  # Only one of them is nonzero.
 
     def count_activations(self, tensors: Tensors) -> int:
-        """Estimate a layer's peak activations per token: three per MLP or Mamba channel, plus some hidden states."""
+        """Estimate the peak number of activation values that a layer holds per token."""
         n_active_experts = self._get_size("expert_used_count") if "ffn_down_exps.weight" in tensors else 0
-        n_channels = self._get_size("ssm.inner_size") if "ssm_in.weight" in tensors else 0
+        mamba_channels = self._get_size("ssm.inner_size") if "ssm_in.weight" in tensors else 0
+        mlp_channels = 0
+        # A token passes through the dense MLP, the shared expert and its active experts, if the layer has them.
         uses_per_token = {"ffn_down.weight": 1, "ffn_down_shexp.weight": 1, "ffn_down_exps.weight": n_active_experts}
         for name, n_uses in uses_per_token.items():
             if name in tensors:
                 mlp_width = tensors[name].shape[-1]  # A down projection has a column for each channel.
-                n_channels += mlp_width * n_uses
-        n_hidden_states = 6 + n_active_experts
-        return 3 * n_channels + n_hidden_states * self._card.hidden_size
+                mlp_channels += mlp_width * n_uses
+        inner_values = 3 * (mamba_channels + mlp_channels)  # Each channel has a gate, a value and their product.
+        n_hidden_states = _HIDDEN_STATES_PER_LAYER + n_active_experts  # Each active expert outputs a hidden state.
+        return inner_values + n_hidden_states * self._card.hidden_size
+
+
+def _clamp_untrusted(size: int) -> int:
+    """Cap a size that comes from the header, so that a forged header cannot make the layout fail validation."""
+    return min(_MAX_SIZE, size)
 
 
 def _count_rows(tensors: Tensors, module: str) -> int:

@@ -7,13 +7,13 @@ from exo_cli.engine.core.models.config_fields import Config
 
 SOFTMAX_GATING = {"expert_gating_func": 1}
 SIGMOID_GATING = {"expert_gating_func": 2}
-_INERT_KEYS = (
+_KEYS_WITHOUT_EFFECT = (
     "vocab_size",
     "expert_shared_feed_forward_length",
     "rope.scaling.finetuned",
     "rope.scaling.original_context_length",
 )
-_FIXED_VALUES = {
+_ONLY_SUPPORTED_VALUES = {
     "attention.causal": True,
     "rope.scaling.attn_factor": 1,
     "rope.scaling.yarn_attn_factor": 1,
@@ -32,17 +32,19 @@ class GgufMetadata:
 
     def __init__(self, metadata: Mapping[str, object], per_layer_keys: Collection[str] = ()) -> None:
         self._prefix = f"{metadata['general.architecture']}."
+        # Also keep the keys that announce Hadamard-rotated weights, so that `check_all_read` refuses such a model.
+        kept_prefixes = (self._prefix, _ROTATED_WEIGHTS_PREFIX)
         self._values = dict[str, object]()
         for key, value in metadata.items():
             is_unset = value == 0 and value is not False  # False equals 0, but is a value.
-            if key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX)) and not is_unset:
+            if key.startswith(kept_prefixes) and not is_unset:
                 self._values[key.removeprefix(self._prefix)] = value
-        for key in per_layer_keys:  # Reduce a value per layer to the largest.
-            summary = self._values.get(key)
-            if isinstance(summary, tuple):  # The header parser keeps only this summary of an array of numbers.
-                _length, maximum = summary
-                self._values[key] = maximum or None
-        # An ordered set. A flag that is off needs no reader.
+        for key in per_layer_keys:  # If such a key has a value for each layer, keep only the largest value.
+            setting = self._values.get(key)
+            if isinstance(setting, tuple):  # The header parser summarizes an array as (length, maximum).
+                _length, maximum = setting
+                self._values[key] = maximum or None  # Zero is unset here too. Readers treat None like a missing key.
+        # An ordered set of the keys that must be read for the model to be supported. Disabled features need no support.
         self._unread = {key: None for key, value in self._values.items() if value is not False}
 
     def get(self, key: str) -> object:
@@ -50,13 +52,20 @@ class GgufMetadata:
         return self._values.get(key)
 
     def get_number(self, key: str, default: float | None = None, *, is_real: bool = False) -> Any:
-        """Return a flag or a positive number, or `default` if the key is unset. Without a default, it is required."""
+        """Return the non-negative number or the bool that a key holds, or `default` if the key is unset.
+
+        The value must be an int or have the type of `default`. With `is_real`, it must be an int or a float.
+        Raises UnsupportedGgufError if the value is invalid, or if the key is unset and has no default.
+        """
         if (value := self.get(key)) is None:
             if default is None:
                 raise UnsupportedGgufError(f"header without {self._prefix}{key}")
             return default
-        # Any key may be an int. A float needs `is_real` or a float default, and a flag needs a bool default.
-        allowed_types = (int, float) if is_real else (int, type(default))
+        allowed_types: list[type] = [int]
+        if is_real or isinstance(default, float):
+            allowed_types.append(float)
+        elif isinstance(default, bool):
+            allowed_types.append(bool)
         is_valid = type(value) in allowed_types and 0 <= cast("float", value) < _MAX_SIZE
         if not is_valid:
             raise self.refuse(key)
@@ -88,12 +97,12 @@ class GgufMetadata:
             raise self.refuse("attention.key_length")
 
     def check_all_read(self) -> None:
-        """Raise UnsupportedGgufError for a setting that nothing has read, unless it has no effect."""
-        for key, neutral_value in _FIXED_VALUES.items():  # These are harmless only at their neutral value.
-            is_flag_off = self._values.get(key) is False  # `_unread` omits such flags.
-            if key in self._unread or is_flag_off:
-                self.require(key, neutral_value)  # This also marks it as read.
-        if unread := [key for key in self._unread if key not in _INERT_KEYS]:
+        """Raise UnsupportedGgufError if the header has a setting that affects the model, but that nothing has read."""
+        for key, supported_value in _ONLY_SUPPORTED_VALUES.items():
+            # `_unread` never lists False flags, but False can be unsupported too: `attention.causal` must be True.
+            if key in self._unread or self._values.get(key) is False:
+                self.require(key, supported_value)  # Raises for any other value, and removes the key from `_unread`.
+        if unread := [key for key in self._unread if key not in _KEYS_WITHOUT_EFFECT]:
             raise self.refuse(unread[0])
 
 

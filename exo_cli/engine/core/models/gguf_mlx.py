@@ -36,9 +36,10 @@ _ROPE_TENSORS = (ROPE_FREQS, *LONGROPE_FACTORS.values())
 _DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4, "U8": 1}
 _DEFAULT_QUANTIZATION = {"group_size": GROUP_SIZE, "bits": 4, "mode": "affine"}
 _NOTICEABLE_SHARE = 0.1
+_NO_COLUMN_REORDERING = (1, 1)
 _PANEL_ROWS, _MAX_NATIVE_COLUMNS = 32, 53_248
 """The native kernels take the rows of experts in panels, and a thread's scratch buffer limits their length."""
-_STORED_FIELDS = (
+_FIELDS_KEPT_FROM_GGUF_CARD = (
     "source",
     "path",
     "commit",
@@ -140,15 +141,17 @@ class ConversionPlan:
 def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> ConversionPlan:
     """Plan the conversion of a model, given the headers of all its parts. Raises UnsupportedGgufError.
 
-    With `native`, the plan is for a CPU whose kernels take most matrices as they are stored.
+    Set `native` for a CPU that has kernels for GGUF's own quantization types. Most matrices then stay unconverted.
     """
     metadata = headers[0].metadata
     tensors = [tensor for header in headers for tensor in header.tensors]
+    # Allow lookups of a shape with or without the layer: by `blk.0.attn_q.weight` or by `attn_q.weight`.
     shapes_by_short_name = {re.sub(r"^blk\.\d+\.", "", tensor.name): tensor.shape for tensor in tensors}
     shapes_by_full_name = {tensor.name: tensor.shape for tensor in tensors}
     shapes = shapes_by_short_name | shapes_by_full_name
     architecture = _select_architecture(str(metadata.get("general.architecture")), shapes_by_short_name)
-    config = build_config(architecture, metadata, shapes) | {"vocab_size": check_vocabulary(metadata)}
+    config = build_config(architecture, metadata, shapes)
+    config["vocab_size"] = check_vocabulary(metadata)  # The check returns the number of tokens.
     if reason := find_unsupported_setting(normalize_config(config)):
         raise UnsupportedGgufError(f"model ({reason})")
     rope_tensors = _find_rope_tensors(architecture, config, tensors)
@@ -157,6 +160,7 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
         skipped_suffixes += (".attn_kv_b.weight",)
     weight_tensors = [tensor for tensor in tensors if not tensor.name.endswith(skipped_suffixes)]
     weights = _plan_weights(architecture, config, weight_tensors, native=native)
+    # A cut is a layer at which a pipeline stage may start. Only models whose layers share state restrict their cuts.
     cuts = tuple(architecture.list_cuts(config)) if architecture.list_cuts else None
     return ConversionPlan(config | _describe_quantization(weights), weights, rope_tensors, cuts)
 
@@ -172,13 +176,19 @@ def _select_architecture(name: str, tensor_names: Iterable[str]) -> GgufArchitec
 def _plan_weights(
     architecture: GgufArchitecture, config: Config, tensors: Sequence[Tensor], *, native: bool
 ) -> tuple[Weight, ...]:
-    """Map tensors to weights and choose their formats. With `native`, those that CPU kernels read stay as stored."""
+    """Return the MLX weights that the GGUF tensors become, each with its quantization format.
+
+    With `native`, a weight stays unconverted if the CPU kernels can read its GGUF type.
+    Raises UnsupportedGgufError if a tensor cannot be mapped, or if two tensors become the same weight.
+    """
+    # A target describes the MLX module that receives a weight.
     weights_and_targets = [pair for tensor in tensors for pair in _map_tensor(architecture, config, tensor)]
-    weights = _assign_formats([(weight, _find_source(weight, target)) for weight, target in weights_and_targets])
+    targets = [target for _, target in weights_and_targets]
+    weights = _assign_formats(weights_and_targets)
     if native:
         weights = tuple(
             replace(weight, format=None, is_native=True) if _can_stay_native(weight, target) else weight
-            for weight, (_unformatted, target) in zip(weights, weights_and_targets, strict=True)
+            for weight, target in zip(weights, targets, strict=True)
         )
     distinct_names = {weight.name for weight in weights}
     if len(distinct_names) < len(weights):
@@ -258,41 +268,56 @@ def _find_targets(architecture: GgufArchitecture, config: Config, stem: str, lay
 
 
 def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, target: Target, config: Config) -> Weight:
-    """Return the weight that a target takes from a tensor, with the shape that it has after conversion."""
-    rows = target.rows(config) if target.rows else [Rows(0, tensor.shape[row_axis])]
-    swapped_columns = target.swapped_columns(config) if target.swapped_columns else (1, 1)
+    """Describe the MLX weight that is made from a GGUF tensor, including its shape after conversion.
+
+    `target` describes the MLX module that receives the weight: which rows it takes, and how they are rearranged.
+    """
+    rows = target.rows(config) if target.rows else [Rows(start=0, size=tensor.shape[row_axis])]
+    column_grid = target.swapped_columns(config) if target.swapped_columns else _NO_COLUMN_REORDERING
     shape = list(tensor.shape)
-    shape[row_axis] = sum(part.size for part in rows)
+    shape[row_axis] = sum(row_range.size for row_range in rows)
+    # llama.cpp's converter may have removed an axis of size one, which MLX needs. A bias never had that axis.
     if target.new_axis is not None and not name.endswith(".bias"):
-        # llama.cpp's converter removes an axis of size one. Restore it, unless this file still has it.
-        has_axis = shape[target.new_axis : target.new_axis + 1] == [1]
-        if not has_axis:
+        still_has_axis = target.new_axis < len(shape) and shape[target.new_axis] == 1
+        if not still_has_axis:
             shape.insert(target.new_axis, 1)
     if target.is_flat:
         shape = [math.prod(shape)]
-    return Weight(name, layer, tuple(shape), tensor, row_axis, rows, swapped_columns, target.function)
+    return Weight(
+        name, layer, tuple(shape), tensor, row_axis, rows=rows, swapped_columns=column_grid, function=target.function
+    )
 
 
 def _covers_tensor(weights: Sequence[Weight], tensor: Tensor, row_axis: int) -> bool:
-    """Return whether the weights take all rows of a tensor, and their reorderings fit its shape."""
-    row_ranges = [rows for weight in weights for rows in weight.rows]
-    if 0 in tensor.shape or sum(rows.size for rows in row_ranges) != tensor.shape[row_axis]:
+    """Return whether the weights together take all rows of a tensor, and their rows and columns can be reordered.
+
+    The conversion reorders rows or columns by reshaping them to a grid and swapping two of the grid's axes.
+    For example, a grid of (2, 4) needs a multiple of 8 columns.
+    """
+    row_ranges = [row_range for weight in weights for row_range in weight.rows]
+    if 0 in tensor.shape or sum(row_range.size for row_range in row_ranges) != tensor.shape[row_axis]:
         return False
-    if not all(_divides(rows.grid, rows.size) for rows in row_ranges):
+    if not all(_can_reshape(row_range.size, row_range.grid) for row_range in row_ranges):
         return False
-    return all(_divides(weight.swapped_columns, tensor.shape[-1]) for weight in weights)
+    n_columns = tensor.shape[-1]
+    return all(_can_reshape(n_columns, grid=weight.swapped_columns) for weight in weights)
 
 
-def _find_source(weight: Weight, target: Target) -> Source | None:
-    """Return the tensor type and column alignment that limit a weight's quantized format, or None if it is floats."""
+def _find_type_and_alignment(weight: Weight, target: Target) -> Source | None:
+    """Return a weight's GGUF type and column alignment, from which its MLX quantization format is chosen.
+
+    Return None if the converted weight must be plain floats. `target` describes the weight's MLX module.
+    """
     is_stored_as_float = weight.tensor.type.block_size == 1
     if is_stored_as_float or _needs_floats(target):
         return None
-    # The conversion may reorder runs of columns within a row, and a quantization group must not span two runs.
-    run_columns = weight.tensor.shape[-1] // math.prod(weight.swapped_columns)
-    if run_columns % GROUP_SIZE != 0:
+    # The conversion may cut each row into a grid of equal chunks, and reorder those. A grid of (2, 4) has 8 chunks.
+    chunk_grid = weight.swapped_columns
+    columns_per_chunk = weight.tensor.shape[-1] // math.prod(chunk_grid)
+    if columns_per_chunk % GROUP_SIZE != 0:  # A quantization group would span two chunks.
         return None
-    return Source(weight.tensor.type, math.gcd(run_columns, 128))  # No format has groups larger than 128.
+    alignment = math.gcd(columns_per_chunk, 128)  # No format has quantization groups larger than 128.
+    return Source(type=weight.tensor.type, columns=alignment)
 
 
 def _needs_floats(target: Target) -> bool:
@@ -301,31 +326,38 @@ def _needs_floats(target: Target) -> bool:
 
 
 def _can_stay_native(weight: Weight, target: Target) -> bool:
-    """Return whether the CPU kernels can read a weight as the file stores it."""
-    is_vector = weight.row_axis == len(weight.shape) - 1
+    """Return whether the CPU kernels can read a weight as the GGUF file stores it. `target` is its MLX module."""
+    is_vector = weight.row_axis == len(weight.shape) - 1  # In a matrix, a column axis follows the row axis.
     if is_vector or _needs_floats(target):
         return False
     if weight.tensor.type.block_size == 1:  # Plain floats.
         return True
     *expert_axes, n_rows, n_columns = weight.shape
     has_kernel = weight.tensor.type.name in NATIVE_TYPES and n_columns <= _MAX_NATIVE_COLUMNS
-    has_whole_panels = not expert_axes or n_rows % _PANEL_ROWS == 0
-    return has_kernel and has_whole_panels
+    # The kernels process rows in panels of `_PANEL_ROWS`. They can pad a single matrix, but not a stack of experts.
+    needs_padding = n_rows % _PANEL_ROWS != 0
+    if expert_axes and needs_padding:
+        return False
+    return has_kernel
 
 
-def _divides(grid: tuple[int, ...], size: int) -> bool:
+def _can_reshape(size: int, grid: tuple[int, ...]) -> bool:
+    """Return whether `size` items can be reshaped to a non-empty array of shape (*grid, -1)."""
     return 0 not in grid and size > 0 and size % math.prod(grid) == 0
 
 
-def _assign_formats(pairs: Sequence[tuple[Weight, Source | None]]) -> tuple[Weight, ...]:
-    """Give each quantized weight (one with a `Source`) its MLX format. The floats count toward the size limit too."""
+def _assign_formats(weights_and_targets: Sequence[tuple[Weight, Target]]) -> tuple[Weight, ...]:
+    """Give each quantized weight the most precise MLX format that keeps the whole model near its GGUF size."""
+    # A source is a GGUF type and a column alignment, which together decide the format. Float weights have no source.
+    pairs = [(weight, _find_type_and_alignment(weight, target)) for weight, target in weights_and_targets]
     n_weights = Counter[Source]()
     for weight, source in pairs:
         if source:
             n_weights[source] += math.prod(weight.shape)
     floats = [weight for weight, source in pairs if source is None]
-    stored_float_bits = sum(math.prod(weight.shape) * weight.tensor.type.bits_per_weight for weight in floats)
-    formats = select_formats(n_weights, int(stored_float_bits) // 8, sum(weight.size_bytes for weight in floats))
+    float_bits_in_file = sum(math.prod(weight.shape) * weight.tensor.type.bits_per_weight for weight in floats)
+    float_bytes_in_mlx = sum(weight.size_bytes for weight in floats)
+    formats = select_formats(n_weights, other_stored_bytes=int(float_bits_in_file) // 8, other_bytes=float_bytes_in_mlx)
     return tuple(replace(weight, format=formats[source]) if source else weight for weight, source in pairs)
 
 
@@ -379,27 +411,38 @@ def converted_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
     """Return `card` with the model type and sizes that it has after conversion. Raises UnsupportedGgufError."""
     plan = plan_conversion(headers)
     bytes_by_layer = _count_layer_bytes(plan)
-    native_bytes_by_layer = _count_layer_bytes(plan_conversion(headers, native=True))
+    native_plan = plan_conversion(headers, native=True)  # For CPUs that can run most GGUF tensors unconverted.
     embedding_bytes = sum(w.size_bytes for w in plan.weights if w.tensor.name.startswith(EMBEDDING_PREFIXES))
-    # Each estimated layer is then scaled to its real size. A huge placeholder keeps its parts from rounding to zero.
-    placeholder_bytes = 1 << 50
-    estimate = card_from_config(card.model_id, plan.config, placeholder_bytes)
-    assert estimate.layout is not None
-    layers = [_resize_layer(layer, bytes_by_layer[index]) for index, layer in enumerate(estimate.layout.layers)]
+    # Build a card from the config with a made-up total size, and then scale each layer to its real size.
+    # The made-up size is huge so that no component of a layer is rounded to zero bytes.
+    unscaled_card = card_from_config(card.model_id, plan.config, storage_bytes=1 << 50)
+    assert unscaled_card.layout is not None
+    layers = [_resize_layer(layer, bytes_by_layer[index]) for index, layer in enumerate(unscaled_card.layout.layers)]
 
-    update = {name: getattr(card, name) for name in _STORED_FIELDS}
-    n_possible_cuts = len(layers) - 1  # A cut is a layer at which a pipeline stage after the first may start.
-    if plan.cuts is not None and len(plan.cuts) < n_possible_cuts:
-        update |= {"cuts": plan.cuts} if plan.cuts else {"splittable": False}
-    native_layer_bytes = [native_bytes_by_layer[index] for index in range(len(layers))]
-    native_outer_bytes = native_bytes_by_layer[None]
+    update = {name: getattr(card, name) for name in _FIELDS_KEPT_FROM_GGUF_CARD}
+    update |= _describe_pipeline_limits(plan.cuts, n_layers=len(layers))
     update |= {
         "storage_bytes": bytes_by_layer.total(),
         "embedding_bytes": embedding_bytes,
         "layout": ModelLayout.from_layers(layers),
-        "native_bytes": (*native_layer_bytes, native_outer_bytes),
+        "native_bytes": _list_weight_bytes(native_plan, n_layers=len(layers)),
     }
-    return estimate.model_copy(update=update)
+    return unscaled_card.model_copy(update=update)
+
+
+def _describe_pipeline_limits(cuts: tuple[int, ...] | None, n_layers: int) -> dict[str, object]:
+    """Return the card fields that restrict pipeline parallelism. `cuts` are the layers at which a stage may start."""
+    can_cut_anywhere = cuts is None or len(cuts) >= n_layers - 1
+    if can_cut_anywhere:
+        return {}
+    return {"cuts": cuts} if cuts else {"splittable": False}
+
+
+def _list_weight_bytes(plan: ConversionPlan, n_layers: int) -> tuple[int, ...]:
+    """Return the size of each layer's weights, followed by the size of all weights outside the layers."""
+    bytes_by_layer = _count_layer_bytes(plan)
+    outer_bytes = bytes_by_layer[None]  # Weights such as the embeddings have None as their layer.
+    return (*(bytes_by_layer[index] for index in range(n_layers)), outer_bytes)
 
 
 def _count_layer_bytes(plan: ConversionPlan) -> Counter[int | None]:
@@ -415,14 +458,19 @@ def _resize_layer(layer: LayerSpec, weight_bytes: int) -> LayerSpec:
 
 
 def expanded_card(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
-    """Return `card` with the sizes that older logs have, when types without an exact affine format became 16-bit."""
+    """Return `card` with the sizes that older releases computed, in order to recognize the cards in their logs.
+
+    Those releases kept a tensor quantized only if MLX's affine format (scale * integer + bias) could hold it without
+    loss. They expanded all other quantized tensors to 16 bits.
+    """
 
     def count_bytes(tensor: Tensor) -> int:
-        exact = EXACT_FORMATS.get(tensor.type.name)
-        bits = exact.bits_per_weight if exact and exact.mode == "affine" else max(16, tensor.type.bits)
+        lossless = EXACT_FORMATS.get(tensor.type.name)
+        bits = lossless.bits_per_weight if lossless and lossless.mode == "affine" else max(16, tensor.type.bits)
         return int(math.prod(tensor.shape) * bits) // 8
 
     tensors = [tensor for header in headers for tensor in header.tensors]
+    # The RoPE frequencies become settings in the config, so they do not count as weights.
     sizes = {tensor.name: count_bytes(tensor) for tensor in tensors if tensor.name != ROPE_FREQS}
     embedding_bytes = sum(size for name, size in sizes.items() if name.startswith(EMBEDDING_PREFIXES))
     return card.model_copy(update={"storage_bytes": sum(sizes.values()), "embedding_bytes": embedding_bytes})

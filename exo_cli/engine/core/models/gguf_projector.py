@@ -24,12 +24,13 @@ def select_projector(
 ) -> str | None:
     """Return the path of a model's projector, which lies in its directory or above, or None if none matches.
 
-    The projector must have the model's width, and the model's name in its file name or header. If `paths` hold only one
-    model, an unnamed projector is the fallback, or in a hub repository a projector of any name.
+    The projector must have the model's width. A projector that is named after the model is preferred. Any other
+    projector is accepted only if `paths` contain no other model that it could belong to.
 
     Args:
-        model: The first part of the model, one of the relative `paths`.
+        model: The path of the model's file (the first file, if there are several). It is one of the relative `paths`.
         read_header: Returns the header of a path, or None if it is unreadable.
+        is_repository: Whether `paths` are a hub repository. If not, a projector named after another model is refused.
     """
     candidates = [path for path in paths if is_projector_file(path) and _is_beside_or_above(path, model)]
     if not candidates or model in candidates:  # A projector has no projector.
@@ -38,32 +39,40 @@ def select_projector(
     if model_header is None:
         return None
     model_name = _parse_model_name(model)
-    model_header_name = _normalize(model_header.metadata.get("general.name"))
-    variants = gguf_variants(paths)
-    is_only_model = all(_parse_model_name(variants[variant]) == model_name for variant in exclude_draft_heads(variants))
+    is_only_model = not _has_other_models(paths, model_name)
 
     fallback: str | None = None
     for path in sorted(candidates, key=lambda path: _rank_projector(path, model_name)):
         header = read_header(path)
         if header is None or not projects_into(header, model_header):
             continue
-        file_name = _parse_model_name(path)
-        header_name = _read_model_name(header)
-        if file_name == model_name or (header_name and header_name == model_header_name):
+        if _parse_model_name(path) == model_name or _headers_name_same_model(header, model_header):
             return path
-        is_unnamed = file_name in _GENERIC_NAMES and not header_name
+        is_unnamed = _parse_model_name(path) in _GENERIC_NAMES and not _read_model_name(header)
         is_acceptable = is_only_model and (is_repository or is_unnamed)
         if is_acceptable and fallback is None:
             fallback = path
     return fallback
 
 
+def _has_other_models(paths: Collection[str], model_name: str) -> bool:
+    """Return whether any GGUF file is named after another model. Projectors and draft heads do not count."""
+    path_by_variant = gguf_variants(paths)
+    model_paths = [path_by_variant[variant] for variant in exclude_draft_heads(path_by_variant)]
+    return any(_parse_model_name(path) != model_name for path in model_paths)
+
+
+def _headers_name_same_model(projector: "Header", model: "Header") -> bool:
+    name_in_projector = _read_model_name(projector)
+    return name_in_projector != "" and name_in_projector == _normalize(model.metadata.get("general.name"))
+
+
 def _rank_projector(path: str, model_name: str) -> tuple[bool, int, int, str]:
-    """Return a sort key that prefers the model's own name, then the nearest directory, then `_PREFERRED_TYPES`."""
+    """Return a key that sorts projectors: named after the model first, then nearest to the model, then by data type."""
     _, tensor_type = split_gguf_name(path)
-    type_rank = (*_PREFERRED_TYPES, tensor_type).index(tensor_type)  # Any other type comes last.
+    type_rank = _PREFERRED_TYPES.index(tensor_type) if tensor_type in _PREFERRED_TYPES else len(_PREFERRED_TYPES)
     has_other_name = _parse_model_name(path) != model_name
-    depth = path.count("/")
+    depth = path.count("/")  # Every candidate is in the model's directory or in a parent of it, so deeper is nearer.
     return has_other_name, -depth, type_rank, path
 
 

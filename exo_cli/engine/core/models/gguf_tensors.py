@@ -1,4 +1,4 @@
-"""The parts of GGUF mappings that describe a kind of block, from which family records compose theirs."""
+"""Maps from GGUF tensor names to MLX modules for common kinds of block. Each model family combines those it needs."""
 
 from collections.abc import Callable
 from functools import partial
@@ -9,23 +9,27 @@ from exo_cli.engine.core.models.gguf_names import MODEL_TYPES_BY_TENSOR
 
 ROPE_FREQS = "rope_freqs.weight"
 LONGROPE_FACTORS = {"long_factor": "rope_factors_long.weight", "short_factor": "rope_factors_short.weight"}
-_QKV: Tensors = {f"attn_{name}": f"self_attn.{name}_proj" for name in "qkv"}
+_PLAIN_QKV: Tensors = {f"attn_{name}": f"self_attn.{name}_proj" for name in "qkv"}
 
 
 def complete_tensors(architecture: GgufArchitecture) -> Tensors:
-    """Return an architecture's whole tensor mapping: the generated names, overridden by its family record's."""
+    """Return the map from each GGUF tensor name of an architecture to the path of the MLX module that it becomes.
+
+    The architecture's own entries override the defaults from `MODEL_TYPES_BY_TENSOR`. A `Target` is a module path
+    with instructions for converting the tensor.
+    """
     mapping = dict[str, str | Target | tuple[Target, ...]]()
-    for (name, module), model_types in MODEL_TYPES_BY_TENSOR.items():
-        if architecture.model_type in model_types.split():
-            mapping[name] = module
+    for (gguf_name, module_path), space_separated_types in MODEL_TYPES_BY_TENSOR.items():
+        if architecture.model_type in space_separated_types.split():
+            mapping[gguf_name] = module_path
     mapping.update(architecture.tensors)
-    has_plain_qkv = all(mapping.get(name) == path for name, path in _QKV.items())
-    if has_plain_qkv:  # A file may also store the three as one tensor.
+    has_plain_qkv = all(mapping.get(gguf_name) == module_path for gguf_name, module_path in _PLAIN_QKV.items())
+    if has_plain_qkv:  # Some files fuse the query, key and value projections into one tensor, so map that tensor too.
         mapping = {**map_fused_qkv(), **mapping}
     if architecture.has_offset_norms:  # The file stores each norm's weight plus one.
-        for name, path in mapping.items():
-            if isinstance(path, str) and path.endswith("norm"):
-                mapping[name] = Target(path, function="decrement")
+        for gguf_name, entry in mapping.items():
+            if isinstance(entry, str) and entry.endswith("norm"):
+                mapping[gguf_name] = Target(path=entry, function="decrement")
     return mapping
 
 
@@ -64,14 +68,19 @@ def _deinterleave(path: str, heads_key: str) -> Target:
 
 
 def map_experts(path: str, router: str) -> Tensors:
-    """Map a router and its experts, whose gate and up projections may be one tensor."""
+    """Return the map from the GGUF tensor names of a mixture-of-experts block to the paths of its MLX modules.
+
+    `path` is the experts' module, such as `mlp.switch_mlp`, and `router` is the router's module, such as `mlp.gate`.
+    """
 
     def count_rows(config: Config) -> int:
         return int(config.get("moe_intermediate_size") or config["intermediate_size"])
 
-    fused = _split((f"{path}.gate_proj", count_rows), (f"{path}.up_proj", count_rows))
     separate = {f"ffn_{name}_exps": f"{path}.{name}_proj" for name in ("gate", "up", "down")}
-    return {**separate, "ffn_gate_up_exps": fused, "ffn_gate_inp": Target(router, is_float=True)}
+    # Some files concatenate two projections in one tensor. Each module then takes `count_rows(config)` of its rows.
+    fused = _split((f"{path}.gate_proj", count_rows), (f"{path}.up_proj", count_rows))
+    unquantized_router = Target(router, is_float=True)  # A `Target` is a module path with conversion options.
+    return {**separate, "ffn_gate_up_exps": fused, "ffn_gate_inp": unquantized_router}
 
 
 def _value_head_grid(config: Config) -> tuple[int, int]:

@@ -75,12 +75,12 @@ def gguf_variants(paths: Iterable[str]) -> dict[str, str]:
 def exclude_draft_heads(variants: Collection[str]) -> list[str]:
     """Return the variants that are models and not speculative draft heads, or all if every one looks like a head.
 
-    A head's name usually starts with its kind, such as `MTP-`. Later in a name, the kind may also mark a model that
-    includes a head, so such names are kept if no name is free of it.
+    A name that starts with a marker, such as `MTP-MODEL-Q4_0`, is a head. A name such as `MODEL-MTP-Q4_0` may be a head
+    or a model that includes a head, so such names are returned only if every variant has a marker.
     """
-    unmarked = [variant for variant in variants if not _DRAFT_HEAD.search(variant)]
-    unprefixed = [variant for variant in variants if not _DRAFT_HEAD.match(variant)]
-    return unmarked or unprefixed or list(variants)
+    without_marker = [variant for variant in variants if not _DRAFT_HEAD.search(variant)]
+    without_leading_marker = [variant for variant in variants if not _DRAFT_HEAD.match(variant)]
+    return without_marker or without_leading_marker or list(variants)
 
 
 def match_gguf_tag(variants: list[str], tag: str, repository: str) -> list[str]:

@@ -51,7 +51,7 @@ def normalize_config(config: Mapping[str, object]) -> Config:
     has_text_config = fields is not normalized
     try:
         if has_text_config:
-            _merge_outer_fields(normalized, fields, rules)
+            _sync_outer_and_text_config(normalized, fields, rules)
         _apply_family_rules(fields, rules)
         if not has_text_config and is_text_half(normalized):
             return normalize_config(wrap_text_half(normalized))
@@ -73,12 +73,12 @@ def _decode_floats(value: Any) -> Any:
             return value
 
 
-def _merge_outer_fields(config: Config, fields: Config, rules: ConfigRules) -> None:
-    """Share the settings that a multimodal config may have at either level."""
-    if rules.merge_outer:
-        rules.merge_outer(config, fields)
-    if "vocab_size" in fields:
-        config.setdefault("vocab_size", fields["vocab_size"])
+def _sync_outer_and_text_config(outer_config: Config, text_config: Config, rules: ConfigRules) -> None:
+    """Copy settings between a multimodal config and its nested `text_config`. Both are edited in place."""
+    if rules.merge_outer:  # This family-specific hook fills in `text_config`, based on `outer_config`.
+        rules.merge_outer(outer_config, text_config)
+    if "vocab_size" in text_config:
+        outer_config.setdefault("vocab_size", text_config["vocab_size"])
 
 
 def _apply_family_rules(fields: Config, rules: ConfigRules) -> None:
@@ -98,23 +98,28 @@ def _apply_family_rules(fields: Config, rules: ConfigRules) -> None:
 
 
 def _flatten_rope(fields: Config) -> None:
-    """Copy the RoPE settings to the top-level keys that mlx-lm reads, in place.
-
-    Those keys describe full attention. Sliding attention has only its base, in `rope_local_base_freq`.
-    """
-    rope = get_rope_parameters(fields)
-    top_level_keys = ("rope_theta", "partial_rotary_factor")
+    """Copy a config's RoPE settings to the older top-level keys that mlx-lm reads, in place."""
+    # These settings are combined from `rope_parameters`, `rope_scaling` and the top-level keys.
+    full_attention_rope = get_rope_parameters(fields)
     if has_rope_per_layer_type(fields):
         sliding_rope = get_rope_parameters(fields, "sliding_attention")
-        if sliding_rope.get("rope_theta"):
+        if sliding_rope.get("rope_theta"):  # For sliding attention, mlx-lm reads only the base frequency.
             fields["rope_local_base_freq"] = sliding_rope["rope_theta"]
     else:
-        fields["rope_parameters"] = rope  # This merges in `rope_scaling`, which may itself be keyed by layer type.
-    # A top-level `partial_rotary_factor` would apply to every layer type.
-    copied_keys = ("rope_theta",) if has_rope_per_layer_type(fields) else top_level_keys
-    fields.update({key: rope[key] for key in copied_keys if key in rope})
+        fields["rope_parameters"] = full_attention_rope
+    _write_top_level_rope(fields, full_attention_rope)
+
+
+def _write_top_level_rope(fields: Config, rope: Config) -> None:
+    """Write `rope`, the RoPE settings of the full attention layers, to the top-level keys of the config `fields`."""
+    if "rope_theta" in rope:
+        fields["rope_theta"] = rope["rope_theta"]
+    # A top-level `partial_rotary_factor` applies to all layers, which is wrong if each layer type has its own settings.
+    if "partial_rotary_factor" in rope and not has_rope_per_layer_type(fields):
+        fields["partial_rotary_factor"] = rope["partial_rotary_factor"]
+    # All other settings belong under `rope_scaling`. That includes `mrope_section`, which configures multimodal RoPE.
     is_scaled = rope["rope_type"] != "default" or "mrope_section" in rope
-    scaling = {key: value for key, value in rope.items() if key not in top_level_keys}
+    scaling = {key: value for key, value in rope.items() if key not in ("rope_theta", "partial_rotary_factor")}
     fields["rope_scaling"] = scaling if is_scaled else None
     if "original_max_position_embeddings" in rope:
         fields.setdefault("original_max_position_embeddings", rope["original_max_position_embeddings"])

@@ -24,29 +24,30 @@ def is_verified(config: Config) -> bool:
 
 
 def may_need_correction(config: Config) -> bool:
-    """Return whether plain mlx-lm may compute something else from this stored config than exo's corrected engine."""
-    if normalize_config(config) != config:
+    """Return whether exo's corrections to mlx-lm may change a model's outputs, given its unmodified `config.json`."""
+    if normalize_config(config) != config:  # Rewriting the config for mlx-lm is itself a correction.
         return True
-    if not is_verified(config):  # Other families run as mlx-lm implements them.
+    if not is_verified(config):  # exo corrects mlx-lm only for the families that it tests against transformers.
         return False
     fields = get_text_fields(config)
     family = resolve_family(config)
-    if not family.stock_rope_types:  # mlx-lm needs corrections for this family with any RoPE type.
+    correct_rope_types = family.stock_rope_types  # The RoPE types with which unmodified mlx-lm is already correct.
+    if not correct_rope_types or get_rope_parameters(fields)["rope_type"] not in correct_rope_types:
         return True
-    if get_rope_parameters(fields)["rope_type"] not in family.stock_rope_types:
-        return True
-    return any(list_masked_windows(fields, family.name))  # mlx-lm ignores these sliding windows.
+    # Each layer's entry is the size of a sliding window that mlx-lm ignores and exo applies, or else None.
+    return any(list_masked_windows(fields, family.name))
 
 
 def find_unsupported_setting(config: Config) -> str | None:
     """Return why the MLX engine cannot run a model with this normalized config correctly, or None."""
-    if "model_file" in config:
+    if "model_file" in config:  # The model ships its own code, so the limits of mlx-lm's code do not apply.
         return None
     fields = get_text_fields(config)
     model_type = str(config.get("model_type"))
     if find_family(model_type).limits.is_refused:
         return f"the MLX engine does not support model_type {model_type}"
-    for key, requirement, is_satisfied in _iter_rules(resolve_family(config), model_type):
+    text_family = resolve_family(config)  # A multimodal `model_type` may wrap a language model of another family.
+    for key, requirement, is_satisfied in _iter_rules(text_family, model_type):
         if fields.get(key) is not None and not is_satisfied(fields[key], fields):
             return f"{model_type} with {key} = {json.dumps(fields[key]):.60} is not supported: it must be {requirement}"
     return None

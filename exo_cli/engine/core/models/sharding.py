@@ -27,28 +27,31 @@ def tensor_parallel_sizes(config: Mapping[str, object]) -> tuple[int, ...] | Non
 
 
 def count_tensor_units(config: Mapping[str, object]) -> TensorUnits | None:
-    """Return into how many parts the attention, recurrent and MLP blocks divide, or None without tensor parallelism."""
+    """Return each kind of block's width, and the number of equal units into which tensor parallelism can cut it.
+
+    Both are 0 for a kind of block that the model lacks. Return None if the model has no tensor parallelism.
+    """
     if (blocks := _split_dimensions(config)) is None:
         return None
     attention, recurrent, mlps = blocks
-    # Dimensions of one kind must divide alike, hence their gcd, which is 0 if there are none. Of the MLPs only the
-    # first counts, which is the experts' if the model has any.
+    # Layers can differ, such as full and sliding attention. The gcd gives one number that divides all variants.
+    attention_width = math.gcd(*(dimension.width for dimension in attention))
+    recurrent_width = math.gcd(*(dimension.width for dimension in recurrent))
+    main_mlp = mlps[0] if mlps else None  # If there are experts, this is their MLP, since they hold most weights.
+    mlp_width = main_mlp.width if main_mlp else 0
     return TensorUnits(
         attention=math.gcd(*(dimension.n_units for dimension in attention)),
         recurrent=math.gcd(*(dimension.n_units for dimension in recurrent)),
-        mlp=mlps[0].align_to_kernels().n_units if mlps else 0,
-        widths=(
-            math.gcd(*(dimension.width for dimension in attention)),
-            math.gcd(*(dimension.width for dimension in recurrent)),
-            mlps[0].width if mlps else 0,
-        ),
+        # An MLP has no heads to cut between, so runners cut it at multiples that suit the CPU kernels.
+        mlp=main_mlp.align_to_kernels().n_units if main_mlp else 0,
+        widths=(attention_width, recurrent_width, mlp_width),
     )
 
 
 def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension], ...] | None:
     """Return the dimensions that tensor parallelism divides, as lists for attention, recurrent blocks and MLPs.
 
-    The experts' MLP comes first in its list. Return None if the architecture has no tensor parallelism.
+    Return None if the architecture has no tensor parallelism.
     """
     architecture = ARCHITECTURES.get(str(config.get("model_type")))
     if architecture is None or not architecture.supports_tensor_parallel:
@@ -59,13 +62,16 @@ def _split_dimensions(config: Mapping[str, object]) -> tuple[list[SplitDimension
     if isinstance(sliding_fields, dict):
         attention.append(_attention_dimension({**fields, **sliding_fields}))
     recurrent = []
-    if n_groups := read_size(fields, "linear_num_key_heads"):
-        n_heads = read_size(fields, "linear_num_value_heads")
-        head_size = read_size(fields, "linear_value_head_dim")
-        heads_per_group = max(1, n_heads // n_groups)
-        recurrent.append(SplitDimension(n_groups, heads_per_group, head_size, _max_group_size(fields, "out_proj")))
-    mlp_widths = (read_size(fields, key) for key in _MLP_KEYS)
-    mlp_alignment = _max_group_size(fields, "down_proj")
+    if n_key_heads := read_size(fields, "linear_num_key_heads"):  # Each key head serves a group of value heads.
+        dimension = SplitDimension(
+            n_groups=n_key_heads,
+            heads_per_group=max(1, read_size(fields, "linear_num_value_heads") // n_key_heads),
+            head_size=read_size(fields, "linear_value_head_dim"),
+            alignment=_max_quantization_group_size(fields, "out_proj"),
+        )
+        recurrent.append(dimension)
+    mlp_widths = (read_size(fields, key) for key in _MLP_KEYS)  # The first key is for the experts, if there are any.
+    mlp_alignment = _max_quantization_group_size(fields, "down_proj")
     mlps = [SplitDimension(width, alignment=mlp_alignment) for width in mlp_widths if width]
     return attention, recurrent, mlps
 
@@ -80,10 +86,10 @@ def _attention_dimension(fields: Mapping[str, object]) -> SplitDimension:
         read_size(fields, "v_head_dim") or read_size(fields, "head_dim") or read_size(fields, "hidden_size") // n_heads
     )
     heads_per_group = max(1, n_heads // n_groups)
-    return SplitDimension(n_groups, heads_per_group, head_size, _max_group_size(fields, "o_proj"))
+    return SplitDimension(n_groups, heads_per_group, head_size, _max_quantization_group_size(fields, "o_proj"))
 
 
-def _max_group_size(fields: Mapping[str, object], module: str) -> int:
+def _max_quantization_group_size(fields: Mapping[str, object], module: str) -> int:
     """Return the largest quantization group size of the modules with this name, or 1 for an unquantized model."""
     quantization = fields.get("quantization") or fields.get("quantization_config")
     if not isinstance(quantization, dict):

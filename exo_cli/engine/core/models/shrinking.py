@@ -31,11 +31,16 @@ _LIMITS = {
 
 
 def iter_shrunken_configs(config: Config, hidden_size: int) -> Iterator[Config]:
-    """Yield smaller versions of a config, the smallest first. A model may reject some, for sizes that must match."""
-    kept = {key: config[key] for key in resolve_family(config).unshrunken_keys if key in config}
-    for size in (*range(_MIN_HIDDEN_SIZE, hidden_size, _HIDDEN_SIZE_STEP), hidden_size):
-        if hidden_size % size == 0:
-            yield _shrink("", config, hidden_size // size) | kept
+    """Yield shrunken versions of a config whose original hidden size is `hidden_size`, the smallest first.
+
+    Shrinking can break a relation between sizes that a model requires, so the caller must try each version in turn.
+    """
+    unshrunken = {key: config[key] for key in resolve_family(config).unshrunken_keys if key in config}
+    for new_hidden_size in (*range(_MIN_HIDDEN_SIZE, hidden_size, _HIDDEN_SIZE_STEP), hidden_size):
+        factor, remainder = divmod(hidden_size, new_hidden_size)
+        if remainder == 0:  # Sizes can only be divided by a whole factor.
+            shrunken = {key: _shrink(key, value, factor) for key, value in config.items()}
+            yield shrunken | unshrunken
 
 
 def _shrink(key: str, value: Any, factor: int) -> Any:

@@ -43,14 +43,14 @@ class SplitReport(FrozenModel):
 
 
 def _correct_layer(card: ModelCard, estimate: LayerSpec, measured: MeasuredLayer) -> LayerSpec:
-    """Scale a layer's estimated sizes to its measured weights. For an unlisted architecture, use its measured cache."""
+    """Scale a layer's estimated byte sizes to its measured weights. For an unknown family, use its measured cache."""
     update: dict[str, object] = {
         name: size * measured.weight_bytes // max(1, estimate.weight_bytes)
         for name, size in estimate  # A pydantic model yields its fields.
         if name.endswith("_bytes")
     }
     update["weight_bytes"] = measured.weight_bytes
-    if card.family not in ARCHITECTURES:  # A listed architecture's estimate has more detail.
+    if card.family not in ARCHITECTURES:  # For a known family, the estimated cache has more detail than a measurement.
         attention = AttentionSpec(
             n_heads=card.n_heads,
             n_kv_heads=1,  # The measured size covers all heads together.
@@ -58,8 +58,9 @@ def _correct_layer(card: ModelCard, estimate: LayerSpec, measured: MeasuredLayer
             window=measured.window,
             expanded_size=measured.expanded_size,
         )
-        # Only a recurrent state rules out attention: a layer without any cache may attend to that of another.
-        is_recurrent = not measured.kv_size and measured.conv_size + measured.state_size > 0
-        update["attention"] = None if is_recurrent else attention
+        has_recurrent_state = measured.conv_size > 0 or measured.state_size > 0
+        # A layer with neither a KV cache nor a recurrent state may still attend, using another layer's KV cache.
+        has_attention = measured.kv_size > 0 or not has_recurrent_state
+        update["attention"] = attention if has_attention else None
         update |= {"conv_size": measured.conv_size, "state_size": measured.state_size}
     return estimate.model_copy(update=update)

@@ -61,19 +61,23 @@ class SplitDimension:
         return replace(self, alignment=math.lcm(self.alignment, _KERNEL_ALIGNMENT))
 
     def split(self, shares: Sequence[int]) -> list[HeadRange]:
-        """Return the heads of each rank (at most `max_ranks`), in proportion to `shares`."""
+        """Return each rank's heads, in proportion to the ranks' `shares`. There may be at most `max_ranks` shares."""
+        # A unit is the smallest run of whole head groups that can be cut off without dividing a quantization group.
+        if len(shares) > self.n_units:  # There are too few units to give one to each rank.
+            return self._split_within_groups(shares)
         group_size = self.heads_per_group
-        if len(shares) <= self.n_units:  # Every rank can have whole groups.
-            parts = _split_range(range(self.n_groups), self.n_units, shares)
-            return [HeadRange(range(groups.start * group_size, groups.stop * group_size), groups) for groups in parts]
-        # Otherwise spread the ranks evenly over the groups, and divide each group's heads among its ranks.
-        units_per_group = self.max_ranks // self.n_groups
+        rank_groups = _split_range(range(self.n_groups), self.n_units, shares)
+        return [HeadRange(range(groups.start * group_size, groups.stop * group_size), groups) for groups in rank_groups]
+
+    def _split_within_groups(self, shares: Sequence[int]) -> list[HeadRange]:
+        """Spread the ranks evenly over the head groups, and divide each group's heads among its ranks by `shares`."""
+        max_ranks_per_group = self.max_ranks // self.n_groups  # A group can be cut into this many equal parts.
         ranges = list[HeadRange]()
         for group in range(self.n_groups):
             first_rank = group * len(shares) // self.n_groups
             end_rank = (group + 1) * len(shares) // self.n_groups
-            group_heads = range(group * group_size, (group + 1) * group_size)
-            for heads in _split_range(group_heads, units_per_group, shares[first_rank:end_rank]):
+            group_heads = range(group * self.heads_per_group, (group + 1) * self.heads_per_group)
+            for heads in _split_range(group_heads, max_ranks_per_group, shares[first_rank:end_rank]):
                 ranges.append(HeadRange(heads, range(group, group + 1)))
         return ranges
 
@@ -126,13 +130,17 @@ class TensorUnits(FrozenModel):
         return TensorSlice(*(Fraction(-(-n * share // self.total_share), n) for n in self._counts))
 
     def split(self, shares: Sequence[int]) -> list[TensorSlice]:
-        """Return each rank's fraction of each kind of block. Ranks that share a unit are each charged all of it."""
+        """Return each rank's fraction of each kind of block, in proportion to the ranks' `shares`.
+
+        Each kind of block consists of equal units, such as groups of attention heads, and ranks get whole units.
+        """
         by_block = list[list[Fraction]]()
-        for n_units in self._counts:
+        for n_units in self._counts:  # `_counts` replaces a count of 0 with 1.
             if len(shares) <= n_units:
-                parts = _split_range(range(n_units), n_units, shares)
-                by_block.append([Fraction(len(part), n_units) for part in parts])
-            else:
+                unit_indexes = range(n_units)
+                units_by_rank = _split_range(unit_indexes, n_units, shares)
+                by_block.append([Fraction(len(units), n_units) for units in units_by_rank])
+            else:  # With more ranks than units, ranks share units. Count one whole unit for each, as an upper bound.
                 by_block.append([Fraction(1, n_units)] * len(shares))
         return [TensorSlice(*fractions) for fractions in zip(*by_block, strict=True)]
 

@@ -13,18 +13,25 @@ TEXT_HALF_KEY = "is_text_half"
 
 
 def is_text_half(config: Mapping[str, object]) -> bool:
-    """Return whether a config is a text-only `TYPE_text` of a verified family that mlx-lm can only run as `TYPE`."""
+    """Return whether a config is a text-only checkpoint (`TYPE_text`) that must be loaded as the multimodal `TYPE`.
+
+    The result is always False for a family that exo has not verified against transformers.
+    """
     model_type = str(config.get("model_type"))
     family = find_family(model_type)
     if not model_type.endswith("_text") or not family.is_verified:
         return False
-    if model_type in family.architectures:  # It runs under its own name.
+    if model_type in family.architectures:  # exo loads this type under its own name.
         return False
-    rules = family.limits.rules_by_type.get(model_type)
-    if rules is None:  # mlx-lm has no separate text model for this type.
+    # If mlx-lm has a text-only model for this type, `rules_by_type` lists the settings which that model supports.
+    text_model_rules = family.limits.rules_by_type.get(model_type)
+    if text_model_rules is None:
         return True
-    # mlx-lm has one, so `TYPE` is needed only if a setting breaks that model's rules.
-    return not all(rule.holds(config[rule.key], dict(config)) for rule in rules if config.get(rule.key) is not None)
+    for rule in text_model_rules:
+        value = config.get(rule.key)
+        if value is not None and not rule.holds(value, dict(config)):
+            return True  # mlx-lm's text-only model does not support this setting.
+    return False
 
 
 def wrap_text_half(config: Mapping[str, object]) -> Config:

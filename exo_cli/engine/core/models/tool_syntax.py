@@ -85,10 +85,13 @@ def create_function_syntax(tag: str, padding: str = "", *, has_python_values: bo
 
 
 def create_key_value_syntax(tag: str, section_header: str = "") -> ToolSyntax:
-    """Return a syntax of `arg_key` and `arg_value` elements. `tag` is the format string for every tag name.
+    """Return a syntax that writes each argument as `<arg_key>KEY</arg_key><arg_value>VALUE</arg_value>`.
 
-    With a `section_header`, one `tool_calls` element holds several calls, and that template follows each call's start
-    tag. Otherwise each `tool_call` element stands alone, and starts with the tool's name.
+    Args:
+        tag: The format string for all tag names. For example, `longcat_{}` turns `arg_key` into `longcat_arg_key`.
+        section_header: The template of the text that names the tool in each call. If it is set, calls are grouped in
+            a section: `<tool_calls><tool_call>HEADER ARGUMENTS</tool_call>...</tool_calls>`.
+            If it is empty, each call stands alone: `<tool_call>NAME ARGUMENTS</tool_call>`.
     """
     section_tag, call_tag, key_tag, value_tag = map(tag.format, ("tool_calls", "tool_call", "arg_key", "arg_value"))
     if section_header:
@@ -109,6 +112,7 @@ def create_invoke_syntax(tag: str, namespace: str = "", *, marks_strings: bool =
 
     With `marks_strings`, a parameter may have a `string` attribute that says whether its value is a string.
     """
+    # In a template, `$(` and `$)` enclose optional text. The placeholder `TYPE` stands for one of the `type_labels`.
     attribute = f'$( string="{TYPE}"$)' if marks_strings else ""
     arguments = ArgumentSyntax(
         argument=f'<{namespace}parameter name="{KEY}"{attribute}>',
@@ -117,7 +121,8 @@ def create_invoke_syntax(tag: str, namespace: str = "", *, marks_strings: bool =
         type_labels=("true", "false") if marks_strings else (),
     )
     header = f'<{namespace}invoke name="{NAME}">'
-    return ToolSyntax(f"<{namespace}{tag}>", f"</{namespace}{tag}>", "arguments", header=header, arguments=arguments)
+    outer_tag = namespace + tag
+    return ToolSyntax(f"<{outer_tag}>", f"</{outer_tag}>", parser="arguments", header=header, arguments=arguments)
 
 
 def create_brace_syntax(start: str, end: str, quote: str) -> ToolSyntax:
@@ -127,16 +132,24 @@ def create_brace_syntax(start: str, end: str, quote: str) -> ToolSyntax:
 
 
 def create_section_syntax(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolSyntax:
-    """Return a syntax of a section of delimited calls. The regex `name` captures the tool's name in each header."""
+    """Return a syntax in which the `markers` START and END enclose one or more calls.
+
+    A call looks like `CALL_START get_time SEPARATOR {"zone": "UTC"} CALL_END`.
+
+    Args:
+        name: A regex for the text between CALL_START and SEPARATOR. Its group captures the tool's name.
+        call_id: The template of that text, if the model writes an ID there, such as `functions.get_time:0`.
+    """
     start, call_start, separator, call_end, end = markers
-    previous_call_end = rf"(?:\s*{re.escape(call_end)})?"  # The first call has none.
-    header_pattern = rf"{previous_call_end}\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
+    previous_call_end = rf"(?:\s*{re.escape(call_end)})?"  # This is optional because the first call follows no other.
+    header_regex = rf"{previous_call_end}\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
+    header_template = (call_id or NAME) + separator  # `NAME` is the placeholder for the tool's name in a template.
     return ToolSyntax(
         start,
         end,
         parser="header_json",
-        parser_arguments=(header_pattern,),
-        header=(call_id or NAME) + separator,
+        parser_arguments=(header_regex,),
+        header=header_template,
         call_start=call_start,
         call_end=call_end,
         call_id=call_id,

@@ -1,5 +1,7 @@
 """Compatibility of a LoRA adapter with a model and engine, and the memory that it adds."""
 
+import math
+
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.adapter_config import RANK_MULTIPLE
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
@@ -20,12 +22,14 @@ def validate_adapter(model: ModelCard, adapter: ModelCard, engine: str) -> str |
 
 
 def estimate_adapter_bytes(model: ModelCard, adapter: ModelCard, *, on_cpu: bool) -> int:
-    """Return the most memory that an adapter adds to a rank: its weights, and one MLP's float32 activation updates."""
-    lora_rank = adapter.lora.rank if adapter.lora else RANK_MULTIPLE
-    padded_rank = lora_rank + -lora_rank % RANK_MULTIPLE  # Rounded up.
+    """Return the most memory that a LoRA adapter adds to one process: its weights, and its activations in one MLP."""
+    # The CPU kernels need a LoRA rank that is a multiple of `RANK_MULTIPLE`, so the weights are padded when loaded.
+    lora_rank = adapter.lora.rank if adapter.lora else RANK_MULTIPLE  # If the rank is unknown, assume no padding.
+    padded_rank = math.ceil(lora_rank / RANK_MULTIPLE) * RANK_MULTIPLE
     # Weights of at least 16 bits become float32, so they at most double. They also grow with the padded rank.
     weight_bytes = 2 * adapter.storage_bytes * padded_rank // lora_rank
     chunk_tokens = MIN_CHUNK_TOKENS if on_cpu else MAX_CHUNK_TOKENS
+    # `inner_size` may be unknown or less than the widest MLP, so assume at least the customary four hidden sizes.
     mlp_width = max(model.inner_size or 0, 4 * model.hidden_size)
     activation_bytes = 2 * 4 * chunk_tokens * mlp_width  # Room for two float32 arrays of [chunk_tokens, mlp_width].
     return weight_bytes + activation_bytes

@@ -30,16 +30,21 @@ def dedicated_engine(card: ModelCard) -> str | None:
 def served_capabilities(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:
     """Return what a model can serve on `engine` with one of `nodes` as rank 0."""
     name = engine_name(engine)
-    if not reads_model_files(name):  # Such an engine is not limited by the model.
-        return ENGINES[name].capabilities
     if name not in ENGINES:
         return _list_plugin_capabilities(card, name, nodes)
-    # Image input needs llama.cpp for a GGUF model, and the multimodal extra for any other.
-    is_gguf = card.source == "gguf"
-    is_llamacpp = name == "llamacpp"
-    reads_images = is_llamacpp if is_gguf else any(map(has_multimodal, nodes))
-    supported = filter(card.supports, ENGINES[name].capabilities)
-    return tuple(capability for capability in supported if reads_images or capability != "vision")
+    if not reads_model_files(name):  # The `scripted` test engine loads no model, so the model does not limit it.
+        return ENGINES[name].capabilities
+    supported = [capability for capability in ENGINES[name].capabilities if card.supports(capability)]
+    if not _can_read_images(card, name, nodes):
+        supported = [capability for capability in supported if capability != "vision"]
+    return tuple(supported)
+
+
+def _can_read_images(card: ModelCard, engine: str, nodes: Iterable[NodeFacts]) -> bool:
+    """Image input needs llama.cpp for a GGUF model, and a node with the `multimodal` package extra for any other."""
+    if card.source == "gguf":
+        return engine == "llamacpp"
+    return any(map(has_multimodal, nodes))
 
 
 def _list_plugin_capabilities(card: ModelCard, name: str, nodes: Iterable[NodeFacts]) -> tuple[Capability, ...]:

@@ -22,10 +22,11 @@ def find_broken_links(state: State, node_ids: Collection[str]) -> list[tuple[str
     broken = {(edge.source, edge.sink) for edge in edges if not edge.carries_ring}
     if broken:  # A pair has an edge per address, and one working edge is enough.
         broken.difference_update((edge.source, edge.sink) for edge in edges if edge.carries_ring)
-    return sorted(pair for pair in broken if members.issuperset(pair) and _has_advertised_edge(state, *pair))
+    # A pair is presumed to work until the source has tried the main address that the sink advertises.
+    return sorted(pair for pair in broken if members.issuperset(pair) and _has_tried_main_address(state, *pair))
 
 
-def _has_advertised_edge(state: State, source: str, sink: str) -> bool:
+def _has_tried_main_address(state: State, source: str, sink: str) -> bool:
     """Return whether the sink's advertised address has been probed. Until then, it is presumed to work."""
     endpoints = state.nodes[sink].facts.endpoints if sink in state.nodes else ()
     return not endpoints or edge_key(source, sink, endpoints[0].address) in state.edges

@@ -35,11 +35,13 @@ def default_context_plan(plan: Plan) -> Plan:
 
 
 def _replan(plan: Plan, context_tokens: int) -> Plan | None:
-    """Return the best plan for the same command at another default context, or None if none fits."""
+    """Return the best plan for the same command with a context of `context_tokens`, or None if no plan fits."""
     problem = plan.problem
+    # `is_default_context` records that exo chose this length, and not the user.
     command = problem.command.model_copy(update={"context_tokens": context_tokens, "is_default_context": True})
-    other = choose_plan(problem.state, command, problem.scope._replace(memo=None))
-    return other if isinstance(other, Plan) and not other.missing_bytes else None
+    scope = problem.scope._replace(memo=None)  # The memo caches results that are valid only for the original command.
+    new_plan = choose_plan(problem.state, command, scope)
+    return new_plan if isinstance(new_plan, Plan) and not new_plan.missing_bytes else None
 
 
 def _shorten_for_slack(plan: Plan) -> int:
@@ -68,24 +70,28 @@ def _shorten_for_slack(plan: Plan) -> int:
 
 
 def extend_context(plan: Plan) -> Plan:
-    """Replan with a longer default context, or return `plan` if its context is explicit or cannot grow.
+    """Return a plan with a longer context, or `plan` if the user chose its context or the context cannot grow.
 
-    Up to `AGENT_CONTEXT_TOKENS`, the context only has to fit without adding nodes, leaving a GPU or changing precision.
-    Beyond that, the instance must also keep its nodes, and leave half of each memory pool to other models and requests.
+    The context grows in two phases. Neither phase may need more nodes, give up a GPU or change the precision.
+    1. Up to `AGENT_CONTEXT_TOKENS`, which coding agents need, the plan may move to other nodes and fill their memory.
+    2. Beyond that, the plan must stay where it is, and leave half of each memory pool to other models and requests.
     """
     max_tokens = plan.problem.card.context_length
     if plan.problem.command.context_tokens or plan.missing_bytes:
         return plan
+    # `plan` was made with a context of `CONTEXT_DEFAULT`, unless memory or the model allowed only a shorter one.
     if plan.context_tokens != CONTEXT_DEFAULT or plan.context_tokens >= max_tokens:
-        return plan  # Memory or the model's limit has already capped the context.
+        return plan
     agent_tokens = min(max_tokens, AGENT_CONTEXT_TOKENS)
     agent_plan = _find_longest(plan, agent_tokens, accepts=lambda longer: _is_as_good(longer, plan))
-    if agent_plan.context_tokens < AGENT_CONTEXT_TOKENS:
+    if agent_plan.context_tokens < AGENT_CONTEXT_TOKENS:  # Memory or the model's limit has ended phase 1 early.
         return agent_plan
 
     def is_acceptable(longer: Plan) -> bool:
         has_same_nodes = {*longer.node_ids} == {*agent_plan.node_ids}
-        return has_same_nodes and _is_as_good(longer, agent_plan) and _leaves_half_free(longer)
+        if not has_same_nodes or not _is_as_good(longer, agent_plan):
+            return False
+        return not _is_llamacpp_short_of_memory(longer) and _leaves_half_free(longer)
 
     return _find_longest(agent_plan, max_tokens, is_acceptable)
 
@@ -126,15 +132,20 @@ def _summarize_layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]
     return plan.uses_gpu, bool(plan.mapped_bytes), ranks
 
 
+def _is_llamacpp_short_of_memory(plan: Plan) -> bool:
+    """Return whether a llama.cpp plan serves only one request at a time, or spills weights from the GPUs into RAM."""
+    llamacpp_settings = plan.shards[0].offload
+    if llamacpp_settings is None:  # The plan is for another engine.
+        return False
+    return llamacpp_settings.n_slots == 1 or 0 < plan.gpu_fraction < 1
+
+
 def _leaves_half_free(plan: Plan) -> bool:
-    """Return whether a plan takes at most half of each memory pool, and llama.cpp sacrifices nothing to its context."""
-    offload = plan.shards[0].offload
+    """Return whether each shard takes at most half of what is available in each memory pool, such as RAM or a GPU."""
     ledger = plan.problem.ledger
-    if offload is not None and (offload.n_slots == 1 or 0 < plan.gpu_fraction < 1):
-        return False  # It has given up concurrency, or spills from the GPUs into RAM.
     for shard in plan.shards:
-        budget = ledger.budget(shard.node_id)
-        for pool, size in ledger.list_charges(shard.claim).items():
-            if pool in budget and 2 * size > budget[pool]:
+        available_by_pool = ledger.budget(shard.node_id)
+        for pool, needed_bytes in ledger.list_charges(shard.claim).items():
+            if pool in available_by_pool and 2 * needed_bytes > available_by_pool[pool]:
                 return False
     return True

@@ -13,11 +13,11 @@ def device_items(state: State, node_id: str) -> list[rpc.Device]:
     ledger = Ledger(state)
     items = list[rpc.Device]()
     for device in devices:
-        memory = ledger.device(node_id, device)
+        gpu_pool = ledger.device(node_id, device)
         item = device_item(device)
-        pools = [memory, ledger.ram(node_id)] if device.shares_ram else [memory]
-        item["reserved_bytes"] = memory.reserved_bytes
-        # No installed engine can use an idle device.
-        item["usable_bytes"] = 0 if device.is_idle else min(pool.usable_bytes for pool in pools)
+        pools = [gpu_pool, ledger.ram(node_id)] if device.shares_ram else [gpu_pool]
+        item["reserved_bytes"] = gpu_pool.reserved_bytes
+        is_unsupported = device.is_idle  # Despite its name, `is_idle` means that no installed engine supports the GPU.
+        item["usable_bytes"] = 0 if is_unsupported else min(pool.usable_bytes for pool in pools)
         items.append(item)
     return items

@@ -19,7 +19,11 @@ MTP_CONTEXT_TOKENS = 4096
 
 
 def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str | None:
-    """Return why an engine cannot speculate with `draft`, or None. Only runners check that the tokenizers match."""
+    """Return why an engine cannot speculate with `draft`, or None. The tokenizers are compared later, at load time.
+
+    `draft` is a draft model's card, "mtp" (the target's multi-token prediction head), "lookup" (prompt lookup),
+    "none" (speculation is off), or None (unspecified).
+    """
     if draft is None or draft == "none":
         return None
     if engine not in {"mlx", "llamacpp"}:
@@ -28,7 +32,9 @@ def validate_draft(target: ModelCard, draft: Draft | None, engine: str) -> str |
         return f"{target.model_id} does not generate text"
     if draft == "mtp":
         return _validate_mtp(target, engine)
-    return None if isinstance(draft, str) else _validate_draft_model(target, draft, engine)
+    if isinstance(draft, str):  # Only "lookup" remains, which works with any model.
+        return None
+    return _validate_draft_model(target, draft, engine)
 
 
 def estimate_mtp_bytes(card: ModelCard, *, on_cpu: bool, precision: Precision | None) -> int:

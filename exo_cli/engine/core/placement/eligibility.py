@@ -59,16 +59,18 @@ def format_cordoned(node_ids: list[str]) -> str:
 
 
 def find_replacement(state: State, instance_id: str) -> Instance | None:
-    """Return the instance placed to replace `instance_id`, if any."""
-    replaced_placement_id = None  # This is set once the loop has passed `instance_id`.
+    """Return the instance placed to replace `instance_id`, if any.
+
+    If B replaced A, and C then replaced B, B may already be deleted. In that case, C is the replacement of A.
+    """
+    original: Instance | None = None
     for instance in state.instances.values():  # In order of creation.
         if instance.replaces == instance_id:
             return instance
-        # The direct replacement may itself be replaced and deleted, so any later one in the same placement counts.
-        if instance.replaces and instance.placement_id == replaced_placement_id:
-            return instance
         if instance.instance_id == instance_id:
-            replaced_placement_id = instance.placement_id
+            original = instance
+        elif original is not None and instance.replaces and instance.placement_id == original.placement_id:
+            return instance  # All instances in a chain of replacements have the same `placement_id`.
     return None
 
 

@@ -156,9 +156,11 @@ def has_gpu(node: NodeFacts) -> bool:
 
 
 def runs_on_cpu(engine: str, node: NodeFacts) -> bool:
-    """Whether an engine is known to compute on a node's CPU. The Apple silicon build of llama.cpp uses Metal."""
+    """Return whether an engine is known to compute on a node's CPU."""
     if engine == "llamacpp":
-        return {LLAMACPP_GPU, "mlx_metal"}.isdisjoint(node.backends)
+        is_apple_silicon = "mlx_metal" in node.backends  # On Apple silicon, llama.cpp is built to use the GPU.
+        return not is_apple_silicon and LLAMACPP_GPU not in node.backends
+    # A node lists its backends in order of preference, and an engine uses the first one that it supports.
     engine_backends = engine_profile(engine).backends
     first_backend = next((backend for backend in node.backends if backend in engine_backends), None)
     return first_backend == "mlx_cpu"

@@ -31,7 +31,11 @@ def choose_plan_with_evictions(
 def _select_evictions(
     state: State, command: PlaceInstance, idle: Sequence[Instance], scope: Scope
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
-    """Return the idle instances whose eviction clearly improves the plan, and that plan, before `finish_plan`."""
+    """Return the idle instances whose eviction clearly improves the plan, and the resulting plan.
+
+    A plan with `missing_bytes` needs more memory, whereas a `Rejection` means that more memory would not help.
+    The plan is "unfinished": the caller must still pass it to `finish_plan`, which puts its spare memory to use.
+    """
     plan_now = choose_unfinished_plan(state, command, scope)
     if not idle or isinstance(plan_now, Rejection) or _is_ideal(plan_now):
         return (), plan_now
@@ -39,7 +43,7 @@ def _select_evictions(
     if isinstance(plan_without_idle, Rejection) or plan_without_idle.missing_bytes:
         # Evicting all is not enough. A forced placement goes ahead as it is; any other reports what is still missing.
         return (), (plan_now if command.force else plan_without_idle)
-    # Fitting now is not enough to spare them: the model might run from RAM, or with a much shorter context.
+    # Keep the idle instances if the model already fits, unless evicting them gives it much more GPU memory or context.
     if is_nearly_as_good(plan_now, plan_without_idle):
         return (), plan_now
     evicted = _find_needed_evictions(state, idle, plan_without_idle)

@@ -11,31 +11,39 @@ from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 LOOKUP_DRAFT_TOKENS = 7
 _MODEL_DRAFT_TOKENS = 3
 _FLOAT32_BYTES = 4
-_FEATURE_COPIES = 3
+_HEAD_INPUT_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
 
 def is_lookup_cheap(card: ModelCard, *, has_experts_in_ram: bool) -> bool:
     """Return whether prompt lookup is safe as a default, because a rejected draft costs this model little.
 
-    llama.cpp never backs off, and cannot skip drafts for a request. That rules out a recurrent model, whose state is
-    copied before each draft and restored and recomputed after a rejection, and experts in RAM, which are read for each
-    draft token. With an image projector, recent builds mistake lookup for a missing draft model.
+    llama.cpp keeps drafting however many drafts are rejected, and cannot turn drafting off for one request.
     """
     layout = card.gguf_layout
-    if layout is None or layout.pooling or card.projector_bytes or has_experts_in_ram:
+    if layout is None or layout.pooling:  # A model with pooling embeds or reranks, and generates no tokens.
         return False
-    return not any(spec.state_size for spec in layout.specs)
+    if card.projector_bytes:  # With an image projector, recent llama.cpp mistakes lookup for a missing draft model.
+        return False
+    if has_experts_in_ram:  # Verifying a draft would read experts from RAM for each of its tokens.
+        return False
+    # A recurrent state is costly: it must be copied before each draft, and restored and recomputed after a rejection.
+    is_recurrent = any(spec.state_size for spec in layout.specs)
+    return not is_recurrent
 
 
 def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:
-    """Return the model's built-in head for `mtp`, the head in the file for a draft card, or None if there is none."""
-    source = target if draft == "mtp" else draft
-    if not isinstance(source, ModelCard) or source.gguf_layout is None:
-        return None
-    head = source.gguf_layout.draft_head
-    expects_whole_file = draft != "mtp"  # A draft file with a built-in head is an ordinary draft model.
-    return head if head and head.is_whole_file == expects_whole_file else None
+    """Return the draft head that `draft` selects, or None if it selects none.
+
+    `draft` is either the name of a drafting method, such as "mtp", or the card of a separate GGUF file.
+    """
+    if draft == "mtp":  # The head must be part of the target's file, beside the model itself.
+        head = target.gguf_layout.draft_head if target.gguf_layout else None
+        return head if head and not head.is_whole_file else None
+    if isinstance(draft, ModelCard):  # The file must hold only a head. If it also holds a model, that model drafts.
+        head = draft.gguf_layout.draft_head if draft.gguf_layout else None
+        return head if head and head.is_whole_file else None
+    return None
 
 
 def count_draft_tokens(head: DraftHead | None) -> int:
@@ -51,12 +59,16 @@ def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:
 
 
 def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
-    """Return the RAM for verifying drafts: their logits, a recurrent state to roll back to, and a head's inputs."""
+    """Return the RAM for verifying drafts: their logits, a recurrent state to roll back to, and any head's buffers."""
     state_bytes = _FLOAT32_BYTES * sum(layer.state_size for layer in memory.layout.layers)
-    logits_bytes = _FLOAT32_BYTES * LOOKUP_DRAFT_TOKENS * memory.card.vocab_size  # No draft is longer than a lookup's.
+    max_draft_tokens = LOOKUP_DRAFT_TOKENS  # No drafting method proposes more tokens than prompt lookup does.
+    logits_bytes = _FLOAT32_BYTES * max_draft_tokens * memory.card.vocab_size
     size = memory.n_slots * (logits_bytes + state_bytes)
     if head is not None:
-        size += _FEATURE_COPIES * _count_input_bytes(memory, head) + memory.compute_bytes(has_head=False)
+        # The draft head's inputs are hidden states of the model, of which llama.cpp keeps several copies.
+        size += _HEAD_INPUT_COPIES * _count_input_bytes(memory, head)
+        # Add a compute buffer without logits. `has_head` refers to the model's output head, not to the draft head.
+        size += memory.compute_bytes(has_head=False)
     return size
 
 

@@ -72,10 +72,10 @@ class GgufMemory:
         return size
 
     def sequence_bytes(self, context_tokens: int) -> int:
-        """Return the size of one sequence's whole state: a checkpoint, plus the KV caches of full attention layers."""
-        size = self.checkpoint_bytes(context_tokens)
+        """Return the size of one sequence's KV caches and recurrent states, in all layers."""
+        size = self.checkpoint_bytes(context_tokens)  # This covers the sliding-window caches and recurrent states.
         for layer, count in self._count_layers():
-            if layer.window is None:
+            if layer.window is None:  # Add the caches of the full attention layers.
                 size += count * self._kv_bytes(layer, context_tokens)
         return size
 

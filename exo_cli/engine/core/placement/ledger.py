@@ -37,7 +37,7 @@ Budget = Mapping[str, int]
 
 @dataclass(frozen=True, slots=True)
 class NodeMemory:
-    """A node's budget in one pool (`free_bytes`), with its headroom (`margin_bytes`) and its own reservations."""
+    """A node's memory in one pool: `free_bytes`, which includes a safety margin and the node's own reservations."""
 
     free_bytes: int
     margin_bytes: int
@@ -49,10 +49,12 @@ class NodeMemory:
         return max(0, self.free_bytes - self.margin_bytes - self.reserved_bytes)
 
     def limited_to(self, limit_bytes: int | None) -> "NodeMemory":
-        """Return this budget with `free_bytes` capped at `limit_bytes`. What is cut off counts toward the headroom."""
+        """Return a copy with `free_bytes` capped at `limit_bytes`, or this object if it is within the limit."""
         if limit_bytes is None or limit_bytes >= self.free_bytes:
             return self
-        margin_bytes = max(0, self.margin_bytes - (self.free_bytes - limit_bytes))
+        # The bytes above the limit stay unused, so they already provide safety and a smaller margin is enough.
+        bytes_above_limit = self.free_bytes - limit_bytes
+        margin_bytes = max(0, self.margin_bytes - bytes_above_limit)
         return replace(self, free_bytes=max(0, limit_bytes), margin_bytes=margin_bytes)
 
 
@@ -221,11 +223,12 @@ class Ledger:
     def _measure_ram(self, node_id: str) -> int:
         """Return the free RAM of a node's host, plus what the runners on that host hold."""
         facts = self._facts[node_id]
-        if facts.host is None:  # An older node reports only its own figures.
+        if facts.host is None:  # An older node reports nothing about its host.
+            # Its `model_memory_bytes`, if present, already includes what its runners hold.
             return facts.memory_available_bytes if facts.model_memory_bytes is None else facts.model_memory_bytes
         free_reports = list[int]()
         runner_bytes = 0
-        for neighbor_id in self.neighbors(node_id):
+        for neighbor_id in self.neighbors(node_id):  # All nodes on the same host, including this node.
             neighbor = self._facts[neighbor_id]
             if neighbor.host:
                 runner_bytes += neighbor.host.runner_bytes
@@ -253,17 +256,22 @@ class Ledger:
         return account._replace(memory=account.memory.limited_to(device.max_memory_bytes))
 
     def _build_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
-        """Build a node's view of a pool: its size under any learned limit, less what other nodes have reserved."""
-        if self._limits and (limit := self.find_limit(node_id, pool)):
-            # The limit caps the reservations, so the headroom comes on top of it.
-            size_bytes = min(size_bytes, limit.limit_bytes + margin_bytes)
+        """Build a node's view of a pool (the RAM or a GPU) that it shares with the other nodes on its host.
+
+        `margin_bytes` is the part of `size_bytes` that must stay unused for safety.
+        """
+        if self._limits and (oom_limit := self.find_limit(node_id, pool)):
+            # The pool has run out of memory before, so its reservations are capped. The cap excludes the margin.
+            size_bytes = min(size_bytes, oom_limit.limit_bytes + margin_bytes)
         own_reserved = self._reserved[node_id][pool]
         host_reserved = self.count_reserved(node_id, pool)
         others_reserved = host_reserved - own_reserved
-        free_bytes = max(0, size_bytes - others_reserved)
-        memory = NodeMemory(free_bytes, margin_bytes, reserved_bytes=own_reserved)
-        unreserved_bytes = max(0, size_bytes - margin_bytes - host_reserved)
-        return _Account(self._apply_node_limit(node_id, memory), unreserved_bytes)
+        # This node can have what the other nodes have not reserved, up to its own `--max-memory`.
+        memory = NodeMemory(max(0, size_bytes - others_reserved), margin_bytes, reserved_bytes=own_reserved)
+        memory = self._apply_node_limit(node_id, memory)
+        # All nodes on the host together can still reserve this much.
+        left_on_host = max(0, size_bytes - margin_bytes - host_reserved)
+        return _Account(memory, unreserved_bytes=left_on_host)
 
     def count_reserved(self, node_id: str, pool: str) -> int:
         """Return what the instances have reserved in a pool, on all nodes that share it."""
@@ -282,22 +290,26 @@ class Ledger:
     # What fits
 
     def budget(self, node_id: str, earlier: Iterable[Claim] = ()) -> Budget:
-        """Return the bytes that a new shard may take from each pool of a node, after the plan's `earlier` shards."""
-        full_budget = self._get_full_budget(node_id)
-        neighbors = self.neighbors(node_id)
-        host_claims = [claim for claim in earlier if claim.node_id in neighbors]
-        if not host_claims:
-            return full_budget
-        budget = dict(full_budget)
-        charged_on_host = Counter[str]()
-        for claim in host_claims:
-            charges = self.list_charges(claim)
-            charged_on_host.update(charges)
-            if claim.node_id == node_id:  # Only the node's own shards count against its own limits.
-                budget = {pool: max(0, size - charges.get(pool, 0)) for pool, size in budget.items()}
-        # The shards of all the host's nodes count against the pools that those nodes share.
+        """Return the bytes that a new shard may take from each memory pool of a node.
+
+        `earlier` has the memory needs of the shards that the same plan has already placed, which are subtracted.
+        """
+        initial_budget = self._get_full_budget(node_id)
+        nodes_on_host = self.neighbors(node_id)  # This includes the node itself.
+        earlier_on_host = [shard for shard in earlier if shard.node_id in nodes_on_host]
+        if not earlier_on_host:
+            return initial_budget
+        budget = dict(initial_budget)
+        taken_on_host = Counter[str]()
+        for shard in earlier_on_host:
+            taken_by_pool = self.list_charges(shard)
+            taken_on_host.update(taken_by_pool)
+            # The budget reflects per-node limits such as `--max-memory`, which other nodes' shards do not use up.
+            if shard.node_id == node_id:
+                budget = {pool: max(0, size - taken_by_pool.get(pool, 0)) for pool, size in budget.items()}
+        # The nodes on a host share its RAM and GPUs, so the budget also cannot exceed what is left on the whole host.
         for pool, account in self._get_accounts(node_id).items():
-            left_on_host = account.unreserved_bytes - charged_on_host[pool]
+            left_on_host = account.unreserved_bytes - taken_on_host[pool]
             budget[pool] = max(0, min(budget[pool], left_on_host))
         return budget
 
@@ -423,10 +435,11 @@ def _reserved_shards(state: State) -> Iterator[tuple[Instance, Shard]]:
 
 
 def has_failed_permanently(state: State, instance: Instance) -> bool:
-    """Return whether an instance or its download has stopped for a failure, and so reserves no memory."""
+    """Return whether an instance or one of its downloads has failed for good, so that it reserves no memory."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
         return True
     failed = (download for download in state.downloads_of(instance) if download.kind == DownloadKind.FAILED)
-    # A passing cause, such as a full disk, may end at any time, so the instance keeps its reservation.
+    # `PASSING_CAUSES` are transient problems, such as a full disk. A download that failed for such a cause is retried
+    # after a while, even if it is marked `permanent`.
     return any(download.permanent and download.cause not in PASSING_CAUSES for download in failed)
