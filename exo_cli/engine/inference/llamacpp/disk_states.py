@@ -1,7 +1,7 @@
-"""The disk tier of `--save-prefixes`: each saved slot state is a file, beside a small one that lists its tokens.
-
-An entry is named after its token file. An *anchor* is a state at which other conversations branch off. A *step* is the
-state after one request, which the conversation's next request replaces.
+"""The disk tier of `--save-prefixes`, which keeps *states*: copies of a llama.cpp slot's KV cache.
+An *anchor* is a state at which other conversations branch off. A *step* is the state after one request, which the
+conversation's next request replaces. Each state has two files: its data is in `state-<id>`, and its tokens are in a
+small *token file*, `anchor-<id>` or `step-<id>`. An entry is named after its token file.
 """
 
 import hashlib
@@ -36,49 +36,58 @@ class DiskStates:
         self._is_trimmable = is_trimmable
         self._entries: dict[str, PrefixEntry] = {}
         for name in files.list_names():
-            if name.startswith((_ANCHOR, _STEP)) and (data := files.read(name)) is not None:
+            is_token_file = name.startswith((_ANCHOR, _STEP))
+            if is_token_file and (data := files.read(name)) is not None:
                 tokens = data.cast("q").tolist()
-                self._entries[name] = PrefixEntry(tokens, is_trimmable, {}, len(tokens))
+                self._entries[name] = PrefixEntry(tokens, is_trimmable, checkpoints={}, prompt_length=len(tokens))
 
     def load(self, prompt: Sequence[int], cached_tokens: int) -> SavedState | None:
         """Read the best state for a prompt, or return None if prefilling after `cached_tokens` is about as quick."""
         while True:
-            index = find_best_entry(list(self._entries.values()), prompt, cached_tokens, RESTORE_SPEEDUP)
-            if index is None:
+            names = list(self._entries)
+            entries = [self._entries[name] for name in names]
+            best_index = find_best_entry(entries, prompt, cached_tokens, RESTORE_SPEEDUP)
+            if best_index is None:
                 return None
-            name = list(self._entries)[index]
+            name = names[best_index]
             if (data := self._files.read(_state_file_name(name))) is not None:
                 self._files.touch([name, _state_file_name(name)])
                 kind = StateKind.ANCHOR if name.startswith(_ANCHOR) else StateKind.STEP
-                return SavedState(self._entries[name], data, kind)
+                return SavedState(entries[best_index], data, kind)
             self._delete(name)  # Its state file is missing or damaged, so try the next best.
 
     def is_due(self, tokens: list[int], kind: StateKind) -> bool:
-        """Whether the state after `tokens` should be written: enough of its tokens are not yet served from disk."""
-        if kind is StateKind.INTERVAL:
+        """Whether the state after `tokens` is worth writing, because enough of its tokens are not on disk yet.
+
+        This also forgets the entries whose files the size limit has deleted.
+        """
+        if kind is StateKind.INTERVAL:  # The periodic copies within a system prompt are kept only in RAM.
             return False
-        # Forget the states that the size limit has deleted.
         self._entries = {
             name: entry for name, entry in self._entries.items() if self._files.contains(_state_file_name(name))
         }
-        next_prompt = [*tokens, 0]  # `match_prompt` never counts the last token.
-        covered_tokens = max((match_prompt(entry, next_prompt) for entry in self._entries.values()), default=0)
-        new_tokens = len(tokens) - covered_tokens
+        new_tokens = len(tokens) - self._count_tokens_on_disk(tokens)
         if new_tokens < MIN_PREFIX_TOKENS:
             return False
         if kind is StateKind.ANCHOR and not self._is_trimmable:
-            return True  # If a template rewrites a turn, such a cache can only fall back to the last anchor.
-        return new_tokens >= len(tokens) // _GROWTH_DIVISOR  # Each file holds the whole conversation again.
+            return True  # This model's cache cannot be cut back, so no later state could serve a branch from here.
+        # Each file holds the whole conversation. To limit the writes, wait until a fixed fraction of it is new.
+        return new_tokens >= len(tokens) // _GROWTH_DIVISOR
+
+    def _count_tokens_on_disk(self, tokens: list[int]) -> int:
+        """Return the length of the longest prefix of `tokens` that a saved state can restore."""
+        padded_tokens = [*tokens, 0]  # `match_prompt` never counts a prompt's last token, so append a dummy token.
+        return max((match_prompt(entry, padded_tokens) for entry in self._entries.values()), default=0)
 
     def store(self, state: SavedState) -> None:
-        """Write a state in the background if it `is_due`. Of its conversation's earlier steps, keep only the last."""
+        """Write a state in the background if it `is_due`, and delete all but the latest of its earlier steps."""
         tokens = state.entry.tokens
         if len(state.data) > self._files.limit_bytes or not self.is_due(tokens, state.kind):
             return
         if not self._files.wait_for_room(time.monotonic() + _MAX_WAIT_SECONDS):
             return
 
-        prefix_names = self._list_prefixes(tokens)
+        prefix_names = self._list_prefixes_shortest_first(tokens)
         earlier_steps = [name for name in prefix_names if name.startswith(_STEP)]
         earlier_anchors = [name for name in prefix_names if name.startswith(_ANCHOR)]
         for name in earlier_steps[:-1]:
@@ -86,13 +95,15 @@ class DiskStates:
 
         packed_tokens = array("q", tokens).tobytes()
         label = _ANCHOR if state.kind is StateKind.ANCHOR else _STEP
-        name = f"{label}-{len(tokens)}-{hashlib.sha256(packed_tokens).hexdigest()[:32]}"
-        # Mark the anchors and the new files as recently used. Earlier steps keep their age, so they are evicted first.
+        token_file = f"{label}-{len(tokens)}-{hashlib.sha256(packed_tokens).hexdigest()[:32]}"
+        state_file = _state_file_name(token_file)
+        # Mark the earlier anchors as recently used. The remaining step keeps its age, so that it is evicted first.
+        # `touch` returns the time that it assigns to each name, even to the two new files that do not exist yet.
         anchor_files = [file for anchor in earlier_anchors for file in (anchor, _state_file_name(anchor))]
-        *_, tokens_used_at_ns, state_used_at_ns = self._files.touch([*anchor_files, name, _state_file_name(name)])
-        self._files.write(name, [memoryview(packed_tokens)], tokens_used_at_ns)
-        self._files.write(_state_file_name(name), [memoryview(state.data)], state_used_at_ns)
-        self._entries[name] = state.entry
+        *_, tokens_used_at_ns, state_used_at_ns = self._files.touch([*anchor_files, token_file, state_file])
+        self._files.write(token_file, [memoryview(packed_tokens)], tokens_used_at_ns)
+        self._files.write(state_file, [memoryview(state.data)], state_used_at_ns)
+        self._entries[token_file] = state.entry
 
     def discard(self, state: SavedState) -> None:
         """Delete the files of a state that the server could not use."""
@@ -103,7 +114,7 @@ class DiskStates:
     def close(self) -> None:
         self._files.flush(_MAX_WAIT_SECONDS)
 
-    def _list_prefixes(self, tokens: list[int]) -> list[str]:
+    def _list_prefixes_shortest_first(self, tokens: list[int]) -> list[str]:
         """Return the names of the entries that `tokens` begins with, shortest first."""
         names = [
             name

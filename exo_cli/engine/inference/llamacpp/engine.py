@@ -42,7 +42,7 @@ from exo_cli.engine.inference.llamacpp.request import Request
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank, describe_transfer
 from exo_cli.engine.inference.llamacpp.rpc.engine import open_network
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
-from exo_cli.engine.inference.llamacpp.settings import default_plan, limit_spinning, plan_settings
+from exo_cli.engine.inference.llamacpp.settings import ServerSettings, default_plan, limit_spinning, plan_settings
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
 from exo_cli.engine.inference.llamacpp.tokenizer import ServerTokenizer
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata, has_same_vocabulary
@@ -126,52 +126,47 @@ class LlamaCppEngine:
             self._slots.set_spare_bytes(spare_bytes[0])
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Open a tunnel to each other rank, from the last down: the last listens only while all are connecting."""
+        """Open a tunnel from this engine, which is always rank 0, to every other rank.
+
+        The scheduler lets the last rank start listening only while all other ranks are still connecting. A rank is done
+        connecting as soon as its tunnel is open, so the last rank's tunnel must be opened first.
+        """
         resources = self._config.resources
         for other in reversed(range(1, len(ring))):
             tunnel = open_tunnel(ring, rank, other, resources.ring_key, resources.is_interrupted)
             self._tunnels[other] = self._open_resources.enter_context(closing(tunnel))
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
-        """Prefetch the GGUF file into the page cache if it fits there, then start the server."""
+        """Start a llama.cpp server for a GGUF file, send any other ranks their weights, and set up the slot pool."""
         if not model_path.is_file():
             raise EngineError(f"the llamacpp engine requires a GGUF file, got {model_path.name}", "bad_model")
         program = _find_program()
         config = self._config
-        shard = self._config.shard
-        headers = read_gguf_headers(model_path)
+        headers_by_file = read_gguf_headers(model_path)
         metadata = TokenizerMetadata(model_path)
-        files = [*headers, *self._list_companion_files(model_path)]
+        files = [*headers_by_file, *self._list_companion_files(model_path)]
         card = config.instance.model_card
-        if card.gguf_layout is None:  # A card from before format 5 has no layout.
-            card = with_gguf_layout(card, list(headers.values()))
+        if card.gguf_layout is None:  # Older releases of exo did not record the layout in the model card.
+            card = with_gguf_layout(card, list(headers_by_file.values()))
         model_bytes = sum(file.stat().st_size for file in files)
 
+        # Read the weights into the page cache first, if the server will read them all and they fit.
         _, available_bytes = memory_bytes()
-        network, rpc_clients = self._open_rpc_clients(program)
-        loads_all_weights_here = not self._plan.mapped_bytes and not rpc_clients
-        if loads_all_weights_here and model_bytes < available_bytes:
-            _prefetch_weights(files, len(shard.layers), on_progress, cancelled)
+        rpc_network, rpc_clients = self._open_rpc_clients(program)
+        reads_experts_on_demand = bool(self._plan.mapped_bytes)
+        if not reads_experts_on_demand and not rpc_clients and model_bytes < available_bytes:
+            _prefetch_weights(files, len(config.shard.layers), on_progress, cancelled)
 
-        settings = plan_settings(
-            config.instance,
-            shard,
-            model_path,
-            threads=config.threads,
-            draft_path=config.resources.draft_path,
-            projector_path=config.resources.projector_path,
-            has_gpu=sys.platform == "darwin" and not os.environ.get(CPU_ONLY_ENV),
-            fits_in_ram=_count_ram_bytes(shard, model_bytes) < available_bytes,
-            rpc_endpoints=[client.endpoint for client in rpc_clients],
-        )
-        if settings.maps_file:
+        fits_in_ram = _count_ram_bytes(config.shard, model_bytes) < available_bytes
+        settings = self._choose_settings(model_path, rpc_clients, fits_in_ram=fits_in_ram)
+        if settings.maps_file:  # `step` checks that nothing changes the files while the server has them memory-mapped.
             self._mapped_files = MappedFiles(files, self._open_resources)
         if program:
-            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, network)
+            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, rpc_network)
         else:
             self._backend = WheelBackend(settings, metadata)
 
-        other_shards = config.instance.shards[1:]  # This is rank 0, whose server sends them their weights.
+        other_shards = config.instance.shards[1:]  # This engine is rank 0.
         remote_bytes = sum(count_weight_bytes(card, other.layers) for other in other_shards)
         self._start_server(self._backend, rpc_clients, remote_bytes, on_progress, cancelled)
         self._slots = create_slot_pool(self._backend, config, card, files)
@@ -180,6 +175,20 @@ class LlamaCppEngine:
         if rpc_clients:
             note += f"; {describe_transfer(rpc_clients)}"
         return LoadResult(model_bytes - remote_bytes, note, self._backend.device_bytes)
+
+    def _choose_settings(self, model_path: Path, clients: Sequence[RpcClient], *, fits_in_ram: bool) -> ServerSettings:
+        config = self._config
+        return plan_settings(
+            config.instance,
+            config.shard,
+            model_path,
+            threads=config.threads,
+            draft_path=config.resources.draft_path,
+            projector_path=config.resources.projector_path,
+            has_gpu=sys.platform == "darwin" and not os.environ.get(CPU_ONLY_ENV),
+            fits_in_ram=fits_in_ram,
+            rpc_endpoints=[client.endpoint for client in clients],
+        )
 
     def _list_companion_files(self, model_path: Path) -> list[Path]:
         """Return the files of any draft model and projector. Raises EngineError if they do not suit the model."""
@@ -381,11 +390,15 @@ class LlamaCppEngine:
 
 
 def _create_prefill(backend: Backend, slots: SlotPool, params: ChatParams, cancelled: Cancelled) -> Prefill:
-    """Decide how a request's prefill gives way to other clients. That of a benchmark runs uninterrupted."""
+    """Decide how a request's prefill gives other clients a turn. A benchmark's prefill is never interrupted.
+
+    A prefill normally pauses by cancelling its server request, which takes effect only a few batches later. If batches
+    are slow, the prompt is instead sent in chunks of one batch, so that the prefill can pause between any two chunks.
+    """
     settings = backend.settings
     prefill = Prefill(params.client_id, settings.logical_batch_tokens, cancelled, may_pause=not params.benchmark)
     can_be_chunked = slots.allows_chunks and not params.benchmark and not params.images
-    prefill.is_chunked = can_be_chunked and settings.has_slow_batches  # The server holds no batch between chunks.
+    prefill.is_chunked = can_be_chunked and settings.has_slow_batches
     return prefill
 
 

@@ -47,7 +47,10 @@ class Prefill:
 
 
 class PrefillGate:
-    """Pauses a prefill after each slice, for other clients' prompts and then their streams. Thread-safe."""
+    """Pauses a long prefill after each time slice, so that other clients can prefill and decode. Thread-safe.
+    A prefill is normally paused by cancelling its server request, which takes effect `_CANCEL_BATCHES` batches later.
+    A *chunked* prefill sends one request per batch instead, so it can pause at once between two requests.
+    """
 
     def __init__(
         self,
@@ -57,19 +60,20 @@ class PrefillGate:
         self._clock = clock
         self._sleep = sleep
         self._lock = threading.Lock()
-        self._open: set[Prefill] = set()
-        self._paused: list[Prefill] = []
-        self._decode_until = self._prompts_until = -math.inf
-        self._wait_seconds = 0.0
+        self._active: set[Prefill] = set()  # Every request that has work, whether it prefills, decodes or is paused.
+        self._paused: list[Prefill] = []  # In the order in which they will resume.
+        self._others_decode_until = -math.inf  # Paused prefills wait for decoding requests until this time.
+        self._others_prefill_until = -math.inf  # Paused prefills wait for running prefills until this time.
+        self._others_prefill_seconds = 0.0  # The length of the wait for running prefills.
 
     def enter(self, prefill: Prefill) -> None:
         """Count a request as having work, until it leaves. Idempotent."""
         with self._lock:
-            self._open.add(prefill)
+            self._active.add(prefill)
 
     def leave(self, prefill: Prefill) -> None:
         with self._lock:
-            self._open.discard(prefill)
+            self._active.discard(prefill)
 
     def count_chunk_tokens(self, prefill: Prefill) -> int:
         """Return how many tokens a chunked prefill may add next."""
@@ -78,7 +82,10 @@ class PrefillGate:
         return min(SHARED_CHUNK_TOKENS, prefill.batch_tokens) if is_contended else prefill.batch_tokens
 
     def record_progress(self, prefill: Prefill, processed: int, total: int) -> bool:
-        """Record that a prefill has processed `processed` of `total` tokens, and return whether it should pause."""
+        """Record that a prefill has processed `processed` of `total` tokens, and return whether it should pause.
+
+        Each call counts as one batch. It also updates the prefill's time per batch, which sets the length of a pause.
+        """
         if prefill.is_done:
             return False
         # If the server lost a paused prompt's cache, another pause might repeat that forever.
@@ -88,7 +95,8 @@ class PrefillGate:
         now = self._clock()
         with self._lock:
             is_contended = bool(self._list_others(prefill))
-        if prefill.slice_start is None or not is_contended:  # Begin a slice. It grows only while others have work.
+        # A time slice counts only while another client has work, so keep restarting the slice until then.
+        if prefill.slice_start is None or not is_contended:
             prefill.slice_start = now
             prefill.n_batches = 0
             return False
@@ -96,7 +104,7 @@ class PrefillGate:
         slice_seconds = now - prefill.slice_start
         prefill.batch_seconds = slice_seconds / prefill.n_batches
         is_slice_over = prefill.n_batches >= _MIN_SLICE_BATCHES and slice_seconds >= _MIN_SLICE_SECONDS
-        # Unless it is chunked, a pause takes effect some batches later, and more than one batch must remain by then.
+        # Cancelling a request is worthwhile only if more than one batch remains when the cancellation takes effect.
         tokens_left_after_cancel = total - processed - _CANCEL_BATCHES * prefill.batch_tokens
         can_stop_in_time = prefill.is_chunked or tokens_left_after_cancel > prefill.batch_tokens
         return prefill.may_pause and is_slice_over and can_stop_in_time
@@ -108,42 +116,45 @@ class PrefillGate:
             with self._lock:
                 if prefill.cancelled() or self._may_resume(prefill):
                     self._paused.remove(prefill)
-                    # The time for streams ends, and the next paused prefill starts its wait for this one.
-                    self._decode_until = min(self._decode_until, self._clock())
-                    self._prompts_until = self._clock() + self._wait_seconds
+                    # This prefill's turn begins, which ends the time set aside for decoding.
+                    self._others_decode_until = min(self._others_decode_until, self._clock())
+                    # The prefills that are still paused now wait for this prefill to use its turn.
+                    self._others_prefill_until = self._clock() + self._others_prefill_seconds
                     return
             self._sleep(_POLL_SECONDS)
 
     def _begin_pause(self, prefill: Prefill) -> None:
-        """Queue a prefill, and give other clients' streams and prompts deadlines in proportion to its slice."""
+        """Queue a prefill as paused, and set how long others may decode and prefill, in proportion to its slice."""
         n_batches = prefill.n_batches
-        busy_seconds = 0.0
-        if not prefill.is_chunked:  # Cancelling took more batches, and the server still runs the last of them.
+        seconds_until_server_is_free = 0.0
+        if not prefill.is_chunked:
+            # The cancellation lets the server run extra batches. The last of those batches is still running now.
             n_batches += _CANCEL_BATCHES
-            busy_seconds = prefill.batch_seconds
+            seconds_until_server_is_free = prefill.batch_seconds
         slice_seconds = n_batches * prefill.batch_seconds
         prefill.slice_start = None
         with self._lock:
             self._paused.append(prefill)
-            # The others' turn follows that batch, and any time that streams are still owed from an earlier pause.
-            turn_start = max(self._clock() + busy_seconds, self._decode_until)
-            self._decode_until = turn_start + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
-            self._wait_seconds = _MAX_WAIT_SLICES * slice_seconds
-            self._prompts_until = turn_start + self._wait_seconds
+            # The others' turn starts when the server is free, and after any decode time left from an earlier pause.
+            turn_start = max(self._clock() + seconds_until_server_is_free, self._others_decode_until)
+            self._others_decode_until = turn_start + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
+            self._others_prefill_seconds = _MAX_WAIT_SLICES * slice_seconds
+            self._others_prefill_until = turn_start + self._others_prefill_seconds
 
     def _may_resume(self, prefill: Prefill) -> bool:
-        """Whether no other client has work, or this prefill is first in line and the others have had their time."""
+        """Whether no other client has work, or else the others' turn is over and this prefill is first in line."""
         others = self._list_others(prefill)
         now = self._clock()
         if not others:
             return True
-        has_streams = any(other.is_done for other in others)
-        if has_streams and now < self._decode_until:
+        is_other_client_decoding = any(other.is_done for other in others)  # A request decodes once its prefill is done.
+        if is_other_client_decoding and now < self._others_decode_until:
             return False
-        has_running_prompts = any(not other.is_done and other not in self._paused for other in self._open)
-        if has_running_prompts and now < self._prompts_until:
+        # Prefills of the same client count here too, because all prefills compete for the same batches.
+        is_any_prefill_running = any(not other.is_done and other not in self._paused for other in self._active)
+        if is_any_prefill_running and now < self._others_prefill_until:
             return False
         return prefill is self._paused[0]
 
     def _list_others(self, prefill: Prefill) -> list[Prefill]:
-        return [other for other in self._open if other.client != prefill.client]
+        return [other for other in self._active if other.client != prefill.client]

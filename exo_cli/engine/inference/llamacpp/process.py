@@ -15,7 +15,7 @@ from exo_cli.engine.inference.llamacpp.server_log import find_crash_cause
 _POLL_SECONDS = 0.02
 _EXIT_SECONDS = 5.0
 _LOG_LINES, _LOG_LINE_BYTES = 1000, 2000
-_SECOND_SIGNAL = "Received second interrupt"
+_SECOND_INTERRUPT_MESSAGE = "Received second interrupt"
 """What a server prints before it exits with code 1, if it is signaled again while it waits for its requests to end."""
 _IGNORED_VARIABLES = ("LLAMA_", "MTMD_", "AIP_")
 """These set options, or the address and key. `GGML_` variables stay, since they also shaped the node's device list."""
@@ -96,12 +96,18 @@ class ServerProcess:
             on_exit(self.loss_error())
 
     def loss_error(self) -> GroupLostError:
-        """Return the error for a server that has exited, with the cause. An exit on a signal is worded like a kill."""
-        if self._process.returncode == 0:  # It handles SIGTERM and SIGINT, and has no other reason to end.
-            return GroupLostError(f"{self._name} exited cleanly, as if it {describe_exit_code(-signal.SIGTERM)}")
+        """Return the error for a server that has exited, with the cause.
+
+        The server catches SIGTERM and SIGINT, and then exits by itself. The message for such an exit still says
+        "killed by signal", because the runner's postmortem recognizes an external kill by those words.
+        """
+        was_killed = describe_exit_code(-signal.SIGTERM)  # "was killed by signal 15 (Terminated)"
+        if self._process.returncode == 0:  # Only a signal makes the server exit cleanly.
+            return GroupLostError(f"{self._name} exited cleanly, as if it {was_killed}")
         lines = list(self.log)
-        if self._process.returncode == 1 and any(line.startswith(_SECOND_SIGNAL) for line in lines):
-            return GroupLostError(f"{self._name} was interrupted twice, as if it {describe_exit_code(-signal.SIGTERM)}")
+        # A second signal during the server's shutdown makes it log a message and exit with code 1.
+        if self._process.returncode == 1 and any(line.startswith(_SECOND_INTERRUPT_MESSAGE) for line in lines):
+            return GroupLostError(f"{self._name} was interrupted twice, as if it {was_killed}")
         cause = find_crash_cause(lines)
         return GroupLostError(f"{self.describe_exit()}: {cause}" if cause else self.describe_exit())
 

@@ -44,9 +44,10 @@ class ProgramBackend(Backend):
         on_exit: Callable[[GroupLostError], None],
         network: SharedNetwork | None = None,
     ) -> None:
-        """Another thread calls `on_exit` if the server exits between a successful `start` and `close`.
+        """If the server exits between a successful `start` and `close`, a background thread calls `on_exit`.
 
-        `network` has the `rpc_endpoints` of the settings.
+        `network` is the network namespace to run the server in, where `settings.rpc_endpoints` are reachable.
+        The default is the machine's ordinary network.
         """
         super().__init__(settings, metadata)
         self._program = program
@@ -78,22 +79,25 @@ class ProgramBackend(Backend):
         process.supervise(self._on_exit)
 
     def _adapt_to_build(self, options: frozenset[str]) -> None:
-        """Turn off the default lookup speculation if the build's `options` lack it, and record what else it can do."""
+        """Adapt to the llama.cpp build whose `--help` lists `options`, and record the build's known defects."""
+        # Prompt lookup speculation that is on only by default is turned off if the build lacks it.
         if self.settings.plan.defaults_to_lookup and LOOKUP_OPTION not in options:
             self.settings = replace(self.settings, speculates=False)
             remedy = Hint.advice("update llama.cpp, or place the model with --draft none")
             report_fallback(FallbackKind.SPECULATION, f"{self._program} has no {LOOKUP_OPTION}", remedy)
 
-        # Note the defects of older builds, which the slot table works around. `Backend` describes them.
         is_old_build = RECENT_BUILD_OPTION not in options
+        # When an old build saves a sliding-window KV cache, it includes the positions that have left the window.
         self.saves_expired_cells = is_old_build
+        # With sliding-window or recurrent layers, an old build aborts if it is sent exactly the prompt it has cached.
         self.aborts_on_repeat = is_old_build and self.settings.has_checkpoints
         self.has_slot_files = has_slot_files(self.settings, options)
 
     def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
         """Start the server and wait until it is healthy. Raises EngineError if it exits first.
 
-        If it exits with code 1 and its log has no cause, launch it again: it may exit before it has logged the cause.
+        A failing server sometimes exits with code 1 before it has written the cause to its log. In that case, launch
+        the server again in order to learn the cause.
         """
         for _ in range(_LAUNCH_ATTEMPTS):
             self.folder.socket_path.unlink(missing_ok=True)  # A failed server leaves it, and the next could not bind.
@@ -101,9 +105,9 @@ class ProgramBackend(Backend):
             if process.wait_until(self._is_healthy, cancelled):
                 return process
             error = load_error(self.settings.file_names, list(process.log), process.describe_exit())
-            # The error ends with the description of the exit only if the log has no cause.
-            is_unexplained_exit = str(error).endswith(describe_exit_code(1))
-            if not is_unexplained_exit:
+            # The message ends with the cause from the log. Without a cause, it ends with, say, "exited with code 1".
+            should_retry = str(error).endswith(describe_exit_code(1))
+            if not should_retry:
                 break
         raise error
 

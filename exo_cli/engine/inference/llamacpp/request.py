@@ -64,6 +64,7 @@ from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 
 _RANDOM_SEED_SENTINEL = 2**32 - 1
 """llama.cpp treats this value as a request for a random seed."""
+_UNKNOWN_TOKEN_ID = -1
 
 
 class _HeldToken(NamedTuple):
@@ -76,16 +77,17 @@ class _HeldToken(NamedTuple):
 
 
 class Request:
-    """A generation request.
+    """A generation request, which runs on the server as one or more *completions*.
+    - The *constraint* is the grammar that the output must follow at present. The server takes one grammar per
+      completion, so a change of constraint stops the completion, and a new completion resumes from the KV cache.
+    - The *segment* is the list of tokens generated since the constraint last changed.
+    - A `Step` is the constraint for one part of a tool call. The parser checks a step, and the server is told to
+      enforce the step only after a token has violated it.
+    - The *checkpoint* is the caller's record of the generated tokens, from which an interrupted response is resumed.
 
-    A *constraint* is the grammar that the output must follow at present. The server takes one grammar per completion.
-    When the constraint changes, the completion is stopped and another one resumes from the KV cache. `segment` holds
-    the tokens since that change. A `Step` is the constraint for one part of a tool call. It is only checked here until
-    a token violates it, so a valid call needs no restart, and keeps its speculation.
-
-    A *checkpoint* has the tokens of an interrupted response that this request resumes. They are prefilled, but the
-    server cannot start its grammar or random generator midway. A segment that is constrained, or sampled with the
-    client's seed, is therefore decoded again and compared. If it differs, it is prefilled after all, and the grammar
+    A valid tool call needs no new completion, and keeps its speculation. A checkpoint's tokens are prefilled, but
+    the server cannot start its grammar or random generator midway. A segment that is constrained, or sampled with the
+    client's seed, is therefore generated again and compared. If it differs, it is prefilled after all, and the grammar
     can only validate the rest.
     """
 
@@ -111,52 +113,54 @@ class Request:
         _validate_params(params, tokenizer_metadata.vocab_size)
 
         # Render the prompt, with a marker in place of each image.
-        params, self._images = extract_images(params, has_projector=has_projector)
-        self._rendered_params = params
+        self._params_with_markers, self._images = extract_images(params, has_projector=has_projector)
         self._metadata = tokenizer_metadata
-        prompt, self._parser = prepare_prompt(task_id, params, tokenizer_metadata)
+        prompt, self._parser = prepare_prompt(task_id, self._params_with_markers, tokenizer_metadata)
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
         self._checksums = checksum_prompt(IMAGE_MARKER.sub("", str(prompt.content)))  # Markers differ between runners.
         self._prompt: list[int | str]
         if isinstance(prompt.content, str):
-            text = _prepare_text(prompt.content, len(self._images))
+            text = _adapt_text_to_images(prompt.content, len(self._images))
             self._prompt = tokenizer_metadata.split_prompt(text, raw=bool(params.raw))
         else:
             self._prompt = list(prompt.content)
         _reject_huge_prompt(self._prompt, context_tokens, tokenizer_metadata.max_token_characters)
+        self._prompt_token_ids: list[int] = []
+        # This count is only an upper bound until the prompt is tokenized.
+        self._n_prompt_tokens = context_tokens if self._images else max_prompt_tokens(self._prompt)
 
-        # The state of the response.
+        # The output so far.
         self._special_tokens = tokenizer_metadata.special_tokens
         self._strip_leading_space = tokenizer_metadata.adds_space_prefix and not prompt.continues_text
-        self._held_token: _HeldToken | None = None
+        self._held_token: _HeldToken | None = None  # A special token that is not emitted yet, because it may be EOS.
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
-        self._output_bytes: list[int] = []
-        self._grammar: Grammar | None = None
-        self._violated_step: Step | None = None
-        self._constraint = self._needed_constraint
-        self._special_token_ids = tokenizer_metadata.special_token_ids
         self._output_texts: list[str] = []
-        self._resumed_tokens = 0  # The output tokens that precede the current completion.
-        self._spell_continuation = tokenizer_metadata.spell_continuation
-        self.segment: list[GeneratedToken] = []
-        self._prompt_token_ids: list[int] = []
-        self._segment_prompt: list[int | str] = []
-        self._unreported_tokens: list[GeneratedToken] = []
-        self._expected = deque[GeneratedToken]()  # What the server should now decode again.
-        self._has_diverged = self._omits_server_grammar = False
+        self._output_bytes: list[int] = []  # The output's UTF-8 byte values, which `_grammar_checker` reads.
+        self._unreported_tokens: list[GeneratedToken] = []  # The tokens that the checkpoint does not have yet.
         self._usage = Usage()
         self._draft_counts: list[tuple[int, int]] = []  # Drafted and accepted tokens of each completion.
         self._finish_reason: FinishReason | None = None
         self.failure: Exception | None = None
-        # Upper bound until the server reports a count.
-        self._prompt_tokens = context_tokens if self._images else max_prompt_tokens(self._prompt)
+
+        # The current constraint and its segment.
+        self._violated_step: Step | None = None
+        self._server_constraint = self._needed_constraint  # This property reads `_parser` and `_violated_step`.
+        self._grammar_checker: Grammar | None = None
+        self.segment: list[GeneratedToken] = []
+        self._segment_prompt: list[int | str] = []  # The prompt, followed by the output that precedes the segment.
+
+        # How the current completion resumes: the segment is either appended to its prompt, or generated again.
+        self._n_tokens_before_completion = 0
+        self._is_segment_in_prompt = False
+        self._expected_tokens = deque[GeneratedToken]()  # The tokens that the server has yet to generate again.
+        self._has_diverged = False  # Whether the server generated something other than an expected token.
 
     @property
     def reserved_tokens(self) -> int:
         """About how much KV cache it holds or waits for. The output is reserved a step at a time."""
         n_output = self._usage.tokens + count_step_tokens(self._context_tokens)
-        return min(self._context_tokens, self._prompt_tokens + min(n_output, self._sampling.max_tokens or n_output))
+        return min(self._context_tokens, self._n_prompt_tokens + min(n_output, self._sampling.max_tokens or n_output))
 
     @property
     def is_finished(self) -> bool:
@@ -165,7 +169,7 @@ class Request:
     @property
     def must_resume(self) -> bool:
         """Whether the current completion is obsolete and the response continues with a new payload."""
-        return not self.is_finished and (self._has_diverged or self._needed_constraint is not self._constraint)
+        return not self.is_finished and (self._has_diverged or self._needed_constraint is not self._server_constraint)
 
     @property
     def _needed_constraint(self) -> Constraint | None:
@@ -173,33 +177,32 @@ class Request:
         constraint = self._parser.constraint
         return None if isinstance(constraint, Step) and constraint is not self._violated_step else constraint
 
-    def _enforce_step(self) -> bool:
-        """Mark the current step of a tool call as violated, so that the next completion has the server enforce it.
-
-        Return False if the output is not in such a step, or if the server already enforces it.
-        """
-        step = self._parser.constraint
-        if not isinstance(step, Step) or step is self._constraint:
-            return False
-        self._violated_step = step
-        return True
+    def _find_unenforced_step(self) -> Step | None:
+        """Return the `Step` that the output must follow now, or None if there is none or the server enforces it."""
+        required = self._parser.constraint
+        is_enforced_by_server = required is self._server_constraint
+        return required if isinstance(required, Step) and not is_enforced_by_server else None
 
     def drop_constraint(self) -> bool:
         """Continue without a step that the server failed to enforce. Return False if the request depends on it."""
-        return isinstance(self._constraint, Step) and self._parser.drop_constraint()
+        return isinstance(self._server_constraint, Step) and self._parser.drop_constraint()
 
     @convert_panics()
     def replay(self) -> list[ParsedOutput]:
-        """Feed any checkpoint's tokens through the parser and return their output. This may finish the request."""
+        """Process the checkpoint's tokens, if any, as if they had just been generated, and return their output.
+
+        This may finish the request. Raises ContextOverflowError if the prompt and these tokens exceed the context.
+        """
         checkpoint = self._params.checkpoint
         outputs = list[ParsedOutput]()
         if checkpoint is None or not checkpoint.tokens:
             return outputs
         self._record_prompt_usage(checkpoint.prompt_tokens, cached_tokens=0)
         for token in checkpoint.tokens:
-            self._update_segment()
+            self._start_segment_if_needed()
             logprobs = (token.logprob,) if token.logprob else ()
             num_generated = self._usage.tokens + token.n_tokens
+            # This call adds the token to `_usage.tokens`, and sets `_finish_reason` if the token ends the response.
             outputs += self._emit_text(token.text, logprobs, num_generated, token.token_id)
         self._unreported_tokens.clear()  # The checkpoint already has them.
         total_tokens = checkpoint.prompt_tokens + self._usage.tokens
@@ -209,55 +212,57 @@ class Request:
             raise ContextOverflowError(total_tokens, self._context_tokens)
         return merge_replayed(outputs)
 
-    def _update_segment(self) -> None:
-        """Start the first segment, or a new one, whose prompt includes the output so far, if the constraint changed."""
-        has_segment = bool(self._segment_prompt)
-        if has_segment and self._needed_constraint is self._constraint:
-            return
-        if not has_segment:
+    def _start_segment_if_needed(self) -> None:
+        """Start an empty segment if there is no segment yet, or if the constraint has changed."""
+        is_first_segment = not self._segment_prompt
+        if is_first_segment:
             _validate_schemas(self._params)
             self._segment_prompt = self._prompt
-        else:
+        elif self._needed_constraint is not self._server_constraint:
+            # The new segment's prompt is the original prompt, followed by all the output so far.
             *head, last_text = self._prompt
             output = "".join(self._output_texts)
             self._segment_prompt = [*head, f"{last_text}{output}"]
-        self._constraint = self._needed_constraint
-        self._resumed_tokens = self._usage.tokens
-        if self._constraint is None or isinstance(self._constraint, Step):  # The parser itself checks a step.
-            self._grammar = None
         else:
-            self._grammar = create_byte_grammar(self._constraint, self._output_bytes)
+            return
+        self._server_constraint = self._needed_constraint
+        self._n_tokens_before_completion = self._usage.tokens
+        if self._server_constraint is None or isinstance(self._server_constraint, Step):  # The parser checks a step.
+            self._grammar_checker = None
+        else:
+            self._grammar_checker = create_byte_grammar(self._server_constraint, self._output_bytes)
         self.segment = []
-        self._omits_server_grammar = False
+        self._is_segment_in_prompt = False
 
     def _resume_segment(self) -> list[int | str]:
-        """Decide how the next completion gets past the segment's tokens, and return the prompt parts to append.
+        """Prepare the next completion to continue the segment, and return the parts to append to its prompt.
 
-        A constrained or seeded segment is decoded again and compared with `_expected`, so nothing is appended. Any
-        other segment, or one whose comparison has just failed, is prefilled, and the server then gets no grammar.
+        Normally the segment's tokens are appended. But the server cannot start a grammar or a seeded random generator
+        midway, so in those cases the server must generate the tokens again, and nothing is appended. If such an attempt
+        has just produced different tokens, the segment is appended after all.
         """
         has_diverged = self._has_diverged
         self._has_diverged = False
-        is_seeded = self._params.sampling.seed is not None and bool(self._sampling.temperature)
-        # The server cannot start its grammar or its random generator in the middle of a segment.
-        needs_decoding = self._constraint is not None or is_seeded
-        if needs_decoding and not has_diverged:
-            self._expected = deque(self.segment)
+        has_client_seed = self._params.sampling.seed is not None
+        is_greedy = not self._sampling.temperature
+        must_regenerate = self._server_constraint is not None or (has_client_seed and not is_greedy)
+        if must_regenerate and not has_diverged:
+            self._expected_tokens = deque(self.segment)
             return []
-        self._resumed_tokens = self._usage.tokens
-        self._omits_server_grammar = True
+        self._n_tokens_before_completion = self._usage.tokens  # All the output so far is now part of the prompt.
+        self._is_segment_in_prompt = True
         return [part for token in self.segment for part in self._to_prompt_parts(token)]
 
     def _to_prompt_parts(self, token: GeneratedToken) -> Sequence[int | str]:
-        return [token.token_id] if token.n_tokens == 1 else self._spell_continuation(token.text)
+        return [token.token_id] if token.n_tokens == 1 else self._metadata.spell_continuation(token.text)
 
     @property
     def resumed_output(self) -> Sequence[GeneratedToken]:
         """The tokens that the last payload's prompt leaves out, because its penalties must count them."""
-        return self.segment.copy() if self._penalties_count_segment() else ()
+        return self.segment.copy() if self._passes_segment_separately() else ()
 
-    def _penalties_count_segment(self) -> bool:
-        return self._constraint is None and _has_occurrence_penalty(self._sampling)
+    def _passes_segment_separately(self) -> bool:
+        return self._server_constraint is None and _has_occurrence_penalty(self._sampling)
 
     def count_prompt(self, backend: Backend) -> None:
         """Finish the request with only its prompt's length."""
@@ -266,40 +271,47 @@ class Request:
 
     @convert_panics()
     def create_claim(self, backend: Backend) -> SlotClaim:
-        """Tokenize the prompt, and return its request for a slot, with the turn boundaries at which to cache it."""
+        """Tokenize the prompt and remember its tokens. Return a claim for a server slot and its KV cache.
+
+        The claim's boundaries are the positions at which the KV cache is worth saving, such as the ends of turns.
+        """
 
         def encode(text: str) -> list[int]:
-            if self._images:  # Match the prompt, in which `_prepare_text` has made the same replacement.
-                text = text.replace(BREAK, ZERO_WIDTH_SPACE)
+            """Tokenize a rendered text in the same way as the prompt."""
+            if self._images:
+                text = _escape_quoted_control_tokens(text)
             parts = self._metadata.split_prompt(text)
             return backend.tokenize({"prompt": parts, "images": self._images}, add_special_tokens=False)
 
-        params = self._rendered_params
+        params = self._params_with_markers
         tokens = backend.tokenize({"prompt": as_single_prompt(self._prompt), "images": self._images})
         self._prompt_token_ids = tokens
-        self._prompt_tokens = len(tokens)
+        self._n_prompt_tokens = len(tokens)
         boundaries = find_turn_boundaries(params, self._metadata, encode, len(tokens))
         starts_turn = not params.raw and params.messages[-1].role == "user"
         last_batch_start = len(tokens) - backend.settings.plan.batch_tokens
         if params.raw and last_batch_start > 0:
-            boundaries.insert(0, last_batch_start)  # Without messages, an edit is likeliest near the end.
+            # A raw prompt has no turns. Its end is the most likely part to change, so save the cache one batch earlier.
+            boundaries.insert(0, last_batch_start)
         return SlotClaim(tokens, self.reserved_tokens, boundaries, starts_turn, uses_cache=not params.benchmark)
 
     @convert_panics()
     def build_payload(self) -> Payload:
-        """Build the payload of the next `Completion`.
+        """Reset the state that belongs to one completion, and return the payload for the next `Completion`.
 
         Raises:
             EngineError: The schema is invalid. The server would silently ignore it.
         """
-        self._update_segment()
+        self._start_segment_if_needed()
         self._draft_counts.append((0, 0))  # The completion's chunks update this entry.
         self._held_token = None
         prompt = self._segment_prompt.copy()
-        if not self._penalties_count_segment():  # Otherwise, `Completion` gets the segment as `resumed_output`.
+        # To apply penalties, `Completion` may need the segment apart from the prompt. It then gets `resumed_output`.
+        if not self._passes_segment_separately():
             prompt += self._resume_segment()
         sampling = self._sampling
-        completion_seed = self._seed ^ self._resumed_tokens  # Each starting position gets its own random numbers.
+        start_position = self._n_tokens_before_completion
+        completion_seed = self._seed ^ start_position  # Each starting position gets its own random numbers.
         payload: Payload = {
             "prompt": as_single_prompt(prompt),
             "logit_bias": self._params.logit_bias,
@@ -311,7 +323,7 @@ class Request:
             "min_p": sampling.min_p,
             "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
             "seed": min(completion_seed, _RANDOM_SEED_SENTINEL - 1),
-            "n_predict": -1 if sampling.max_tokens is None else sampling.max_tokens - self._resumed_tokens,
+            "n_predict": -1 if sampling.max_tokens is None else sampling.max_tokens - start_position,
             "stream": True,
             "return_progress": True,
             "timings_per_token": True,
@@ -324,9 +336,10 @@ class Request:
             payload |= {"ignore_eos": True, "cache_prompt": False}
         if self._params.top_logprobs is not None:
             payload["n_probs"] = max(1, self._params.top_logprobs)
-        if self._constraint is not None and not self._omits_server_grammar:
-            payload["grammar"] = to_llamacpp_grammar(self._constraint, self._special_token_ids)
-            if isinstance(self._constraint, Step):
+        # The server cannot start a grammar midway, so it gets no grammar if the prompt ends with the segment's tokens.
+        if self._server_constraint is not None and not self._is_segment_in_prompt:
+            payload["grammar"] = to_llamacpp_grammar(self._server_constraint, self._metadata.special_token_ids)
+            if isinstance(self._server_constraint, Step):
                 payload["grammar_prefix"] = self._parser.step_text
         if _has_occurrence_penalty(sampling):
             payload |= {name: getattr(sampling, name) for name in PENALTIES}
@@ -334,10 +347,11 @@ class Request:
 
     def process_chunk(self, chunk: Chunk) -> Sequence[ParsedOutput]:
         """Parse a server chunk (an error, prefill progress or text) into outputs. Raises EngineError for an error."""
-        if self.must_resume:  # The chunk belongs to an obsolete completion.
+        if self.must_resume:  # A new completion is about to replace this one, so its remaining chunks are ignored.
             return ()
         if (error := chunk.get("error")) is not None:
-            if self._usage.tokens and "n_prompt_tokens" in error:  # The output so far fills the context.
+            is_context_overflow = "n_prompt_tokens" in error
+            if is_context_overflow and self._usage.tokens:  # The prompt fit, but the output has filled the context.
                 self._finish_reason = "length"
                 return ()
             raise self._convert_error(error)
@@ -348,33 +362,41 @@ class Request:
             return (self._process_prefill_progress(progress),)
 
         timings = chunk.get("timings") or {}
-        if "draft_n" in timings:
+        if "draft_n" in timings:  # The counts are cumulative, so they replace the current completion's entry.
             self._draft_counts[-1] = int(timings["draft_n"]), int(timings["draft_n_accepted"])
-        num_generated = self._resumed_tokens + int(timings.get("predicted_n", 0))
+        num_generated = self._n_tokens_before_completion + int(timings.get("predicted_n", 0))
         if not chunk.get("choices"):
             return ()
         [choice] = chunk["choices"]
         token_id = parse_token_id(chunk)
-        if not self._expected:
-            return list(self._process_choice(choice, num_generated, token_id))
-        # The server is decoding a checkpoint's tokens again, so compare them instead of emitting them.
-        expected = self._expected.popleft()
+        if self._expected_tokens:  # The server is regenerating checkpoint tokens, which the client already has.
+            self._check_regenerated_token(token_id, choice)
+            return ()
+        return list(self._process_choice(choice, num_generated, token_id))
+
+    def _check_regenerated_token(self, token_id: int, choice: Chunk) -> None:
+        """Compare a token with the checkpoint's next token. If they differ, give up on regenerating the segment."""
+        expected = self._expected_tokens.popleft()
         if (token_id, choice["text"]) != (expected.token_id, expected.text):
             self._has_diverged = True
-            self._expected.clear()
-        return ()
+            self._expected_tokens.clear()
 
     def _process_prefill_progress(self, progress: Chunk) -> TextDelta:
-        """Return an empty delta with the prefill's progress. On request, the first one also has the prompt's usage."""
-        reports_prompt_usage = self._params.report_prompt and not self._usage.prompt_tokens
-        if not self._usage.tokens:  # After that, the server's prompt may include output tokens.
+        """Record the prompt's token counts, and return a delta without text that reports the prefill's progress.
+
+        If the client set `report_prompt`, the delta in which the counts first become known also carries them as usage.
+        """
+        were_counts_known = bool(self._usage.prompt_tokens)
+        has_output = bool(self._usage.tokens)
+        if not has_output:  # Once there is output, the prompt that the server reports may include that output.
             self._record_prompt_usage(int(progress["total"]), int(progress["cache"]))
         prefill = PrefillProgress(
             prefilled_tokens=int(progress["processed"]),
             prompt_tokens=int(progress["total"]),
             cached_tokens=int(progress["cache"]),
         )
-        return TextDelta("", 0, prompt_usage=self._usage if reports_prompt_usage else None, prefill=prefill)
+        prompt_usage = self._usage if self._params.report_prompt and not were_counts_known else None
+        return TextDelta(text="", tokens=0, prompt_usage=prompt_usage, prefill=prefill)
 
     def finish(self) -> Iterator[ParsedOutput | GenerationResult]:
         """Yield any buffered output, then the result. Raise the stored error if the request failed."""
@@ -403,69 +425,101 @@ class Request:
         )
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
-        """Emit a chunk's text and handle its finish reason. Text that may be EOS is held back until the next chunk."""
+        """Handle a chunk that has either a token or a finish reason.
+
+        The server sends EOS as ordinary text, and reports only in the next chunk that the model has stopped. So each
+        special token is held back until the next chunk shows whether the token was EOS.
+        """
         held = self._held_token
         self._held_token = None
         reason = choice.get("finish_reason")
-        if held and reason in (None, "length"):  # The model did not stop, so the held token was not EOS.
-            yield from self._emit_text(*held)
-        if reason is None:
-            text = choice["text"]
-            logprobs = _parse_logprobs(choice, self._params.top_logprobs)
-            may_be_eos = text.endswith(self._special_tokens)
-            if may_be_eos:
-                self._held_token = _HeldToken(text, logprobs, num_generated, token_id)
-            elif not self.is_finished and not self.must_resume:  # The held token may have ended this completion.
-                yield from self._emit_text(text, logprobs, num_generated, token_id)
-            return
-        if reason != "length":  # The model stopped. Drop its EOS token from both the text and the count.
-            held_text = held.text if held else ""
-            eos_text = next(filter(held_text.endswith, self._special_tokens), "")
+        has_model_stopped = reason not in (None, "length")
+        if has_model_stopped:  # Leave EOS out of both the count and the text.
             num_generated -= 1
-            yield from self._emit_text(held_text.removesuffix(eos_text), (), num_generated)
-        yield from self._end_response(reason, num_generated)
+            text_before_eos = self._strip_final_special_token(held.text if held else "")
+            yield from self._emit_text(text_before_eos, token_logprobs=(), num_generated=num_generated)
+        elif held:
+            yield from self._emit_text(*held)
+
+        if reason is None:
+            yield from self._emit_or_hold_token(choice, num_generated, token_id)
+        else:
+            yield from self._end_response(reason, num_generated)
+
+    def _strip_final_special_token(self, text: str) -> str:
+        for special_token in self._special_tokens:
+            if text.endswith(special_token):
+                return text.removesuffix(special_token)
+        return text
+
+    def _emit_or_hold_token(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
+        """Emit a chunk's token. A special token may be EOS, so it is held back until the next chunk instead."""
+        text = choice["text"]
+        logprobs = _parse_logprobs(choice, self._params.top_logprobs)
+        if text.endswith(self._special_tokens):
+            self._held_token = _HeldToken(text, logprobs, num_generated, token_id)
+            return
+        if self.is_finished or self.must_resume:  # The previous token finished the response or changed the constraint.
+            return
+        yield from self._emit_text(text, logprobs, num_generated, token_id)
 
     def _end_response(self, reason: str, num_generated: int) -> Iterator[ParsedOutput]:
         """Set the finish reason once the server has ended a completion.
 
-        If the model stopped inside a tool call, the request continues instead, with the server enforcing that step.
+        If the model stopped in the middle of a tool call, the response continues with a new completion instead.
         Raises EngineError if a response that was resumed without its grammar stops before its JSON is complete.
         """
         if self.is_finished:
             return
-        is_truncated = reason == "length"
-        if not is_truncated and self._enforce_step():
+        has_model_stopped = reason != "length"
+        if has_model_stopped and (step := self._find_unenforced_step()) is not None:
+            self._violated_step = step  # This starts a new completion, in which the server enforces the step.
             return
-        yield from self._emit_text("", (), num_generated)
-        if not is_truncated and self._omits_server_grammar and self._grammar and not self._grammar.is_accepting:
+        yield from self._emit_text("", (), num_generated)  # Count any final tokens that came without text.
+        # The server gets no grammar for a segment that is resumed as part of the prompt.
+        stopped_without_grammar = has_model_stopped and self._is_segment_in_prompt
+        if stopped_without_grammar and self._grammar_checker and not self._grammar_checker.is_accepting:
             raise EngineError("cannot enforce the JSON schema: the resumed response ended early")
-        self._finish_reason = "length" if is_truncated else "stop"
+        self._finish_reason = "stop" if has_model_stopped else "length"
 
     def _emit_text(
-        self, text: str, token_logprobs: Sequence[SampledTokenLogprob], num_generated: int, token_id: int = -1
+        self,
+        text: str,
+        token_logprobs: Sequence[SampledTokenLogprob],
+        num_generated: int,
+        token_id: int = _UNKNOWN_TOKEN_ID,
     ) -> Iterator[ParsedOutput]:
-        """Parse `text`, yield its outputs, and update usage, logprobs and stop conditions.
+        """Add `text` to the response and yield its parsed outputs. Set the finish reason if the response ends here.
 
-        `num_generated` is cumulative.
+        `num_generated` counts all output tokens so far, including those of `text`.
         """
-        if not self._parser.allows(text) and self._enforce_step():
-            return  # The text violates a step of a tool call. The next completion replaces it under a grammar.
+        if not self._parser.allows(text) and (step := self._find_unenforced_step()) is not None:
+            # Drop the text, which would make a tool call invalid. In the next completion, the server enforces the step.
+            self._violated_step = step
+            return
         n_new_tokens = max(0, num_generated - self._usage.tokens)
         self._record_output(text, token_logprobs, n_new_tokens, token_id)
         if text and self._strip_leading_space:
             text = text.removeprefix(" ")
             self._strip_leading_space = False
+
         outputs = list(self._parser.feed(text, n_new_tokens))
         logprobs = self._align_logprobs(token_logprobs, text)
         self._output_bytes += text.encode()
-        # The grammar counts only while it is still the current constraint.
-        is_complete = self._parser.is_finished or (not self.must_resume and self._grammar and self._grammar.is_finished)
+        is_complete = self._parser.is_finished or self._is_grammar_finished()
         outputs = annotate_last_delta(outputs, tokens=n_new_tokens, logprobs=logprobs)
         yield from self._attach_unreported_tokens(outputs)
+
         if is_complete:
             self._finish_reason = "stop"
         elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
-            self._finish_reason = "length"  # No tokens are left for another completion.
+            self._finish_reason = "length"  # A new completion is needed, but no tokens are left for it.
+
+    def _is_grammar_finished(self) -> bool:
+        """Whether the output has reached the end of the current constraint's grammar."""
+        if self.must_resume:  # The constraint has just changed, so the checker still has the previous grammar.
+            return False
+        return bool(self._grammar_checker and self._grammar_checker.is_finished)
 
     def _record_output(self, text: str, logprobs: Sequence[SampledTokenLogprob], n_tokens: int, token_id: int) -> None:
         """Add generated text to the usage and the output, and to any checkpoint unless `token_id` is -1 (unknown)."""
@@ -488,18 +542,18 @@ class Request:
         return self._logprobs.pop_ready(self._parser.buffered_characters)
 
     def _attach_unreported_tokens(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
-        """Attach the tokens that the client's checkpoint lacks to `outputs`, and return the outputs.
+        """Return `outputs` with the newly generated tokens attached, so that the caller adds them to the checkpoint.
 
-        A grammar cannot resume midway. So under a grammar, tokens are withheld until an output is visible to the
-        client: until then, an interrupted segment can simply start over.
+        Under a grammar, the tokens are held back until the client sees some output. The server cannot resume a grammar
+        midway, so an interrupted segment is easiest to redo if none of its tokens are in the checkpoint.
         """
-        if self._unreported_tokens and (self._grammar is None or any(map(is_visible, outputs))):
+        if self._unreported_tokens and (self._grammar_checker is None or any(map(is_visible, outputs))):
             outputs = attach_tokens(outputs, *self._unreported_tokens)
             self._unreported_tokens = []
         return outputs
 
     def _record_prompt_usage(self, prompt_tokens: int, cached_tokens: int) -> None:
-        self._prompt_tokens = prompt_tokens
+        self._n_prompt_tokens = prompt_tokens
         self._usage = Usage(prompt_tokens=prompt_tokens, cached_tokens=cached_tokens)
 
     def _convert_error(self, error: Chunk) -> EngineError:
@@ -509,15 +563,21 @@ class Request:
         return EngineError(f"llama.cpp: {error.get('message')}", code)
 
 
-def _prepare_text(text: str, n_images: int) -> str:
-    """Return a prompt's text, without `BREAK`s if it has images. Raises EngineError if the template dropped an image.
-
-    A prompt with images can hold no token IDs, so an invisible character breaks up quoted control tokens instead.
-    """
+def _adapt_text_to_images(text: str, n_images: int) -> str:
+    """Adapt a rendered prompt for being sent with images, if it has any. Raises EngineError if an image is missing."""
     if not n_images:
         return text
     if len(set(IMAGE_MARKER.findall(text))) < n_images:
         raise EngineError("the chat template dropped an image", "bad_request")
+    return _escape_quoted_control_tokens(text)
+
+
+def _escape_quoted_control_tokens(text: str) -> str:
+    """Keep the server from recognizing control tokens, such as `<|im_end|>`, that a message merely quotes.
+
+    Rendering has put a `BREAK` marker inside each quoted token, and a prompt is normally split at those markers.
+    A prompt with images must be sent as a single text, so an invisible character takes each marker's place.
+    """
     return text.replace(BREAK, ZERO_WIDTH_SPACE)
 
 
@@ -546,8 +606,9 @@ def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) ->
         values[name] = max(values[name], MIN_SAMPLING_VALUE)
     if values["temperature"] < MIN_SAMPLING_VALUE:
         values["temperature"] = 0.0
-    # Without any filter, the server would compute a softmax over the whole vocabulary for each token. This floor drops
-    # only the tokens whose logit, divided by the temperature, is more than `SAMPLING_RANGE` below the best.
+    # Without any filter, the server would compute a softmax over the whole vocabulary for each token, so `min_p` gets a
+    # floor. The server applies `min_p` before the temperature. The floor thus drops only the logits that are more than
+    # `SAMPLING_RANGE * temperature` below the best, whose probability after the temperature is negligible.
     values["min_p"] = max(values["min_p"], math.exp(-SAMPLING_RANGE * values["temperature"]))
     return sampling.model_copy(update=values)
 

@@ -47,11 +47,14 @@ Logprobs = Sequence[SampledTokenLogprob]
 
 
 def run_trials(folder: Path, devices: Mapping[str, str]) -> Iterator[rpc.SelfTestTrial]:
-    """Yield a trial of each test model on the CPU, and then on `devices`, which maps IDs to llama.cpp's names."""
+    """Yield a trial of each test model on the CPU, and then on each GPU, whose logprobs must match the CPU's.
+
+    `devices` maps the ID of each GPU to its name in llama.cpp.
+    """
     for model, n_experts in MODELS.items():
         file = folder / f"{MODEL_PREFIX}{model}.gguf"
         write_model(file, n_experts)
-        references: dict[rpc.SelfTestMode, Logprobs] = {}
+        cpu_logprobs: dict[rpc.SelfTestMode, Logprobs] = {}
         for device_id, gpu_name in {"cpu": None, **devices}.items():
             trial: rpc.SelfTestTrial = {
                 "nodes": [],
@@ -64,13 +67,15 @@ def run_trials(folder: Path, devices: Mapping[str, str]) -> Iterator[rpc.SelfTes
                 "limit": LIMIT,
                 "mlx_lm_tokens_per_second": None,
             }
-            has_references = len(references) >= len(MODES)
-            if gpu_name and not has_references:
+            is_gpu = bool(gpu_name)
+            has_cpu_logprobs = all(mode in cpu_logprobs for mode in MODES)
+            if is_gpu and not has_cpu_logprobs:
                 trial["status"], trial["detail"] = "skipped", "the CPU gave no reference"
             else:
                 try:
                     with _load_engine(file, device_id, gpu_name) as engine:
-                        _measure(engine, trial, references)
+                        # This writes the results into `trial`. On the CPU, it also fills `cpu_logprobs`.
+                        _measure(engine, trial, references=cpu_logprobs)
                 except EngineError as error:
                     trial["status"], trial["detail"] = "failed", str(error)
             yield trial
@@ -154,10 +159,11 @@ def _select_batch_tokens(llamacpp_name: str | None) -> int:
 
 def _generate(engine: Engine, requests: Sequence[ChatParams]) -> list[tuple[Logprobs, Usage]]:
     """Run requests concurrently, and return their logprobs and usage in order. Raises EngineError."""
-    logprobs = {str(index): list[SampledTokenLogprob]() for index in range(len(requests))}
+    task_ids = [str(index) for index in range(len(requests))]
+    logprobs = {task_id: list[SampledTokenLogprob]() for task_id in task_ids}
     usages = dict[str, Usage]()
-    for task_id, request in zip(logprobs, requests, strict=True):
-        engine.add_request(task_id, request, lambda: False)
+    for task_id, request in zip(task_ids, requests, strict=True):
+        engine.add_request(task_id, request, cancelled=lambda: False)
     while len(usages) < len(requests):
         for task_id, output in engine.step():
             match output:
@@ -165,11 +171,13 @@ def _generate(engine: Engine, requests: Sequence[ChatParams]) -> list[tuple[Logp
                     logprobs[task_id] += output.logprobs
                 case GenerationResult(error=None):
                     usages[task_id] = output.usage
-                case GenerationResult(error=cause) | (Exception() as cause):
-                    raise EngineError(str(cause))
+                case GenerationResult():
+                    raise EngineError(str(output.error))
+                case Exception():
+                    raise EngineError(str(output))
                 case _:
                     pass
-    return [(logprobs[task_id], usages[task_id]) for task_id in logprobs]
+    return [(logprobs[task_id], usages[task_id]) for task_id in task_ids]
 
 
 def write_model(file: Path, n_experts: int) -> None:

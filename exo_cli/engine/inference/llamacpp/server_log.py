@@ -76,11 +76,13 @@ def count_buffer_bytes(lines: Sequence[str], devices: Sequence[str]) -> tuple[in
 
 
 def find_gpu_shortage(message: str, lines: Sequence[str]) -> str | None:
-    """Return the line of a request's error `message`, or of the log, that says that a GPU ran out of memory, or None.
+    """Return the line that shows that a request failed because a GPU ran out of memory, or None.
 
-    This is for a server that has survived. Only its fixed compute errors count, because others may quote the request.
+    `message` is the error that the server returned for the request, and `lines` is the server's log. Both are searched.
     """
-    if not message.startswith(("decode() failed", "Compute error")):
+    # Other kinds of error may quote the client's request, whose text could be mistaken for an out-of-memory report.
+    is_compute_error = message.startswith(("decode() failed", "Compute error"))
+    if not is_compute_error:
         return None
     for line in (message, *lines):
         shortage = find_shortage(line)

@@ -19,6 +19,7 @@ _TRACE_BUILD_OPTION = "--no-log-prefix"
 LOOKUP_OPTION, LOOKUP_NGRAM_TOKENS = "--spec-ngram-simple-size-n", 5
 _MIN_DRAFT_PROBABILITY = 0.6
 ALL_LAYERS = 99_999
+_MIB = 1 << 20
 _GPU_LOGICAL_BATCH_TOKENS = 2048
 _CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
 """Without a plan: checkpoints of sliding-window and recurrent layers per slot, and the context that can hold them."""
@@ -30,7 +31,9 @@ _CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
 
 @dataclass(frozen=True, slots=True)
 class ServerSettings:
-    """What either backend configures, besides a unified KV cache and no fitting.
+    """The settings of a llama.cpp server, whether it runs as a program or from the wheel.
+
+    Every server also uses a unified KV cache, and has llama.cpp's automatic fitting to memory turned off.
 
     Attributes:
         context_tokens: The most tokens of one request.
@@ -108,14 +111,16 @@ class ServerSettings:
     def logical_batch_tokens(self) -> int:
         """The value of `--batch-size`: the prompt tokens per server step, during which other streams wait.
 
-        It exceeds the physical batch only for several local GPUs, which overlap the batches of a step. One device would
-        gain nothing: it runs the same batches either way, and the server does not wait for it between them. A projector
-        or pooling rules it out too, because llama.cpp aborts if it must split a bidirectional image or input.
+        A step normally holds one physical batch. Several local GPUs get a larger step, because they can work on the
+        step's batches in a pipeline. A single device would gain nothing, since it runs the same batches either way.
         """
-        is_one_device = self.gpu_layers is not None and len(self.gpu_layers) < 2
-        if is_one_device or self.projector_path or self.remote_layers or self.pooling:
-            return self.plan.batch_tokens
-        return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
+        # `gpu_layers` has one entry per local GPU. None means that llama.cpp uses all GPUs, however many there are.
+        may_have_several_gpus = self.gpu_layers is None or len(self.gpu_layers) >= 2
+        # llama.cpp aborts if it must divide an image or an embedding input among the batches of a step.
+        has_indivisible_inputs = bool(self.projector_path or self.pooling)
+        if may_have_several_gpus and not has_indivisible_inputs and not self.remote_layers:
+            return max(self.plan.batch_tokens, _GPU_LOGICAL_BATCH_TOKENS)
+        return self.plan.batch_tokens
 
     @property
     def has_slow_batches(self) -> bool:
@@ -131,24 +136,31 @@ class ServerSettings:
 
     @property
     def tensor_override(self) -> str | None:
-        """The `regex=device` rules that keep experts in RAM, and in a split the output head on rank 0, or None."""
+        """The value of `--override-tensor`: `regex=device` rules that pin tensors to devices. None if there are none.
+
+        The rules keep the experts of `plan.cpu_expert_layers` in RAM. If the model is split across nodes, the rules
+        also keep the output head on this node, so that no logits cross the network.
+        """
         expert_layers = "|".join(map(str, self.plan.cpu_expert_layers))
+        # This matches names such as `blk.3.ffn_up_exps.weight`. GroveMoE also has "chunk experts", named `chexps`.
         rules = [rf"^blk\.({expert_layers})\.ffn_\w+_(ch)?exps\.=CPU"] if expert_layers else []
-        # With the head on rank 0, no logits cross the network.
-        if self.remote_layers and self.gpu_layers and self.plan.has_gpu_head:
-            last_local = list(self.gpu_layers)[-1]
-            rules.append(f"^output={last_local}")
-        elif self.remote_layers:
-            rules.append(r"^(output|token_embd\.)=CPU")  # A tied head is a second tensor named like the embeddings.
+        is_split = bool(self.remote_layers)
+        if is_split and self.gpu_layers and self.plan.has_gpu_head:
+            last_gpu_name = list(self.gpu_layers.keys())[-1]
+            rules.append(f"^output={last_gpu_name}")
+        elif is_split:
+            rules.append(r"^(output|token_embd\.)=CPU")  # With tied embeddings, the head is named `token_embd` too.
         return ",".join(rules) or None
 
 
 def limit_spinning() -> None:
-    """Make llama.cpp's OpenMP threads sleep after about 1 ms at a barrier, unless the environment says how they wait.
+    """Make llama.cpp's OpenMP threads spin for about 1 ms at a barrier and then sleep, unless the user set a policy.
 
-    Its thread count is fixed at load, so it cannot give cores to another busy model. By default its threads spin for
-    many milliseconds at each of a token's barriers, on the core that the missing thread needs. A shorter limit would
-    slow down a model that runs alone. Call this before it loads.
+    By default, a waiting thread spins for many milliseconds. When other models keep the cores busy, that spinning takes
+    CPU time from the very threads that have yet to reach the barrier. Using fewer threads is no option, because
+    llama.cpp fixes its thread count at load. Spinning for less than 1 ms would slow down a model that runs alone.
+
+    Call this before llama.cpp is imported or started.
     """
     if "OMP_WAIT_POLICY" not in os.environ:
         os.environ.setdefault("GOMP_SPINCOUNT", "50000")
@@ -156,18 +168,20 @@ def limit_spinning() -> None:
 
 
 def default_plan(instance: Instance, shard: Shard, *, has_gpu: bool) -> OffloadPlan:
-    """Return the plan for a shard that has none, to match the memory that releases before log format 5 reserved.
+    """Return an offload plan for a shard that an older release of exo placed without a plan.
 
-    Idle prompts move to a separate cache of one context length, because they slow every step in the unified cache.
+    The sizes match the memory that those releases reserved for such a shard.
     """
     profile = ENGINES["llamacpp"]
     context_tokens = instance.context_tokens
     context_bytes = instance.model_card.kv_bytes(context_tokens, len(shard.layers), bytes_per_number=2)
     return OffloadPlan(
-        cache_tokens=2 * context_tokens,
+        cache_tokens=2 * context_tokens,  # Room for two requests that each fill a context.
         n_slots=MAX_SLOTS,
         batch_tokens=profile.gpu_batch_tokens if has_gpu else CPU_BATCH_TOKENS,
-        prompt_cache_bytes=context_bytes + 1,  # Rounded up to MiB later, so the limit always exceeds one context.
+        # Idle conversations would slow every step if they stayed in the KV cache, so they move to the prompt cache.
+        # Its size is later rounded up to whole MiB, so the extra byte leaves some slack around one full context.
+        prompt_cache_bytes=context_bytes + 1,
         n_checkpoints=_CHECKPOINTS if context_tokens >= _MIN_CHECKPOINTS_CONTEXT_TOKENS else 1,
     )
 
@@ -184,7 +198,9 @@ def plan_settings(
     fits_in_ram: bool = True,
     rpc_endpoints: Sequence[str] = (),
 ) -> ServerSettings:
-    """Return a shard's settings. `has_gpu` puts a shard that has no plan wholly on the GPU.
+    """Return the server settings for a shard.
+
+    `has_gpu` matters only if `shard.offload` is None. It then lets llama.cpp spread the whole model over all GPUs.
 
     Raises:
         EngineError: A reserved device has no name in llama.cpp.
@@ -192,22 +208,21 @@ def plan_settings(
     plan = shard.offload or default_plan(instance, shard, has_gpu=has_gpu)
     gpu_layers = _count_gpu_layers(shard)
     layout = instance.model_card.gguf_layout
-    remote_layers = tuple(count for other in instance.shards[1:] for _, count in list_served_devices(other))
-    uses_all_devices = shard.offload is None and has_gpu
-    offloads_every_layer = sum(gpu_layers.values()) > shard.n_layers  # The output head counts as one more.
-    is_all_on_gpu = uses_all_devices or (offloads_every_layer and not plan.cpu_expert_layers)
-    # On a CPU llama.cpp repacks the weights, so a mapped file would be resident twice. It is mapped there only if the
-    # weights must be paged in: experts that have no RAM reserved, or a model that was forced onto too small a node.
-    needs_paging = bool(plan.mapped_bytes) or not fits_in_ram
-    is_split = bool(remote_layers)  # A mapping would page in the layers of other ranks too.
+    remote_devices = [device for other in instance.shards[1:] for device in list_served_devices(other)]
+    remote_layers = tuple(n_layers for _name, n_layers in remote_devices)
+    server_picks_gpus = shard.offload is None and has_gpu
+    n_layers_with_head = shard.n_layers + 1  # llama.cpp counts the output head as a layer.
+    plan_leaves_weights_on_cpu = sum(gpu_layers.values()) < n_layers_with_head or bool(plan.cpu_expert_layers)
+    has_cpu_weights = plan_leaves_weights_on_cpu and not server_picks_gpus
+    is_split = bool(remote_layers)
     return ServerSettings(
         model_path=model_path,
         threads=threads,
         context_tokens=instance.context_tokens,
         plan=plan,
-        gpu_layers=None if uses_all_devices else gpu_layers,
+        gpu_layers=None if server_picks_gpus else gpu_layers,
         cache_type=_CACHE_TYPES[instance.kv_bits],
-        maps_file=(is_all_on_gpu or needs_paging) and not is_split,
+        maps_file=_should_map_file(plan, is_split=is_split, has_cpu_weights=has_cpu_weights, fits_in_ram=fits_in_ram),
         speculates=instance.effective_draft != "none",
         draft_path=draft_path,
         projector_path=projector_path,
@@ -217,6 +232,17 @@ def plan_settings(
         pooling=layout.pooling if layout else None,
         has_checkpoints=layout is not None and not layout.is_trimmable,
     )
+
+
+def _should_map_file(plan: OffloadPlan, *, is_split: bool, has_cpu_weights: bool, fits_in_ram: bool) -> bool:
+    """Whether llama.cpp should memory-map the model file, as it does by default, rather than read the file."""
+    if is_split:  # A mapping would page in the layers of other ranks too.
+        return False
+    if not has_cpu_weights:
+        return True
+    # llama.cpp repacks CPU weights into a copy, so with a mapping they would be in RAM twice. Accept that only if
+    # weights must be paged in on demand: the plan reserves no RAM for some experts, or the model exceeds the RAM.
+    return bool(plan.mapped_bytes) or not fits_in_ram
 
 
 def _count_gpu_layers(shard: Shard) -> dict[str, int]:
@@ -244,7 +270,7 @@ def has_slot_files(settings: ServerSettings, options: Collection[str]) -> bool:
 def server_arguments(settings: ServerSettings, options: Collection[str] = ()) -> list[str]:
     """Return the arguments of `llama-server`, except its address. `options` are the flags in the build's help."""
     plan = settings.plan
-    prompt_cache_mib = -(-plan.prompt_cache_bytes >> 20)  # Rounded up.
+    prompt_cache_mib = (plan.prompt_cache_bytes + _MIB - 1) // _MIB  # Rounded up.
     server_caches_prompts = not has_slot_files(settings, options)  # With slot files, exo caches them itself.
     values: dict[str, object] = {  # A flag whose value is None is omitted.
         "--model": settings.model_path,
@@ -252,7 +278,8 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--threads": settings.threads,
         "--threads-batch": settings.threads,
         "--fit": "off",
-        # With `auto`, one layer on the CPU can turn it off for all, and the attention scores then take gigabytes.
+        # With `--flash-attn auto`, a single layer on the CPU can disable flash attention for every layer.
+        # The attention scores would then take gigabytes.
         "--flash-attn": "on",
         "--ctx-size": plan.cache_tokens,
         "--parallel": plan.n_slots,
@@ -261,9 +288,10 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--cache-type-k": settings.cache_type,
         "--cache-type-v": settings.cache_type,
         "--cache-ram": prompt_cache_mib if server_caches_prompts else 0,
+        # A server that caches prompts needs all planned checkpoints. Otherwise exo's saved states replace most of them.
         "--ctx-checkpoints": plan.n_checkpoints if server_caches_prompts else settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
-        EXPERT_CACHE_OPTION: (plan.expert_cache_bytes >> 20) or None,
+        EXPERT_CACHE_OPTION: (plan.expert_cache_bytes // _MIB) or None,
         "--mmproj": settings.projector_path,
         "--pooling": settings.pooling,
         "--log-verbosity": _select_log_level(settings, options),

@@ -39,12 +39,11 @@ class SlotFiles:
     def restore(self, slot: int, data: bytes | memoryview) -> None:
         """Replace a slot's state. Raises SlotFileError."""
         if not self._is_trimmable:
-            # Builds such as b9222 keep a slot's checkpoints through an erase and a restore, and would later rewind
-            # this conversation to the state of another. Only a prompt that reuses nothing drops them.
-            self._client.call(
-                "/completion",
-                {"id_slot": slot, "prompt": [0], "n_predict": 1, "cache_prompt": False, "response_fields": ["stop"]},
-            )
+            # If a model's cache cannot be trimmed, the server keeps checkpoints of the slot in order to rewind it.
+            # Builds such as b9222 keep those checkpoints through a restore, and could later rewind to the previous
+            # conversation. To drop the checkpoints, run a dummy one-token prompt that bypasses the cache.
+            dummy_request = {"prompt": [0], "n_predict": 1, "cache_prompt": False, "response_fields": ["stop"]}
+            self._client.call("/completion", {"id_slot": slot, **dummy_request})
         with self._create_file(len(data)) as file:
             file.write_bytes(data)
             self._call(slot, "restore")

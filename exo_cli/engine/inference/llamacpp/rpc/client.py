@@ -119,22 +119,28 @@ class RpcClient:
             connection.close()
 
     def _relay_connection(self, reader: BufferedReader) -> None:
+        """Forward llama-server's RPC requests through the tunnel, until llama-server closes the connection.
+
+        A small request is sent whole. A large request is sent as a short head, followed by blocks that the other rank
+        can cache. The head is never cached, because it describes the tensor with pointers that differ on each load.
+        """
+        max_buffered_bytes = READ_BYTES
         buffered = bytearray()
         while True:
             header = read_local(reader, _REQUEST_HEADER.size)
             if len(header) != _REQUEST_HEADER.size:
                 return
             command, body_bytes = _REQUEST_HEADER.unpack(header)
-            # A small body is sent as it is. Of a large one, only the start is, and the rest goes in cacheable blocks.
             is_small = body_bytes < _MIN_CACHED_BYTES
-            uncached_bytes = body_bytes if is_small else _UNCACHED_BYTES
-            buffered += header + read_local(reader, uncached_bytes)
-            if command == _SET_TENSOR and is_small and len(buffered) < READ_BYTES:
-                continue  # A token's inputs are many such requests, so they share a frame with the next command.
+            head_bytes = body_bytes if is_small else _UNCACHED_BYTES
+            buffered += header + read_local(reader, head_bytes)
+            if command == _SET_TENSOR and is_small and len(buffered) < max_buffered_bytes:
+                continue  # Each token takes many such requests, which need no reply. Send them with the next command.
             self._tunnel.send(Frame.DATA, bytes(buffered))
             buffered.clear()
+            # During the load, blocks have the cache's size. Later, smaller blocks let encryption overlap with sending.
             block_bytes = BLOCK_BYTES if self._is_loading else READ_BYTES
-            for block in read_blocks(reader, body_bytes - uncached_bytes, block_bytes):
+            for block in read_blocks(reader, body_bytes - head_bytes, block_bytes):
                 self._send_block(block)
 
     def _send_block(self, block: bytes) -> None:
@@ -152,13 +158,19 @@ class RpcClient:
 
 
 def defer_to_rank(clients: Sequence[RpcClient], error: EngineError, cancelled: Cancelled) -> None:
-    """If a load failed on another rank's device, let that rank report it first. Raises OperationCancelledError."""
-    if any(client.forward_load_error(error) for client in clients):
-        deadline = time.monotonic() + LOSS_GRACE_SECONDS
-        while time.monotonic() < deadline:
-            if cancelled():
-                raise OperationCancelledError("load")
-            time.sleep(_POLL_SECONDS)
+    """If a load failed on another rank's device, send `error` to that rank and wait for that rank to report it.
+
+    That rank's report normally gets this load cancelled, which raises OperationCancelledError here. If this function
+    returns instead, the caller must report the error itself.
+    """
+    was_forwarded = any(client.forward_load_error(error) for client in clients)
+    if not was_forwarded:
+        return
+    deadline = time.monotonic() + LOSS_GRACE_SECONDS
+    while time.monotonic() < deadline:
+        if cancelled():
+            raise OperationCancelledError("load")
+        time.sleep(_POLL_SECONDS)
 
 
 def describe_transfer(clients: Sequence[RpcClient]) -> str:

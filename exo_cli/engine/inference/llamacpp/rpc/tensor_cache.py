@@ -35,7 +35,7 @@ class TensorCache:
         """Open the folder. If the disk fails, the cache reports a fallback and stores nothing."""
         self._folder = root / hashlib.sha256(model_id.encode()).hexdigest()[:16]
         self._lock: int | None = None
-        self._used: set[str] = set()
+        self._used_by_this_load: set[str] = set()
         self._evictable: list[Path] = []
         self._room_bytes = 0
         self._has_stopped_storing = False
@@ -60,7 +60,7 @@ class TensorCache:
 
     def read(self, digest: bytes) -> bytes | None:
         """Return a block. If it is missing or damaged, delete the model's folder so that a retry works; return None."""
-        self._used.add(digest.hex())
+        self._used_by_this_load.add(digest.hex())
         with suppress(OSError):
             block = (self._folder / digest.hex()).read_bytes()
             if digest_block(block) == digest:
@@ -69,7 +69,10 @@ class TensorCache:
         return None
 
     def store(self, digest: bytes, block: bytes) -> None:
-        """Write a block, evicting other models to make room. Without room, or on an error, stop storing blocks."""
+        """Write a block, evicting other models to make room. Without room, or on an error, stop storing blocks.
+
+        `_stop_storing` leaves no room and nothing to evict, so every later call returns without writing.
+        """
         while self._room_bytes < len(block) and self._evictable:
             self._room_bytes += _evict(self._evictable.pop(0))
         if self._room_bytes < len(block):
@@ -80,8 +83,9 @@ class TensorCache:
             partial.write_bytes(block)
             partial.replace(self._folder / digest.hex())
         except OSError as error:
-            self._stop_storing(str(error))
-        self._used.add(digest.hex())
+            self._stop_storing(str(error))  # `close` deletes the partial file.
+        # After a failed write, these updates are harmless: there is no file to keep, and no room is left anyway.
+        self._used_by_this_load.add(digest.hex())
         self._room_bytes -= len(block)
 
     def _stop_storing(self, reason: str) -> None:
@@ -99,7 +103,7 @@ class TensorCache:
             if self._has_stopped_storing:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # It raises if another load is using the folder.
                 for file in self._folder.iterdir():
-                    if file.name not in self._used:  # Such as the layers of an earlier split.
+                    if file.name not in self._used_by_this_load:  # Such as the layers of an earlier split.
                         file.unlink()
         os.close(lock)
 
