@@ -138,12 +138,18 @@ class LogDiff:
     def _record_divergence(
         self, log_number: int, record: ComparableRecord, authoritative: ComparableRecord, row: AlignedRecords
     ) -> None:
-        """Mark a log as diverged at `record`. The first current log to diverge also sets `first_difference`."""
+        """Mark a log as diverged at `record`. `row` maps each log's number to that log's record at the same index.
+
+        A log is "current" unless its node has replaced it with another node's snapshot. The first current log to
+        diverge also sets `first_difference`.
+        """
         log = self.logs[log_number]
         log.divergence_index = record.index
+        # Two records in one term mean that the term had two masters. Otherwise, another term's record won this index.
         log.divergence_kind = "contested" if record.term == authoritative.term else "abandoned"
         if log.is_current and self.first_difference is None:
-            records = [_record_to_dict(self.logs[n].path, other) for n, other in row.items() if self.logs[n].is_current]
+            logs_and_records = ((self.logs[number], row_record) for number, row_record in row.items())
+            records = [_record_to_dict(other.path, entry) for other, entry in logs_and_records if other.is_current]
             self.first_difference = {"index": record.index, "records": records}
 
     @property
@@ -215,14 +221,17 @@ class UnreportedFailures:
                     self._in_abandoned_records.add(key)
 
     def iter_findings(self, state: State) -> Iterable[Finding]:
-        """Yield a finding for each unreported failure, once, with a remedy based on the final state."""
+        """Yield one finding for each failure that the authoritative log lacks, with a remedy for the final `state`."""
+        keys_to_skip = self._reported  # At first, these are the failures that the authoritative log contains.
         for failure in self.failures:
             key = (failure.id, failure.attempt)
-            if key in self._reported:
+            if key in keys_to_skip:
                 continue
-            self._reported.add(key)  # The finding now reports it, so skip any other journal entry for it.
+            keys_to_skip.add(key)  # The journals may list the same failure again.
+            finding_key = (UNREPORTED, failure.id)  # The finding's kind and subject.
             diagnostic = Diagnostic(self._explain_failure(failure, key), _suggest_remedy(failure, state))
-            yield Finding.from_diagnostic((UNREPORTED, failure.id), diagnostic, failure.index, events=[failure.index])
+            # The finding begins at the node's last log index before the failure, and cites that record as its evidence.
+            yield Finding.from_diagnostic(finding_key, diagnostic, index=failure.index, events=[failure.index])
 
     def _explain_failure(self, failure: JournalFailure, key: tuple[str, int | None]) -> str:
         attempt = "" if failure.attempt is None else f" (attempt {failure.attempt})"

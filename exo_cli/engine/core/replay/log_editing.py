@@ -23,9 +23,9 @@ MAX_SHRINK_ROUNDS = 20_000
 
 @dataclass(slots=True)
 class InMemoryLog:
-    """A log's base state and events (`placed`). `timed` is whether the events have timestamps.
+    """A log's base state, its events (`placed`), and the snapshots that its node installed in mid-log (`adopted`).
 
-    `adopted` holds the snapshots installed by mid-log headers, keyed by the index of the following event.
+    Each snapshot is keyed by the index of the following event. `timed` is whether the events have timestamps.
     """
 
     timed: bool = True
@@ -35,36 +35,44 @@ class InMemoryLog:
     _last_state: State | None = None
 
     def observe(self, state: State, placed: IndexedEvent, _size: int) -> None:
-        """Append an event. `state` is the state before it, and is copied if it is the base or a new snapshot."""
-        if not self.placed:
+        """Append the event `placed`. `state` is the state before the event, and is saved if a replay will need it.
+
+        The log reader calls this for each event, and also passes the event's size in bytes, which is not needed here.
+        """
+        is_first_event = not self.placed
+        if is_first_event:
             self.base = state.copy()
-        elif state is not self._last_state:  # The fold mutates its state, so a new object is an installed snapshot.
+        elif state is not self._last_state:
+            # The reader updates one state object in place, so a different object is a newly installed snapshot.
             self.adopted[placed.index] = state.copy()
         self._last_state = state
         self.placed.append(placed)
 
     def apply_event(self, state: State, placed: IndexedEvent) -> State:
         """Apply an event and return the result: `state` mutated in place, or a copy of an intervening snapshot."""
-        if (snapshot := self._find_pending_snapshot(state, placed.index)) is not None:
+        if (snapshot := self._find_snapshot_before(state, placed.index)) is not None:
             state = snapshot.copy()
         fold_event(state, placed.event, placed.index, placed.at if self.timed else None)
         state.index = placed.index
         return state
 
-    def _find_pending_snapshot(self, state: State, index: int) -> State | None:
+    def _find_snapshot_before(self, state: State, index: int) -> State | None:
         """Return the snapshot to install before the event at `index`, if any. Inserted events repeat an index."""
         return self.adopted.get(index) if state.index < index else None
 
     def check_invariants(self, placed: Sequence[IndexedEvent]) -> Findings:
-        """Replay the events in `placed` from the base state and return the invariant violations."""
+        """Replay the given events, which may be edited, from the base state and return the invariant violations.
+
+        Where the node installed a snapshot, the log may skip events, so the replay continues from that snapshot.
+        """
         state = self.base.copy()
         findings = Findings()
         checker = InvariantChecker(state, findings, timed=self.timed)
         for entry in placed:
-            if (snapshot := self._find_pending_snapshot(state, entry.index)) is not None:
+            if (snapshot := self._find_snapshot_before(state, entry.index)) is not None:
                 state = snapshot.copy()
                 checker.install_snapshot(state)
-            # An event keeps its index unless an insertion has shifted it.
+            # An inserted event repeats an existing index, so shift later events to keep the indexes increasing.
             index = max(state.index + 1, entry.index)
             at = entry.at if self.timed else None
             affected = checker.before_apply(state, entry.event, index, at)

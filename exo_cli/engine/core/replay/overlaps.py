@@ -109,13 +109,15 @@ class SpanTracker:
         self.begin(Span("condition", str(condition.key), describe_condition(condition), node_ids, start))
 
     def _on_instance_created(self, instance: Instance, at: datetime) -> None:
-        """End the pause of the instance's placement, if there is one, and begin the span of its load."""
+        """Begin the span of an instance's load, and end any pause: a span in which its model waited for an instance."""
         pause = self._open.get(("pause", instance.placement_id))
-        if pause is not None:  # It also delayed the requests that then ran on the new instance's nodes.
-            self.add(replace(pause, node_ids=(*pause.node_ids, *instance.node_ids), end=at))
+        if pause is not None:
+            # The requests that waited out the pause will run on the new nodes, so list those nodes in the span too.
+            ended_pause = replace(pause, node_ids=(*pause.node_ids, *instance.node_ids), end=at)
+            self.add(ended_pause)  # This also removes the open span.
         if instance.is_resumed:
             verb = "resuming"
-        elif instance.replaces or pause:
+        elif instance.replaces or pause:  # The model had an earlier instance, which is not being resumed.
             verb = "moving here"
         else:
             verb = "loading"

@@ -51,29 +51,33 @@ _RECORDS_ADAPTER = TypeAdapter(list[Record])
 
 
 class RecordedScheduler(Scheduler):
-    """Takes placement decisions from the effects given to `begin_step`, and decides all other commands itself."""
+    """Takes placement decisions from the recorded effects of a step, and decides all other commands itself.
+    The effects, set by `begin_step`, hold the events that the step logged, its rejections, and the results it sent.
+    A decision is a rejection or a tuple of events. An empty tuple is a no-op.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._effects: JsonObject = {}
         self._records: list[Record] | None = None
-        self._unmatched_rejections: deque[Rejection] = deque()
+        self._remaining_rejections: deque[Rejection] = deque()
         self._rejection_by_command: dict[str, Rejection] = {}
         self._commands_without_events: set[str] = set()
-        self._n_refused_moves = 0
+        self._n_rejected_moves = 0
 
     def begin_step(self, effects: JsonObject) -> None:
         """Set the recorded effects of the step that the replica runs next."""
         self._effects = effects
         self._records = None
         self._rejection_by_command = {}
-        self._unmatched_rejections = deque(_list_rejections(effects))
+        self._remaining_rejections = deque(_list_rejections(effects))
 
     def complete_results(self, actual: JsonObject) -> None:
-        """Copy the recorded `refusal` and `subject` into the `actual` results of placement commands that had no events.
+        """Fill in the results of placement commands that logged no events. `actual`, the replayed effects, is modified.
 
-        Those fields say why a command was rejected, or which instance made it unnecessary. Only its result has them,
-        and that can be sent several steps after the decision.
+        Two fields are copied from each recorded result. `refusal` says why the command was rejected, and `subject`
+        names the instance that made the command unnecessary. `decide` cannot supply these fields, because the recorded
+        result may come several steps after the decision.
         """
         if not self._commands_without_events:
             return
@@ -85,18 +89,25 @@ class RecordedScheduler(Scheduler):
     # Commands
 
     def decide(self, state: State, command: Command, command_id: str, busy: Collection[str] = ()) -> Decision:
-        """Decide a command. One that was rejected earlier in this step gets the same rejection again."""
+        """Decide a command. A command that was rejected earlier in this step gets the same rejection again.
+
+        The step's recorded rejections name no command, so they are paired with commands by order alone. Each newly
+        rejected command therefore uses up the next recorded rejection.
+        """
         if command_id in self._rejection_by_command:
             return self._rejection_by_command[command_id]
-        decision = self._decide_once(state, command, command_id, busy)
+        decision = self._decide_uncached(state, command, command_id, busy)
         if isinstance(decision, Rejection):
             self._rejection_by_command[command_id] = decision
-            if self._unmatched_rejections:
-                self._unmatched_rejections.popleft()  # This command accounts for the next recorded rejection.
+            if self._remaining_rejections:
+                self._remaining_rejections.popleft()
         return decision
 
-    def _decide_once(self, state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:
-        """Read a placement, reconciliation or move from the recording, and decide any other command as usual."""
+    def _decide_uncached(self, state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:
+        """Read a decision from the recording if it needs the placement planner. Decide any other command as usual.
+
+        Each `_match_*` function returns the leading recorded events that such a command produces, or () if none fit.
+        """
         match command:
             case PlaceInstance():
                 return self._read_decision(state, command, command_id)
@@ -105,46 +116,49 @@ class RecordedScheduler(Scheduler):
             case ReconcilePlacement():
                 return _match_reconciliation(state, self._next_events(state))
             case MoveInstance():
-                return _match_move(self._next_events(state)) or self._next_rejection() or ()
+                if move_events := _match_move(self._next_events(state)):
+                    return move_events
+                return self._peek_rejection() or ()
             case _:
                 return super().decide(state, command, command_id, busy)
 
     def _decide_restart(self, state: State, command: RestartInstance, command_id: str) -> Decision:
-        """Decide a restart as usual, unless the decision depends on the planner, in which case read the recorded one.
+        """Decide a restart as usual, but use the recorded decision in the two cases that involve the planner.
 
-        That is so if the placement is pending, or if the recorded or the current release finds too little memory.
+        In the first case, the model is still waiting to be placed. In the second, the restart is rejected as infeasible
+        (too little memory), either in the recording or by the current code.
         """
         if placement_status(state, command.instance_id).pending is not None:
             return self._read_decision(state, command, command_id)
         current_decision = super().decide(state, command, command_id)
-        # The next recorded rejection can be this command's only if the command logged no events.
-        recorded_as_infeasible = _is_infeasible(self._next_rejection()) and not self._find_events(state, command_id)
+        # If this command logged events, then it succeeded, and the next recorded rejection is for a later command.
+        recorded_as_infeasible = _is_infeasible(self._peek_rejection()) and not self._find_events(state, command_id)
         if recorded_as_infeasible or _is_infeasible(current_decision):
             return self._read_decision(state, command, command_id)
         return current_decision
 
     def _read_decision(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> Decision:
-        """Return a command's recorded events, or else its recorded rejection. An empty tuple means it was a no-op."""
+        """Return a command's recorded events or its recorded rejection, or () if the recording has neither.
+
+        Also remember a command that logged no events, because `complete_results` must later fill in its result.
+        """
         if events := self._find_events(state, command_id):
             self._commands_without_events.discard(command_id)
             return events
         self._commands_without_events.add(command_id)
         if self._was_noop(state, command, command_id):
-            return ()
-        return self._next_rejection() or ()
+            return ()  # The command succeeded, so any remaining rejection is for another command.
+        return self._peek_rejection() or ()
 
     def _was_noop(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> bool:
         """Return whether a command that logged no events succeeded as a no-op, rather than being rejected."""
         if (result := self._find_result(command_id)) is not None:
             return result.get("status") == "committed"
-        if any(result.get("status") == "refused" for result in _list_results(self._effects)):
-            return True  # This step sent its rejections at once, and this command is not among them.
-        # A peer's batch is answered in a later step, after its append, so infer the outcome from the state.
-        if isinstance(command, RestartInstance):
-            failures = state.failures.get(command.instance_id)
-            has_failed_for_good = failures is not None and failures.terminal
-            return command.instance_id in state.instances and not has_failed_for_good
-        return bool(find_existing_instance(state, command) or find_retried_placement(state, command, command_id))
+        has_rejected_other_commands = any(other.get("status") == "refused" for other in _list_results(self._effects))
+        if has_rejected_other_commands:
+            return True  # If this command had been rejected too, its result would have been sent along with theirs.
+        # The result is in a later step, because a batch of commands is answered only once its events are on disk.
+        return _infer_noop_from_state(state, command, command_id)
 
     # Timing
 
@@ -162,21 +176,25 @@ class RecordedScheduler(Scheduler):
     def due_moves(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
     ) -> list[MoveInstance]:
-        """Return a command for each move in the step's next records, and for each one rejected as infeasible."""
+        """Return a command for each move that the recorded step carried out, or rejected as infeasible.
+
+        The recording decides which moves are due, so `get_busy` and `now` are ignored.
+        """
         instance_ids: list[str] = []
         remaining = self._next_events(state)
         while events := _match_move(remaining):
             instance_ids.append(_find_moved_instance_id(events))
             remaining = remaining[len(events) :]
-        for _ in filter(_is_infeasible, self._unmatched_rejections):
-            # An earlier move took the memory. The journal names no instance, so invent a unique ID to avoid a retry.
-            self._n_refused_moves += 1
-            instance_ids.append(f"refused-{self._n_refused_moves}")
+        # The replay must reproduce the rejected moves too, but a recorded rejection does not name its instance.
+        # Use a placeholder ID. It must be unique, or the master would take the command for a retry and not decide it.
+        for _ in filter(_is_infeasible, self._remaining_rejections):
+            self._n_rejected_moves += 1
+            instance_ids.append(f"refused-{self._n_rejected_moves}")
         return [MoveInstance(instance_id=instance_id, at=at) for instance_id in instance_ids]
 
     def must_unload(self, state: State, shard: Shard) -> bool:
         """Return whether the recorded step shut down the runner of a paused shard."""
-        actions = _list_objects(self._effects.get("act"))
+        actions = _filter_dicts(self._effects.get("act"))
         shutdowns = (action for action in actions if action.get("type") == "Shutdown")
         return any(shutdown.get("runner_id") == shard.runner_id for shutdown in shutdowns)
 
@@ -191,8 +209,8 @@ class RecordedScheduler(Scheduler):
     def _next_events(self, state: State) -> tuple[Event, ...]:
         return tuple(record.event for record in self._next_records(state))
 
-    def _next_rejection(self) -> Rejection | None:
-        return self._unmatched_rejections[0] if self._unmatched_rejections else None
+    def _peek_rejection(self) -> Rejection | None:
+        return self._remaining_rejections[0] if self._remaining_rejections else None
 
     def _find_events(self, state: State, command_id: str) -> tuple[Event, ...]:
         """Return the step's next events, up to the one that completes `command_id`. Return () if none completes it."""
@@ -204,6 +222,16 @@ class RecordedScheduler(Scheduler):
 
     def _find_result(self, command_id: str) -> dict[str, Any] | None:
         return next((result for result in _list_results(self._effects) if result.get("command_id") == command_id), None)
+
+
+def _infer_noop_from_state(state: State, command: PlaceInstance | RestartInstance, command_id: str) -> bool:
+    """Return whether `state` shows that a command without events was a no-op, rather than being rejected."""
+    if isinstance(command, RestartInstance):  # A restart is rejected only if the instance is gone or failed for good.
+        failures = state.failures.get(command.instance_id)
+        has_failed_for_good = failures is not None and failures.terminal
+        return command.instance_id in state.instances and not has_failed_for_good
+    # A placement is a no-op if a suitable instance exists, or if an earlier attempt of this command already placed one.
+    return bool(find_existing_instance(state, command) or find_retried_placement(state, command, command_id))
 
 
 def _is_infeasible(decision: Decision | None) -> bool:
@@ -250,19 +278,28 @@ def _match_move(events: tuple[Event, ...]) -> tuple[Event, ...]:
 
 
 def _match_creation(events: tuple[Event, ...]) -> tuple[Event, ...]:
-    """Return the leading download retries and the `InstanceCreated` after them, or () if `events` starts otherwise."""
-    for n_events, event in enumerate(events, 1):
+    """Return the leading events that create an instance, or () if `events` starts with anything else.
+
+    A creation is any number of `NodeDownloadProgress` events, which reset failed downloads, and then `InstanceCreated`.
+    """
+    for index, event in enumerate(events):
+        if isinstance(event, InstanceCreated):
+            return events[: index + 1]
         if not isinstance(event, NodeDownloadProgress):
-            return events[:n_events] if isinstance(event, InstanceCreated) else ()
+            break
     return ()
 
 
 def _match_deletion(events: tuple[Event, ...]) -> tuple[Event, ...]:
-    """Return the leading task endings and the deletion of a moved or evicted instance, or () if there is none."""
-    for n_events, event in enumerate(events, 1):
+    """Return the leading events that delete a moved or evicted instance, or () if `events` starts with anything else.
+
+    A deletion is any number of `TaskStatusUpdated` events, which end the instance's tasks, and then `InstanceDeleted`.
+    """
+    for index, event in enumerate(events):
+        if isinstance(event, InstanceDeleted) and event.reason in {DeleteReason.MOVED, DeleteReason.EVICTED}:
+            return events[: index + 1]
         if not isinstance(event, TaskStatusUpdated):
-            is_move = isinstance(event, InstanceDeleted) and event.reason in {DeleteReason.MOVED, DeleteReason.EVICTED}
-            return events[:n_events] if is_move else ()
+            break
     return ()
 
 
@@ -300,7 +337,7 @@ def _list_rejections(effects: JsonObject) -> Iterator[Rejection]:
 
     Skip "unavailable" (no quorum, or a premature join), because the replica rejects those before the decider runs.
     """
-    for entry in _list_objects(effects.get("note")):
+    for entry in _filter_dicts(effects.get("note")):
         match entry:
             case {"kind": "refused", "fields": {"code": str(code), "reason": str(reason)}} if code != "unavailable":
                 yield Rejection(code, reason)
@@ -309,15 +346,19 @@ def _list_rejections(effects: JsonObject) -> Iterator[Rejection]:
 
 
 def _list_results(effects: JsonObject) -> Iterator[dict[str, Any]]:
-    """Yield the command results that a step sends to local clients and to peers."""
-    local_results = [response.get("answer") for response in _list_objects(effects.get("answer"))]
-    yield from _list_objects(local_results)
-    messages = [effect.get("message") for effect in _list_objects(effects.get("send"))]
-    for message in _list_objects(messages):
-        yield from _list_objects(message.get("answers"))
+    """Yield the command results that a step sends to local clients and to peers. Malformed entries are skipped.
+
+    `effects` has this layout: `{"answer": [{"answer": RESULT}], "send": [{"message": {"answers": [RESULT]}}]}`.
+    """
+    for client_response in _filter_dicts(effects.get("answer")):
+        if isinstance(result := client_response.get("answer"), dict):
+            yield result
+    for send_to_peer in _filter_dicts(effects.get("send")):
+        if isinstance(message := send_to_peer.get("message"), dict):
+            yield from _filter_dicts(message.get("answers"))
 
 
-def _list_objects(value: object) -> list[dict[str, Any]]:
+def _filter_dicts(value: object) -> list[dict[str, Any]]:
     """Return the JSON objects in `value`, or an empty list if it is not a list."""
     items = cast("list[object]", value) if isinstance(value, list) else []
     return [cast("dict[str, Any]", item) for item in items if isinstance(item, dict)]

@@ -367,14 +367,18 @@ class RecordingReplayer:
     def replay_step(self, step: RecordedStep, step_input: StepInput) -> StepDifference | None:
         """Run one step and return how its effects differ, or None. Steps after the first difference are meaningless."""
         self.steps += 1
-        if step.open_streams is not None:
+        if step.open_streams is not None:  # A live node sets this count directly, so no input carries it.
             self.replica.context.open_streams = step.open_streams
-        if self._recorded_scheduler is not None:
-            self._recorded_scheduler.begin_step(step.effects)  # It reads its placement decisions from them.
-        actual = self._compute_effects(step, step_input)
-        if self._recorded_scheduler is not None:
-            self._recorded_scheduler.complete_results(actual)  # It copies in what only the recorded results say.
-        changes = diff_decisions(step.effects, actual)
+        # This scheduler reuses the recorded placement decisions. It is None if the replica makes those decisions anew.
+        recorded_scheduler = self._recorded_scheduler
+        if recorded_scheduler is not None:
+            recorded_scheduler.begin_step(step.effects)
+        actual_effects = self._compute_effects(step, step_input)
+        if recorded_scheduler is not None:
+            # A reused decision lacks some details, such as a rejection's hint. Copy those from the recording into
+            # `actual_effects`, so that they do not show up as differences.
+            recorded_scheduler.complete_results(actual_effects)
+        changes = diff_decisions(step.effects, actual_effects)
         return StepDifference(self.steps, step, changes) if changes else None
 
     def _compute_effects(self, step: RecordedStep, step_input: StepInput) -> JsonObject:

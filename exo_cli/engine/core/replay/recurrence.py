@@ -1,11 +1,11 @@
 """Merge the incidents of a fault that keeps returning, and measure its pattern.
-
-An incident's `start`, `detected`, `cleared` (the fault ended) and `end` (its models recovered) are log positions. One
-incident may stand for `count` occurrences, the oldest at `first_start`. `a.is_within(s, b)` means `a <= b + s`.
+An `Incident` began at `start` and was last logged at `detected`. Its fault ended at `cleared`, and its models had
+recovered at `end`. All four are log positions: `a.is_within(s, b)` means `a <= b + s` seconds. One incident may stand
+for `count` occurrences. An incident's `condition` is set if the fault is a health problem, such as packet loss.
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
@@ -51,17 +51,17 @@ def merge_recurrences(incidents: Iterable[Incident]) -> list[Incident]:
 
 def measure_pattern(incident: Incident) -> Pattern:
     """Return the count, period and typical length of an incident's root cause. The count is 1 if it occurred once."""
-    occurrences = incident.occurrences or [incident]
-    repeats = [fault for occurrence in occurrences for fault in _list_repeats(occurrence)]
-    count = sum(fault.count for fault in repeats)
-    first = min(map(_find_first_occurrence, repeats), key=lambda position: position.index)
-    last = max((fault.detected for fault in repeats), key=lambda position: position.index)
-    elapsed_seconds = None if last.has_clock_step_since(first) else last.seconds_since(first)
+    originals = incident.occurrences or [incident]  # A merged incident keeps the incidents that it was made from.
+    faults = [fault for original in originals for fault in _list_root_faults(original)]
+    count = sum(fault.count for fault in faults)  # Each record of a fault may stand for several occurrences.
+    first_seen: Position = min(map(_find_first_occurrence, faults), key=lambda position: position.index)
+    last_seen: Position = max((fault.detected for fault in faults), key=lambda position: position.index)
+    elapsed_seconds = None if last_seen.has_clock_step_since(first_seen) else last_seen.seconds_since(first_seen)
     period_seconds = elapsed_seconds / (count - 1) if elapsed_seconds and count > 1 else None
-    lengths = [length for length in map(_measure_length, repeats) if length is not None]
+    lengths = [length for length in map(_measure_length, faults) if length is not None]
     typical_seconds = median(lengths) if lengths else None
-    start = first.earliest(incident.start)  # The incident may start earlier, at a symptom.
-    return Pattern(count, start, last, period_seconds, typical_seconds)
+    start = first_seen.earliest(incident.start)  # The incident may start earlier, at a symptom.
+    return Pattern(count, start, last_seen, period_seconds, typical_seconds)
 
 
 def _find_first_occurrence(fault: Incident) -> Position:
@@ -71,28 +71,32 @@ def _find_first_occurrence(fault: Incident) -> Position:
     return fault.detected if fault.count == 1 else fault.start
 
 
-def _list_repeats(incident: Incident) -> list[Incident]:
+def _list_root_faults(incident: Incident) -> list[Incident]:
     """Return the root cause, and the consequences that are the same fault again."""
     faults = incident.faults if incident.condition is not None else [incident]
     return [fault for fault in faults if fault.signature == incident.signature]
 
 
 def _count(incident: Incident) -> int:
-    return sum(fault.count for fault in _list_repeats(incident))
+    return sum(fault.count for fault in _list_root_faults(incident))
 
 
 def _measure_length(fault: Incident) -> float | None:
-    """Return how many seconds a fault lasted, or None if that is unknown or zero."""
+    """Return how many seconds one occurrence of a fault lasted, or None if that is unknown or zero."""
     # A condition or a lost node lasts until it clears, and any other fault until its models have recovered.
-    end = fault.cleared if fault.condition is not None or fault.kind == "node_lost" else fault.end
-    if end is None or end.has_clock_step_since(fault.start):
+    over_at = fault.cleared if fault.condition is not None or fault.kind == "node_lost" else fault.end
+    if over_at is None or over_at.has_clock_step_since(fault.start):
         return None
-    if fault.count > 1 and fault.first_start is None:
-        return None  # `start` is that of the first occurrence, and `end` that of the last.
-    seconds = end.seconds_since(fault.start)
+    # Repeats are stored in one of two ways. If `first_start` holds the first occurrence, then `start` is the latest.
+    # Otherwise `start` is the first occurrence, and the period from `start` to `over_at` covers all the repeats.
+    covers_several_occurrences = fault.count > 1 and fault.first_start is None
+    if covers_several_occurrences:
+        return None
+    seconds = over_at.seconds_since(fault.start)
     if seconds is not None and fault.reason == "silent":
-        # The node had been silent for a whole timeout when its loss was detected.
-        return max(seconds, (end.seconds_since(fault.detected) or 0.0) + LOST_SECONDS)
+        # The node's heartbeats had already been missing for LOST_SECONDS when its loss was detected.
+        seconds_after_detection = over_at.seconds_since(fault.detected) or 0.0
+        return max(seconds, seconds_after_detection + LOST_SECONDS)
     return seconds or None
 
 
@@ -110,20 +114,28 @@ def _is_still_silent(incident: Incident) -> bool:
 
 
 def _is_same_fault(old: Incident, new: Incident) -> bool:
-    """Return whether `new` repeats `old`: as a network dropout, as a condition, or with the same node and cause."""
+    """Return whether `new` is a repeat of the fault in `old`."""
     if not (old.can_recur and new.can_recur):
         return False
-    is_same_pair = {old.node_id, old.peer_id} == {new.node_id, new.peer_id}
+    has_same_nodes = {old.node_id, old.peer_id} == {new.node_id, new.peer_id}
+    # Network dropouts match even if their kinds differ. A node that is still not responding may be in a dropout too.
     if _is_dropout(old) and (_is_dropout(new) or _is_still_silent(new)):
-        return is_same_pair or old.node_id == new.node_id  # The same link or the same node, whatever the kind.
+        return has_same_nodes or old.node_id == new.node_id
     if old.condition is not None and new.condition is not None:
-        return is_same_pair and old.condition.kind is new.condition.kind
+        return has_same_nodes and old.condition.kind is new.condition.kind
     if old.condition is not None or new.condition is not None:
         return False  # Only one of them is a condition.
+    return _has_same_node_and_cause(old, new)
+
+
+def _has_same_node_and_cause(old: Incident, new: Incident) -> bool:
+    """Return whether two faults hit the same node for the same reason. Their `root_cause` is only a broad category."""
+    # `downed_ids` has every node that went down in an incident, as several do in a power cut.
     if (old.node_id, old.root_cause, old.downed_ids) != (new.node_id, new.root_cause, new.downed_ids):
         return False
     if old.root_cause in {"host", "address"}:
         return True  # These concern the whole node, whichever models it ran.
+    # In any other category, the same kind of failure must hit the same models, with the same diagnosed error.
     is_same_failure = (old.kind, old.failure_cause) == (new.kind, new.failure_cause)
     return is_same_failure and _list_models(old) == _list_models(new)
 
@@ -140,21 +152,25 @@ def _extends(chain: Sequence[Incident], incident: Incident) -> bool:
 
 
 def _is_series(chain: Sequence[Incident]) -> bool:
-    """Return whether a chain has enough occurrences to merge, or just two in quick succession."""
-    if len(chain) != 2:
-        return len(chain) >= MIN_OCCURRENCES
-    first, second = chain
-    is_flap = second.start.is_within(FLAP_SECONDS, first.end or first.detected)
-    return is_flap or _count(first) + _count(second) >= MIN_OCCURRENCES  # Each may stand for several occurrences.
+    """Return whether to merge a chain of incidents: it is a pair in quick succession, or has enough occurrences."""
+    if len(chain) < 2:
+        return False  # There is nothing to merge.
+    first_end = chain[0].end or chain[0].detected  # An ongoing incident has no end, so use its latest report.
+    is_quick_pair = len(chain) == 2 and chain[1].start.is_within(FLAP_SECONDS, first_end)
+    n_occurrences = sum(map(_count, chain))  # Each incident stands for one or more occurrences.
+    return is_quick_pair or n_occurrences >= MIN_OCCURRENCES
 
 
 def _merge(chain: Sequence[Incident]) -> Incident:
-    """Merge a series into one incident, whose root is the most specific occurrence, or on a tie the latest."""
+    """Merge a series into one incident, based on the most informative occurrence, or on a tie the latest."""
 
-    def specificity(incident: Incident) -> tuple[bool, bool, bool]:
-        is_condition = incident.condition is not None
-        has_known_cause = not _is_still_silent(incident)
-        return is_condition, has_known_cause, incident.kind == "node_lost"
+    def informativeness(incident: Incident) -> tuple[bool, bool, bool]:
+        names_mechanism = incident.condition is not None  # For example, packet loss.
+        has_known_cause = not _is_still_silent(incident)  # Only its return shows why a node stopped responding.
+        names_lost_node = incident.kind == "node_lost"  # An election or a lost link is just an effect of that loss.
+        return names_mechanism, has_known_cause, names_lost_node
 
-    root = max(reversed(chain), key=specificity)
-    return replace(combine(root, (item for item in chain if item is not root)), occurrences=list(chain))
+    root = max(reversed(chain), key=informativeness)
+    merged = combine(root, others=(incident for incident in chain if incident is not root))
+    merged.occurrences = list(chain)
+    return merged

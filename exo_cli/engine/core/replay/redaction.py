@@ -144,11 +144,12 @@ class Redactor:
         return originals_pattern.sub(lambda match: self.aliases[match[0]], text)
 
     def _redact_map_entry(self, section: str, value: Any) -> Any:
+        """Redact one value of a map in the dumped state. `section` is the map's name, such as "nodes" or "tasks"."""
         if section == "used_at":
-            return value  # a timestamp
-        if section == "downloads":
+            return value  # A timestamp needs no redaction.
+        if section == "downloads":  # The value is itself a map, from a model ID to a download's progress.
             return {self._redact_string("model_id", model): self._redact_fields(item) for model, item in value.items()}
-        return self._redact_value(key="", value=value)
+        return self._redact_value(key="", value=value)  # `key` is a field name, and a map's value has none.
 
     def _redact_fields(self, fields: Mapping[str, Any]) -> dict[str, Any]:
         # `source` is a node ID in an edge, but a constant in a model card.

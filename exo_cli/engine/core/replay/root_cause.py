@@ -1,7 +1,7 @@
 """Group the faults that have one cause into one incident, attributed to that cause.
-
-A fault is an `Incident` that runs from `start` to `cleared`, both log positions. Its outages are the periods in which
-models did not serve. An `end` or `cleared` of None means ongoing. `a.is_within(seconds, b)` means `a <= b + seconds`.
+A fault is an `Incident` that runs from `start` to `cleared`. A merged incident is a copy of its root fault, with the
+other faults in `consequences`. An outage is a period in which a placement (a deployed model) did not serve. Times are
+log positions, and an `end` or `cleared` of None means ongoing. `a.is_within(s, b)` means `a <= b + s` seconds.
 """
 
 from collections import Counter, deque
@@ -30,33 +30,36 @@ _CAUSAL_ORDER: Final[Sequence[IncidentKind]] = (
     "request_migrated",
     "log_gap",
 )
-_MEMBERSHIP_SYMPTOMS: Final = frozenset({"master_changed", "address_changed", "placement_pending"})
+_NODE_LOSS_AFTEREFFECTS: Final = frozenset({"master_changed", "address_changed", "placement_pending"})
 
 
 def group_by_root_cause(faults: Iterable[Incident], instances: Instances) -> list[Incident]:
-    """Return one incident per cause, oldest first. The faults that it explains are its `consequences`."""
+    """Merge single faults into one incident per cause, and return those incidents, oldest first."""
     ordered = sorted(faults, key=lambda fault: fault.start.index)
-    conditions = [fault for fault in ordered if fault.condition]
+    conditions = [fault for fault in ordered if fault.condition]  # Health problems, such as a slow disk.
     other_faults = [fault for fault in ordered if fault.condition is None]
-    merged = _attach_symptoms([*_group_outages(other_faults), *conditions], instances)
-    incidents = [part for incident in merged for part in _split_off_outages(incident, merged)]
+    # First merge the faults of one event, such as a power cut. Then merge each incident into any that explains it.
+    merged = _attach_symptoms([*_group_by_event(other_faults), *conditions], instances)
+    # A model may stay down after its fault has ended. The rest of that outage can belong to a different cause.
+    incidents = [part for incident in merged for part in _hand_over_outages(incident, merged)]
     return sorted(incidents, key=lambda incident: incident.start.index)
 
 
 def combine(root: Incident, others: Iterable[Incident]) -> Incident:
     """Return a copy of `root` with the other incidents' faults as consequences, and one outage per placement."""
-    combined = replace(root)
-    parts = sorted([root, *others], key=lambda part: part.start.index)
+    incidents = sorted([root, *others], key=lambda incident: incident.start.index)
     outages: dict[str, Outage] = {}
-    for part in parts:
-        for outage in part.outages:
+    for incident in incidents:
+        for outage in incident.outages:
+            # A placement's first outage is merged with itself, which just makes a copy.
             earlier = outages.get(outage.placement_id, outage)
             outages[outage.placement_id] = _merge_outages(earlier, outage)
-    combined.outages = list(outages.values())
-    combined.consequences = [fault for part in parts for fault in part.faults if fault is not root]
-    for part in parts:
-        if part is not root:
-            combined.absorb(part)  # Takes over its start time and interrupted requests.
+    # An incident's `faults` are the incident itself and its consequences.
+    consequences = [fault for incident in incidents for fault in incident.faults if fault is not root]
+    combined = replace(root, outages=list(outages.values()), consequences=consequences)
+    for incident in incidents:
+        if incident is not root:
+            combined.absorb(incident)  # Takes over the start time and interrupted requests, without changing `root`.
     return combined
 
 
@@ -67,7 +70,7 @@ def _merge_outages(first: Outage, second: Outage) -> Outage:
     return replace(last, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
 
 
-def _group_outages(faults: Sequence[Incident]) -> Iterator[Incident]:
+def _group_by_event(faults: Sequence[Incident]) -> Iterator[Incident]:
     """Group the faults that stem from one event, such as a power cut, and yield one incident per group."""
     groups: list[list[Incident]] = []
     for new_faults in _pair_elections(faults):
@@ -105,10 +108,12 @@ def _combine_group(group: Sequence[Incident]) -> Incident:
 
 
 def _select_root(group: Sequence[Incident]) -> Incident:
-    """Return a group's root cause: the first in causal order of the faults that may have begun by the group's start."""
-    start = min((fault.start for fault in group), key=lambda position: position.index)
-    root = min((fault for fault in group if fault.may_precede(start)), key=_causal_rank)
-    # A node with another version looks absent until a peer refuses it, however much later it starts.
+    """Return the fault that caused the rest of `group`, but prefer a version mismatch on that fault's node."""
+    group_start = min((fault.start for fault in group), key=lambda position: position.index)
+    # Detection takes time, so a fault that was logged later may still have been the first to begin.
+    candidates = (fault for fault in group if fault.may_precede(group_start))
+    root = min(candidates, key=_causal_rank)  # Causes sort before their effects.
+    # A node that runs another version at first looks merely absent. The mismatch shows once a peer rejects the node.
     mismatches = (fault for fault in group if fault.kind == "version_mismatch" and fault.node_id == root.node_id)
     return next(mismatches, root)
 
@@ -135,43 +140,48 @@ def _pop_master_loss(faults: deque[Incident], election: Incident) -> Incident | 
 
 
 def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
-    """Return whether `fault` affects only placements that `group` still has down, or is part of the same host event."""
+    """Return whether `fault` has the same cause as the earlier faults in `group`."""
     outages = [outage for earlier in group for outage in earlier.outages]
     still_down = {item.placement_id for item in outages if item.end is None or item.end.index >= fault.start.index}
     recovered = {outage.placement_id for outage in outages} - still_down
     affected = {outage.placement_id for outage in fault.outages}
     if affected and affected.issubset(still_down):
-        return True
-    # A model that recovered had working hosts, so its next outage has a new cause, unless a partition is healing.
+        return True  # Every model that the fault affects was already down because of the group.
+    # A model that recovered had working hosts, so its next outage has a new cause. The exception is a model that ran
+    # on the losing side of a partition. When the partition heals, that model is logged as pending placement again.
     is_healing_partition = fault.kind == "placement_pending"
     if affected & recovered and not is_healing_partition:
         return False
-    return any(_is_same_host_event(earlier, fault) for earlier in group)
+    return any(_is_same_membership_event(earlier, fault) for earlier in group)
 
 
-def _is_same_host_event(earlier: Incident, later: Incident) -> bool:
-    """Return whether two faults show one disturbance of the cluster's membership, such as a power cut."""
-    kinds = {earlier.kind, later.kind}
-    if not kinds.issubset(HOST_KINDS | _MEMBERSHIP_SYMPTOMS):
+def _is_same_membership_event(earlier: Incident, later: Incident) -> bool:
+    """Return whether two faults stem from one event that changed the cluster's membership, such as a power cut."""
+    if not {earlier.kind, later.kind}.issubset(HOST_KINDS | _NODE_LOSS_AFTEREFFECTS):
         return False
-    if later.start.at is None:  # Without a time, nothing shows that the two were close together.
+    if later.start.at is None:  # Without a timestamp, nothing shows that the two were close together.
         return False
-    if _is_unrelated_stop(earlier, election=later) or _is_unrelated_stop(later, election=earlier):
+    # One node's clean stop does not explain an election between other nodes. Either fault may be the stop.
+    if _are_unrelated_stop_and_election(earlier, later) or _are_unrelated_stop_and_election(later, earlier):
         return False
-    if later.start.is_within(DETECTION_SECONDS, earlier.start):
-        return True
-    # After that window, only a membership symptom or a version mismatch can still belong to the event.
-    may_come_late = later.kind in _MEMBERSHIP_SYMPTOMS or "version_mismatch" in kinds
-    if not may_come_late:
+    began_together = later.start.is_within(DETECTION_SECONDS, earlier.start)
+    return began_together or _is_delayed_effect(earlier, later)
+
+
+def _is_delayed_effect(earlier: Incident, later: Incident) -> bool:
+    """Return whether `later` stems from the same event as `earlier`, although it began much later."""
+    # The steps of an upgrade can be far apart, and its version mismatch can come before or after the other steps.
+    involves_upgrade = "version_mismatch" in {earlier.kind, later.kind}
+    if later.kind not in _NODE_LOSS_AFTEREFFECTS and not involves_upgrade:
         return False
-    if earlier.cleared is not None:  # A returning node can cause an election.
+    if earlier.cleared is not None:  # A node's return can have effects too, such as an election.
         return later.start.is_within(DETECTION_SECONDS, earlier.cleared)
-    # The earlier fault is ongoing, so the later one belongs to it if it involves the same node.
+    # The earlier fault is ongoing, so the later fault only has to involve the same node.
     outage_node_ids = (node_id for outage in later.outages for node_id in outage.node_ids)
     return earlier.node_id in {later.node_id, later.peer_id, *outage_node_ids}
 
 
-def _is_unrelated_stop(stop: Incident, election: Incident) -> bool:
+def _are_unrelated_stop_and_election(stop: Incident, election: Incident) -> bool:
     """Return whether these are an election and the clean stop of a node that was neither the old nor the new master."""
     is_other_host = stop.node_id not in {election.node_id, election.peer_id}
     return stop.root_cause == "stop" and election.kind == "master_changed" and is_other_host
@@ -198,18 +208,20 @@ def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> lis
 
 def _find_root_indexes(incidents: Sequence[Incident], instances: Instances) -> list[int]:
     """Return the index of each incident's root cause (its own if nothing explains it), as in a union-find."""
-    cause_indexes = sorted(range(len(incidents)), key=lambda index: _rank_cause(incidents[index]))
+    likeliest_causes_first = sorted(range(len(incidents)), key=lambda index: _rank_cause(incidents[index]))
     roots = list(range(len(incidents)))  # Each incident starts as the root of its own tree.
     for symptom_index, symptom in enumerate(incidents):
         symptom_tree = [incident for incident, root in zip(incidents, roots, strict=True) if root == symptom_index]
-        overlapping_first = sorted(cause_indexes, key=lambda index: _are_disjoint(incidents[index], symptom))
-        for cause_index in overlapping_first:
+        # This stable sort only moves the causes that do not overlap the symptom in time to the end.
+        cause_indexes = sorted(likeliest_causes_first, key=lambda index: _are_disjoint(incidents[index], symptom))
+        for cause_index in cause_indexes:
             new_root = roots[cause_index]
             if new_root == symptom_index:
                 continue  # Attaching the symptom to its own tree would make a cycle.
-            is_explained = explains(incidents[cause_index], symptom, instances)
-            if is_explained and _may_precede_all(incidents[new_root], symptom_tree):
-                # Move the symptom's whole tree under the root of its cause.
+            if not explains(incidents[cause_index], symptom, instances):
+                continue
+            # The symptom's whole tree moves under the cause's root, so that root must precede everything in the tree.
+            if _may_precede_all(incidents[new_root], symptom_tree):
                 roots = [new_root if root == symptom_index else root for root in roots]
                 break
     return roots
@@ -244,26 +256,36 @@ def _select_representative(root: Incident, group: Sequence[Incident]) -> Inciden
     return max([root, *reports], key=lambda report: mentions[report.node_id])
 
 
-def _split_off_outages(incident: Incident, incidents: Sequence[Incident]) -> Iterator[Incident]:
-    """Yield `incident`, with each outage that continues for another reason cut short and marked "superseded"."""
+def _hand_over_outages(incident: Incident, incidents: Sequence[Incident]) -> Iterator[Incident]:
+    """Yield `incident`, with each outage that continues for another reason cut short and marked "superseded".
+
+    Usually one of `incidents` covers the rest of such an outage. If the model is still down only because its node has
+    left the cluster for good, then a new incident for the rest of the outage is yielded first.
+    """
     if (cleared := _find_last_cleared(incident)) is None:
         yield incident
         return
+    has_node_left = incident.is_retired
     outages: list[Outage] = []
     for outage in incident.outages:
         if (successor := _find_successor(outage, cleared, incidents)) is not None:
-            # Another incident accounts for the rest of the outage.
             handover = max(cleared, successor.start, key=lambda position: position.index)
             outages.append(replace(outage, status="superseded", end=handover))
-        elif incident.is_retired and outage.end is None:
-            # The node left permanently, so also yield a new incident for the rest of the outage.
-            cause = f"it ran on {incident.node_id}, which is no longer a member"
-            pending = Incident("placement_pending", "other", start=cleared, node_id="", cause=cause, cleared=cleared)
-            yield replace(pending, outages=[outage], is_retired=True)
+        elif has_node_left and outage.end is None:
+            yield _build_pending_incident(outage, departed_node_id=incident.node_id, start=cleared)
             outages.append(replace(outage, status="superseded", end=cleared))
         else:
             outages.append(outage)
     yield replace(incident, outages=outages)
+
+
+def _build_pending_incident(outage: Outage, departed_node_id: str, start: Position) -> Incident:
+    """Return an incident for a model that is still down after its node has left the cluster for good."""
+    cause = f"it ran on {departed_node_id}, which is no longer a member"
+    pending = Incident("placement_pending", root_cause="other", start=start, node_id="", cause=cause, outages=[outage])
+    pending.cleared = start  # The departure itself is over at once. Only the outage goes on.
+    pending.is_retired = True
+    return pending
 
 
 def _find_last_cleared(incident: Incident) -> Position | None:
@@ -273,18 +295,25 @@ def _find_last_cleared(incident: Incident) -> Position | None:
 
 
 def _find_successor(outage: Outage, cleared: Position, incidents: Sequence[Incident]) -> Incident | None:
-    """Return the first incident that kept the model of `outage` down after its own fault ended at `cleared`, if any."""
+    """Return the earliest incident that kept the model of `outage` down after `cleared`, or None.
+
+    `cleared` is when the fault that first caused the outage ended.
+    """
     if not _ends_after(outage.end, cleared):
-        return None
+        return None  # The outage was over by then.
     successors: list[Incident] = []
-    for other in incidents:
-        if not _ends_after(outage.end, other.start):  # The outage was over when `other` began.
-            continue
-        same_placement = (item for item in other.outages if item.placement_id == outage.placement_id)
-        keeps_model_down = any(_ends_after(item.end, cleared) for item in same_placement)
-        if keeps_model_down and _ends_after(_find_last_cleared(other), cleared):  # Its fault must last longer too.
-            successors.append(other)
-    return min(successors, key=lambda other: other.start.index, default=None)
+    for incident in incidents:
+        began_before_outage_ended = _ends_after(outage.end, incident.start)
+        if began_before_outage_ended and _keeps_placement_down(incident, outage.placement_id, beyond=cleared):
+            successors.append(incident)
+    return min(successors, key=lambda successor: successor.start.index, default=None)
+
+
+def _keeps_placement_down(incident: Incident, placement_id: str, beyond: Position) -> bool:
+    """Return whether an incident's outage of a placement, and one of the incident's faults, both last past `beyond`."""
+    outage_ends = (outage.end for outage in incident.outages if outage.placement_id == placement_id)
+    is_still_down = any(_ends_after(end, beyond) for end in outage_ends)
+    return is_still_down and _ends_after(_find_last_cleared(incident), beyond)
 
 
 def _ends_after(end: Position | None, position: Position) -> bool:

@@ -171,16 +171,19 @@ def _make_condition_signal(state: State, kind: SignalKind, condition: Condition)
 
 
 def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signal:
-    """Return a "node_reported" signal with a node's name and addresses, and its endpoints if they are reliable."""
-    # Ports are ignored, because a node may listen on a different one after each start.
+    """Return a "node_reported" signal with a node's name, advertised addresses and endpoints (all that it listens on).
+
+    Ports are dropped, because a node may listen on a different port after each start.
+    """
+    # An advertised address that has no port is kept whole. An endpoint is always `host:port`.
     addresses = tuple(sorted({address.rpartition(":")[0] or address for address in facts.addresses}))
     signal = Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
     signal = signal._replace(is_client=facts.is_client)
-    # The first endpoint is the advertised address. If it lacks an interface although others have one, it has just left
-    # its interface, and another endpoint may be its replacement.
+    # The first endpoint is the advertised address. If no network interface has that address, the machine has lost it.
     knows_interfaces = any(endpoint.interface for endpoint in facts.endpoints)
-    is_address_changing = knows_interfaces and not facts.endpoints[0].interface
-    if is_address_changing:
+    has_lost_advertised_address = knows_interfaces and not facts.endpoints[0].interface
+    if has_lost_advertised_address:
+        # Omit the endpoints. They may include the node's next address, which would then not be recognized as new.
         return signal
     return signal._replace(endpoints=tuple(endpoint.address.rpartition(":")[0] for endpoint in facts.endpoints))
 
@@ -382,21 +385,27 @@ def _on_node_refused(_state: State, event: NodeRefused) -> Signal:
 
 
 def _on_edge_changed(state: State, event: TopologyEdgeCreated | TopologyEdgeDeleted) -> Signal | None:
-    """Signal a link that works again, or one that an instance needs and that was lost or has a blocked port."""
+    """Return the signal for a link that was lost, blocked or restored, or None if the change does not matter."""
     edge = event.edge
-    is_deleted = type(event) is TopologyEdgeDeleted
     old_edge = state.edges.get(edge_key(edge.source, edge.sink, edge.address))
-    if edge.carries_ring and not is_deleted:  # It is neither broken nor blocked.
-        return None if old_edge and old_edge.carries_ring else _make_link_signal("link_restored", edge)
-    is_lost = is_deleted or edge.is_broken  # Otherwise, the link is up but its port is blocked.
-    was_working = old_edge is not None and not old_edge.is_broken and old_edge.rtt_seconds is not None
-    if is_lost and not was_working:
-        return None  # The link was already broken, or was never measured.
-    instances = state.instances.items()
-    instance_ids = tuple(key for key, instance in instances if _needs_link(state, instance, edge, is_lost))
-    if not instance_ids:
-        return None
-    return _make_link_signal("link_lost" if is_lost else "port_blocked", edge, instance_ids)
+    if type(event) is TopologyEdgeDeleted or edge.is_broken:
+        # A link that was already broken, or was never measured, cannot be lost.
+        was_working = old_edge is not None and not old_edge.is_broken and old_edge.rtt_seconds is not None
+        return _make_link_fault_signal(state, "link_lost", edge) if was_working else None
+    if edge.blocked_port is not None:
+        return _make_link_fault_signal(state, "port_blocked", edge)
+    was_usable = old_edge is not None and old_edge.carries_ring
+    return None if was_usable else _make_link_signal("link_restored", edge)
+
+
+def _make_link_fault_signal(state: State, kind: Literal["link_lost", "port_blocked"], edge: Edge) -> Signal | None:
+    """Return a signal that lists the instances affected by a faulty link, or None if no instance is affected."""
+    affected_ids = tuple(
+        instance_id
+        for instance_id, instance in state.instances.items()
+        if _needs_link(state, instance, edge, is_lost=kind == "link_lost")
+    )
+    return _make_link_signal(kind, edge, affected_ids) if affected_ids else None
 
 
 def _needs_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> bool:

@@ -64,6 +64,16 @@ class LoggedRequest:
         return Span("request", self.task.task_id, what, self.node_ids, self.admitted_at, self.ended_at)
 
 
+def _mark_ended(request: LoggedRequest, end: TaskStatusUpdated, at: datetime) -> LoggedRequest:
+    """Return a copy of `request` with its final status, its end time `at`, and a corrected admission time."""
+    duration_seconds = end.seconds or 0
+    if end.timing:
+        duration_seconds = end.timing.queue_seconds + end.timing.prefill_seconds + end.timing.decode_seconds
+    # A request's admission is logged up to a second late. Counting back from the end gives the real admission time.
+    admitted_at = min(request.admitted_at, _subtract(at, duration_seconds))
+    return replace(request, admitted_at=admitted_at, end=end, ended_at=at)
+
+
 def _subtract(at: datetime, seconds: float) -> datetime:
     try:
         return at - timedelta(seconds=seconds)
@@ -89,10 +99,11 @@ class RequestAnalyzer:
         self.matches: dict[str, LoggedRequest] = {}
         self._running: dict[str, LoggedRequest] = {}
         self._spans = SpanTracker()
-        self._cold_instance_ids = set[str]()
+        self._cold_instance_ids = set[str]()  # The instances that have generated no tokens since they were loaded.
+        # The timings of other requests, as a baseline. The key is the model ID (None if unknown) and the task type.
         self._samples = defaultdict[tuple[str | None, str], deque[_Sample]](lambda: deque(maxlen=BASELINE_REQUESTS))
-        self._successor_id: str | None = None
-        self._last_at = datetime.min
+        self._resumed_as_task_id: str | None = None  # The task that resumed a matching request after an interruption.
+        self._last_event_at = datetime.min
 
     def observe(self, state: State, entry: IndexedEvent, _size: int) -> None:
         """Track requests, spans and model loads. `state` precedes the event. Untimed (upstream) events are skipped."""
@@ -100,7 +111,7 @@ class RequestAnalyzer:
         at = entry.at
         if at is None:
             return
-        self._last_at = at
+        self._last_event_at = at
         if isinstance(event, TaskCreated) and isinstance(event.task, GenerationTask):
             self._admit(state, event.task, at)
         elif isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES:
@@ -136,39 +147,37 @@ class RequestAnalyzer:
             )
             self.matches[task.task_id] = request
         if task.migration and task.migration.task_id in self.matches:  # It resumes a matching request.
-            self._successor_id = task.task_id
+            self._resumed_as_task_id = task.task_id
         self._running[task.task_id] = request
         self._spans.begin(request.to_span())
 
     def _finish(self, end: TaskStatusUpdated, at: datetime) -> None:
-        """End a request's span. Update it in `matches`, or else keep it as a sample of its model's usual times."""
-        request = self._running.pop(end.task_id)
-        timing = end.timing
-        seconds = end.seconds or 0
-        if timing:
-            seconds = timing.queue_seconds + timing.prefill_seconds + timing.decode_seconds
-        # A task is first logged only after a second or when it ends, so its duration gives the real admission time.
-        admitted_at = min(request.admitted_at, _subtract(at, seconds))
-        request = replace(request, admitted_at=admitted_at, end=end, ended_at=at)
-        self._spans.add(request.to_span())
+        """Record the end of a request, and whether it was the first to generate tokens since its instance was loaded.
 
-        # An instance is cold from its load until a request generates tokens on it.
+        A request that matches `id_prefix` is stored in `matches`. Any other may become a sample of the usual timings.
+        """
+        request = _mark_ended(self._running.pop(end.task_id), end, at)
+        self._spans.add(request.to_span())
         if end.tokens and request.task.instance_id in self._cold_instance_ids:
             self._cold_instance_ids.remove(request.task.instance_id)
             request = replace(request, is_first_since_load=True)
 
         if end.task_id in self.matches:
             self.matches[end.task_id] = request
-            self._spans.period = (request.started_at, at)  # From now on, only spans that overlap it are kept.
-        elif end.task_status is TaskStatus.COMPLETE and timing and _is_typical(request.task, end):
-            self._keep_sample(request, end, timing)
+            self._spans.period = (request.started_at, at)  # From now on, keep only the spans that overlap this request.
+        elif end.task_status is TaskStatus.COMPLETE and end.timing and _is_typical(request.task, end):
+            self._keep_sample(request, end, end.timing)
 
     def _keep_sample(self, request: LoggedRequest, end: TaskStatusUpdated, timing: RequestTiming) -> None:
-        """Add a request to its model's baseline. Once a matching request has ended, only fill the remaining room."""
-        samples = self._samples[request.model, request.task.type]
-        is_before_match = self._spans.period is None  # The period is that of the last matching request to end.
-        if is_before_match or len(samples) < BASELINE_REQUESTS:  # Later samples must not evict earlier ones.
-            samples.append(_Sample(timing, count_decode_steps(request.task, end)))
+        """Add a request's timing to the baseline that the matching request will be compared with.
+
+        The baseline prefers the latest requests before the matching one. Later requests are added only if they fit.
+        """
+        samples = self._samples[request.model, request.task.type]  # When full, this deque drops its oldest sample.
+        has_match_ended = self._spans.period is not None  # `_finish` sets the period when a matching request ends.
+        if has_match_ended and len(samples) >= BASELINE_REQUESTS:
+            return
+        samples.append(_Sample(timing, count_decode_steps(request.task, end)))
 
     def _list_overlaps(self, request: LoggedRequest, start: datetime, stop: datetime) -> tuple[list[Overlap], int]:
         """Return the spans that overlapped a request, and how many other requests did so (not all are listed)."""
@@ -195,7 +204,7 @@ class RequestAnalyzer:
         samples = self._samples[request.model, task.type]
         phases = _compare_phases(request, end, samples)
         start = request.started_at
-        stop = request.ended_at or self._last_at
+        stop = request.ended_at or self._last_event_at
         overlaps, n_requests = self._list_overlaps(request, start, stop)
         hosts = [format_host(node_id) for node_id in request.node_ids]
         task_item = finished_task_item(task, end, request.ended_at, request.model, hosts)
@@ -207,7 +216,7 @@ class RequestAnalyzer:
             "compared_requests": len(samples),
             "overlaps": overlaps,
             "overlapping_requests": n_requests,
-            "resumed_as": self._successor_id,
+            "resumed_as": self._resumed_as_task_id,
             "cache_miss": explain_miss(miss, saves_prefixes=request.saves_prefixes) if miss else None,
             "routing": explain_routing(task.routing, request.name_candidate_hosts(format_host)),
         }
@@ -336,9 +345,12 @@ def _compare_totals(phases: Sequence[Phase]) -> str:
     return f"{comparison}; {most_delayed['phase']} added {excess}"
 
 
-def _explain_missing_timing(end: TaskStatusUpdated, elapsed: timedelta) -> str:
+def _explain_missing_timing(last_status: TaskStatusUpdated, elapsed: timedelta) -> str:
+    """Say how long a request took, and why the log has no timing of its phases."""
     seconds = elapsed.total_seconds()
-    if end.task_status is TaskStatus.RUNNING:
+    if last_status.task_status is TaskStatus.RUNNING:
         return f"had run for at least {format_latency(seconds)} when the log ends"
-    cause = "it predates log format 5" if end.finish_reason else "it ended with its instance or node"
+    # Only the node that ran a request reports a finish reason, and from log format 5 on it also reports the timing.
+    # The master gives no finish reason when it ends the requests of a deleted instance or a lost node.
+    cause = "it predates log format 5" if last_status.finish_reason else "it ended with its instance or node"
     return f"took at least {format_latency(seconds)}; its phases were not logged, because {cause}"

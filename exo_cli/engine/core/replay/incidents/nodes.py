@@ -1,11 +1,11 @@
 """Track the faults of nodes, of the links between them, and changes of master.
-
-Each `on_*` function handles a signal at the log position `now`. An incident is one fault, which lasts until it is
-`cleared`, and has an outage for each instance that it kept from serving.
+Each `on_*` function handles a signal at the log position `now`. An `Incident` is one fault, which lasts from `start`
+until it is `cleared`. An instantaneous fault has both set to `now`. An incident's `root_cause` is a category, and its
+`cause` is a message. It has an outage for each model instance that it kept from serving.
 """
 
 from exo_cli.engine.core.diagnostics import NODE_LOST
-from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.replay.incidents.conditions import confirm_recovery
 from exo_cli.engine.core.replay.incidents.faults import (
     ABSENCE_KINDS,
@@ -15,47 +15,58 @@ from exo_cli.engine.core.replay.incidents.faults import (
     Incident,
     IncidentKind,
     Position,
+    RootCause,
 )
 from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, FaultHistory, put_bounded
 from exo_cli.engine.core.replay.signals import Signal
 
 MAX_HOSTS = 1000
-_DEPARTURE = "it left the cluster"
-_LOSS_CAUSES = {"silent": "its heartbeats stopped", "impaired": "the master removed it until it works again"}
+_LEFT_CLUSTER_MESSAGE = "it left the cluster"
+_LOSS_MESSAGES = {"silent": "its heartbeats stopped", "impaired": "the master removed it until it works again"}
 _IMPAIRED_REMEDY = Hint("exo status --check", "run this on {host}, whose node rejoins once it works")
 
 
 def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Handle a node's join or new facts: end its absence, and open an incident for a restart or a new address."""
+    """Record a node that joined or changed, and end its absence. Add an incident for a restart or a new address."""
     node_id = signal.node_id
-    old_host = history.hosts.get(signal.node_id)
+    old_host = history.hosts.get(node_id)
     has_restarted = old_host is not None and old_host.incarnation != signal.incarnation
-    is_upstream = now.at is None and not signal.addresses  # The logs of upstream exo have neither.
     address_change = _describe_address_change(old_host, signal)
-    # Upstream exo reports a node before its name, for which the ID stands in.
-    reported_name = signal.detail
-    name = history.host_names.get(node_id, node_id) if reported_name == node_id else reported_name
+    name = signal.detail
+    if name == node_id:  # A report that lacks the node's name has the ID instead, so keep any name that is known.
+        name = history.host_names.get(node_id, node_id)
     put_bounded(history.host_names, node_id, name, MAX_HOSTS)
     put_bounded(history.hosts, node_id, _update_host(old_host, signal, now), MAX_HOSTS)
     confirm_recovery(history, node_id, now)
 
-    for incident in history.iter_uncleared(*ABSENCE_KINDS):
-        if incident.node_id == node_id:
-            incident.cleared = now
-            is_unexplained_loss = incident.kind == "node_lost" and incident.reason != "impaired"
-            if is_unexplained_loss:
-                _explain_loss(incident, address_change, has_restarted=has_restarted)
-                if not has_restarted:
-                    address_change = None  # The loss now reports any change, so no incident is opened for it below.
-        elif is_upstream and history.host_names.get(incident.node_id) == name:
-            incident.cleared = now  # an upstream node gets a new ID at each start
+    unexplained_losses = _end_absences(history, signal, name, now)
+    for loss in unexplained_losses:
+        _explain_loss(loss, address_change, has_restarted=has_restarted)
+    is_loss_blamed_on_address = bool(unexplained_losses and address_change) and not has_restarted
 
-    if old_host is not None and old_host.is_expected and has_restarted:  # It was never reported as lost.
+    was_believed_running = old_host is not None and old_host.is_expected
+    if was_believed_running and has_restarted:
         _report_restart(history, node_id, now)
-    if address_change and not signal.is_client:
-        incident = Incident("address_changed", "address", now, node_id, address_change, cleared=now)
+    if address_change and not is_loss_blamed_on_address and not signal.is_client:
+        incident = Incident("address_changed", root_cause="address", start=now, node_id=node_id, cause=address_change)
+        incident.cleared = now
         history.add_incident(incident)
-        _open_node_outages(history, incident, now)
+        _open_node_outages(history, incident)
+
+
+def _end_absences(history: FaultHistory, signal: Signal, node_name: str, now: Position) -> list[Incident]:
+    """Clear the incidents that list the signal's node as absent. Return those that are losses of unknown cause."""
+    is_upstream_log = now.at is None and not signal.addresses  # The upstream exo project logs no times or addresses.
+    unexplained_losses: list[Incident] = []
+    for incident in history.iter_uncleared(*ABSENCE_KINDS):
+        if incident.node_id == signal.node_id:
+            incident.cleared = now
+            was_removed_as_unhealthy = incident.reason == "impaired"
+            if incident.kind == "node_lost" and not was_removed_as_unhealthy:
+                unexplained_losses.append(incident)
+        elif is_upstream_log and history.host_names.get(incident.node_id) == node_name:
+            incident.cleared = now  # Upstream exo gives a node a new ID at each start, so only the name matches.
+    return unexplained_losses
 
 
 def _explain_loss(loss: Incident, address_change: str | None, *, has_restarted: bool) -> None:
@@ -72,13 +83,14 @@ def _explain_loss(loss: Incident, address_change: str | None, *, has_restarted: 
 
 
 def _report_restart(history: FaultHistory, node_id: str, now: Position) -> None:
-    """Open the incident of a member that restarted before the master noticed its absence."""
-    restart = Incident("node_restarted", "host", now, node_id, "the node process restarted", cleared=now)
-    restart.member_ids = history.list_expected()
+    """Add an instantaneous incident for a member that restarted before the master noticed its absence."""
+    cause = "the node process restarted"
+    restart = Incident("node_restarted", root_cause="host", start=now, cleared=now, node_id=node_id, cause=cause)
+    restart.member_ids = history.list_expected()  # The nodes that are expected to be running.
     if restart.member_ids == [node_id]:
-        restart.reason = "alone"
+        restart.reason = "alone"  # This marks a one-node cluster, whose restarts do not count as a recurring fault.
     history.add_incident(restart)
-    _open_node_outages(history, restart, now)
+    _open_node_outages(history, restart)
 
 
 def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInfo:
@@ -102,49 +114,64 @@ def _describe_address_change(old: HostInfo | None, signal: Signal) -> str | None
 
 
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open an incident for a node that timed out, stopped or left, with an outage for each instance on it."""
+    """Open an incident for a node that is gone, with an outage for each instance on it.
+
+    The node may have timed out, been removed as unhealthy ("impaired"), been stopped, or left the cluster for good.
+    """
     node_id = signal.node_id
     reason = signal.detail
     has_left = reason in {"left", "retired"}
-    members_before_loss = history.list_expected()
+    members_before_loss = history.list_expected()  # The nodes that were expected to be running until now.
     if has_left:
         _retire(history, node_id, now)
     if (host := history.hosts.get(node_id)) is not None:
-        if not host.is_member:  # Its absence has already been reported.
-            history.lost_instance_ids.clear()  # Instances deleted for this loss must not be blamed on the next one.
+        if not host.is_member:  # An earlier signal has already reported that this node is gone.
+            # Forget the instances that were just deleted with this node, so that no later incident is blamed for them.
+            history.lost_instance_ids.clear()
             return
         host.is_member = False
 
     if has_left:
-        incident = Incident("node_left", "stop", now, node_id, _DEPARTURE, cleared=now, is_retired=True)
+        incident = Incident("node_left", root_cause="stop", start=now, node_id=node_id, cause=_LEFT_CLUSTER_MESSAGE)
+        incident.cleared = now  # Nothing waits for the node to return.
+        incident.is_retired = True
     elif reason == "stopped":
-        incident = Incident("node_stopped", "stop", now, node_id, "it was shut down cleanly")
+        cause = "it was shut down cleanly"
+        incident = Incident("node_stopped", root_cause="stop", start=now, node_id=node_id, cause=cause)
     else:
         incident = _build_loss_incident(history, signal, now)
         incident.member_ids = members_before_loss
-    template = NODE_LOST._replace(remedy=_IMPAIRED_REMEDY) if reason == "impaired" else NODE_LOST
-    incident.remedy = template.fill(host=node_id).remedy
-    _open_node_outages(history, incident, now)
-    if incident.kind != "node_left" or incident.outages:  # Leaving is an incident only if a model went down.
+    remedy_template = _IMPAIRED_REMEDY if reason == "impaired" else NODE_LOST.remedy
+    incident.remedy = fill_hint(remedy_template, host=node_id)
+    _open_node_outages(history, incident)
+    if not has_left or incident.outages:  # Leaving is an incident only if a model went down.
         history.add_incident(incident)
 
 
 def _build_loss_incident(history: FaultHistory, signal: Signal, now: Position) -> Incident:
-    reason = signal.detail
-    cause = _LOSS_CAUSES.get(reason, reason)
-    incident = Incident("node_lost", "host", now, signal.node_id, cause, peer_id=signal.peer_id, reason=reason)
+    """Return the incident of a node that was lost without a clean stop."""
+    reason_code = signal.detail  # For example "silent", which means that the node's heartbeats stopped.
+    message = _LOSS_MESSAGES.get(reason_code, reason_code)
+    incident = Incident("node_lost", root_cause="host", start=now, node_id=signal.node_id, cause=message)
+    incident.peer_id = signal.peer_id  # The master that noticed the loss.
+    incident.reason = reason_code
     follows_election = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
-    if reason == "silent" and not follows_election:
-        incident.latency_seconds = TIMEOUT_SECONDS  # With no election to wait for, detection took just the timeout.
+    if reason_code == "silent" and not follows_election:
+        # `latency_seconds` is how long the fault may have gone undetected. Its longer default allows for an election.
+        incident.latency_seconds = TIMEOUT_SECONDS
     return incident
 
 
 def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
-    """End every fault that involves, or waits for, a node that has permanently left the cluster."""
+    """Clear every incident that involves a node that has left the cluster for good, or waits for it to rejoin.
+
+    A recent stop of the node is reclassified as its departure, and is deleted if no model went down.
+    """
     uncleared = [incident for incident in history.incidents if incident.cleared is None]
     for incident in uncleared:
         involved_ids = {incident.node_id, *incident.awaited_ids}
-        if incident.kind not in ABSENCE_KINDS:  # The peer of an absence is only the master that observed it.
+        peer_is_bystander = incident.kind in ABSENCE_KINDS  # A missing node's peer is just the master that noticed.
+        if not peer_is_bystander:
             involved_ids.add(incident.peer_id)
         if node_id not in involved_ids:
             continue
@@ -154,30 +181,29 @@ def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
         if incident.kind == "node_stopped" and now.is_within(CORRELATION_SECONDS, incident.start):
             # `exo cluster leave` stops the node first, so this stop was the departure.
             incident.kind = "node_left"
-            incident.cause = _DEPARTURE
+            incident.cause = _LEFT_CLUSTER_MESSAGE
             if not incident.outages:
                 history.incidents.remove(incident)
 
 
-def _open_node_outages(history: FaultHistory, incident: Incident, now: Position) -> None:
-    """Open an outage in `incident` for each instance on its node.
+def _open_node_outages(history: FaultHistory, incident: Incident) -> None:
+    """Open an outage in `incident` for each instance that the node's fault took down.
 
-    An instance can go down before the node's fault is detected. If only lost connections explain that, they are
-    symptoms of this fault, and the incident is backdated.
+    An instance can go down before the node's fault is detected. If only lost connections were blamed so far, those
+    lost connections are symptoms of the node's fault, and `incident` is backdated to when the instance went down.
     """
-    for instance_id in _list_candidate_instances(history, incident):
+    for instance_id in _claim_candidate_instances(history, incident):
         instance = history.instances.get(instance_id) or history.deleted_instances.get(instance_id)
         if instance is None or incident.node_id not in instance.node_ids:
             continue
         down_since = instance.down_since
-        symptoms = [symptom for symptom, _ in history.list_open_outages(instance_id)]
-        has_other_cause = any(symptom.kind != "connection_lost" for symptom in symptoms)
+        earlier_incidents = [earlier for earlier, _outage in history.list_open_outages(instance_id)]
+        has_other_cause = any(earlier.kind != "connection_lost" for earlier in earlier_incidents)
         if down_since is not None and not has_other_cause:
-            _backdate(history, incident, down_since, symptoms)
+            _backdate(history, incident, down_since, symptoms=earlier_incidents)
         elif incident.kind == "address_changed":
-            continue  # A new address is blamed only for an instance that is down for no other reason.
+            continue  # The instance is still up, or is down for another reason, so the new address is not to blame.
         history.open_outage(incident, instance_id, instance)
-    history.lost_instance_ids.clear()  # The instances that were deleted with the node are now accounted for.
 
 
 def _backdate(history: FaultHistory, incident: Incident, down_since: Position, symptoms: list[Incident]) -> None:
@@ -191,12 +217,18 @@ def _backdate(history: FaultHistory, incident: Incident, down_since: Position, s
             history.incidents.remove(symptom)
 
 
-def _list_candidate_instances(history: FaultHistory, incident: Incident) -> list[str]:
-    """Return the IDs of the instances, live or deleted, that a node's incident can affect if they use that node."""
+def _claim_candidate_instances(history: FaultHistory, incident: Incident) -> list[str]:
+    """Return the IDs of the instances that a node's incident might affect. The caller checks which use the node.
+
+    The master deletes a lost node's instances just before it logs the loss, and `lost_instance_ids` collects them.
+    That list is emptied here, so that only one incident is blamed for them.
+    """
     instance_ids = [*history.instances, *history.lost_instance_ids]
+    history.lost_instance_ids.clear()
+    is_node_missing = incident.kind in ABSENCE_KINDS
     for _, outage in history.list_open_outages():
-        # A model that is paused for another node needs this one too.
-        if outage.status == "pending" and incident.kind in ABSENCE_KINDS:
+        awaits_rescheduling = outage.status == "pending"
+        if awaits_rescheduling and is_node_missing:  # The model is already down, but may need this node to come back.
             instance_ids.append(outage.latest_instance_id)
     return list(dict.fromkeys(instance_ids))
 
@@ -238,13 +270,16 @@ def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> No
 
 
 def on_master_changed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open an incident for an election or a transfer from the master `signal.node_id` to `signal.peer_id`."""
+    """Add an instantaneous incident for a change of master, from `signal.node_id` to `signal.peer_id`."""
     history.master_since = now
-    # If the old master restarted or stayed away, that fault becomes the root cause.
-    cause = f"the master {signal.node_id} stopped or was unreachable"
-    incident = Incident("master_changed", "partition", now, signal.node_id, cause, cleared=now, peer_id=signal.peer_id)
+    root_cause: RootCause
     if signal.detail == "transfer":
-        incident.root_cause = "other"
-        incident.cause = "a transfer was requested"
+        root_cause = "other"
+        cause = "a transfer was requested"
+    else:  # An election does not show why the old master went missing, so assume a network partition.
+        root_cause = "partition"
+        cause = f"the master {signal.node_id} stopped or was unreachable"
+    incident = Incident("master_changed", root_cause, start=now, cleared=now, node_id=signal.node_id, cause=cause)
+    incident.peer_id = signal.peer_id
     incident.note = f"{signal.peer_id} became master"
     history.add_incident(incident)
