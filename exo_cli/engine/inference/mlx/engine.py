@@ -49,6 +49,7 @@ class MlxEngine:
     report_seconds = REPORT_SECONDS
 
     def __init__(self, setting: EngineConfig, argument: str) -> None:
+        """Check and store `setting`, the engine's config. Some engines take an `argument`, but this one does not."""
         if argument:
             raise EngineError(f"the mlx engine takes no argument, got {argument!a}", "no_engine")
         if not setting.shard.layers:
@@ -60,9 +61,9 @@ class MlxEngine:
         self._leader: LeaderShard | None = None
         self._follower: FollowerRank | None = None
         self._scheduler: Scheduler | None = None
-        self._spare_bytes: Sequence[int] = ()
+        self._spare_bytes: Sequence[int] = ()  # For each rank, the unreserved memory that its cache may borrow.
         self.max_concurrent_requests = 1
-        self.spare_seats = 0
+        self.spare_seats = 0  # How many requests may run beyond that maximum, for clients that have none running.
         self._reset_task_state()
 
     def _reset_task_state(self) -> None:
@@ -72,7 +73,7 @@ class MlxEngine:
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
-        """Join the ring of ranks, unless this is the only one."""
+        """Connect to the other ranks, if there are any. `ring` lists the addresses of all ranks, in rank order."""
         if len(ring) != self._config.shard.world_size:
             raise EngineError(f"got {len(ring)} ring addresses for {self._config.shard.world_size} ranks", "no_ring")
         if len(ring) <= 1:
@@ -80,13 +81,15 @@ class MlxEngine:
         from exo_cli.engine.inference.mlx.parallel.authentication import authenticate_group
         from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
-        channel = self._open_channel(ring, rank)
-        if self._ring is not None and channel is not None:  # The rank is rejoining, and its shard refers to this ring.
+        channel = self._open_channel(ring, rank)  # If this is None, `Ring` connects with MLX's own TCP backend.
+        if self._ring is not None and channel is not None:
+            # This rank is reconnecting. Reuse the `Ring` object, because the loaded model holds a reference to it.
             self._ring.replace_channel(channel)
         else:
             self._ring = Ring(ring, rank, channel=channel)
         key = self._config.resources.ring_key
-        if key and self._ring.group is not None:  # MLX's TCP and RDMA groups accept any peer.
+        # Only MLX's own TCP and RDMA backends have a `group`. They accept any peer, so the key is checked here.
+        if key and self._ring.group is not None:
             authenticate_group(self._ring.group, key)
 
     def _open_channel(self, ring: Sequence[str], rank: int) -> "Channel | None":
@@ -116,14 +119,19 @@ class MlxEngine:
         return self._tls_channel is not None
 
     def disconnect(self) -> None:
-        """Leave a TLS pipeline, keeping the weights. The KV caches are useless without those of the other ranks."""
+        """Leave the pipeline but keep the weights loaded, so that `connect` can join the pipeline again later.
+
+        Drops all requests and KV caches. Raises EngineError unless the pipeline uses TLS, which rejoining requires.
+        """
         if self._tls_channel is None:
             raise EngineError("only a TLS pipeline can be joined again", "no_ring")
         self._tls_channel.close()
         self._scheduler = None
         self._reset_task_state()
-        rank = self._follower or cast("LeaderRank", self._loaded.model_runner)  # Rank 0 has no `_follower`.
-        rank.reset()
+        if self._follower is not None:
+            self._follower.reset()
+        else:  # This is rank 0, whose KV caches belong to its model runner.
+            cast("LeaderRank", self._loaded.model_runner).reset()
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the shard's layers, and the tokenizer on rank 0."""
@@ -152,34 +160,34 @@ class MlxEngine:
         return self._load_result
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Prefill one chunk and decode a few tokens, driven by rank 0, then create the scheduler."""
+        """Prefill one chunk and decode a few tokens on all ranks. Rank 0 then creates the scheduler."""
         if self._config.shard.rank > 0:
-            self.follow()
+            self.follow()  # Executes rank 0's commands until rank 0 calls `finish_tasks`.
             return
         from exo_cli.engine.inference.mlx.generation.batching_check import can_batch
         from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, run_warmup
 
-        leader = self._loaded
-        model_runner = leader.model_runner
-        warmup_config = leader.scheduler_config
+        loaded = self._loaded
+        model_runner = loaded.model_runner
+        warmup_config = loaded.scheduler_config
         if self._ring is None and not device.on_gpu():
             # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
             # kernels to compile, and in a group, where it sets the message size.
             warmup_config = replace(warmup_config, chunk_tokens=_CPU_WARMUP_CHUNK_TOKENS)
         self._tasks_received += 1  # The other ranks count the warm-up as a task.
         try:
-            run_warmup(model_runner, leader.tokenizer, warmup_config, cancelled)
+            run_warmup(model_runner, loaded.tokenizer, warmup_config, cancelled)
         finally:
-            model_runner.finish_tasks(self._tasks_received)  # Releases them from `follow`.
+            model_runner.finish_tasks(self._tasks_received)  # Lets the other ranks return from `follow`.
         if cancelled():
             raise OperationCancelledError("warm-up")
-        if can_batch(model_runner, leader.supports_batching):
-            self.max_concurrent_requests = MLX_SEATS
-            self.spare_seats = 1  # One request beyond the limit, for a client that has none running.
-        check_kv_range()
-        self._scheduler = Scheduler(model_runner, leader.tokenizer, leader.scheduler_config)
+        if can_batch(model_runner, loaded.supports_batching):
+            self.max_concurrent_requests = MLX_SEATS  # A seat is a slot in the batch, for one running request.
+            self.spare_seats = 1  # One extra request may run if its client has no other request running.
+        check_kv_range()  # Warns if a key or value has overflowed the float16 KV cache.
+        self._scheduler = Scheduler(model_runner, loaded.tokenizer, loaded.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)
-        self._scheduler.import_prefixes(leader.legacy_prefixes)
+        self._scheduler.import_prefixes(loaded.legacy_prefixes)  # Prompt caches that older releases saved to disk.
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Add a request to the scheduler, or to the grammar queue if it has a JSON schema or tools."""
@@ -218,10 +226,14 @@ class MlxEngine:
         self._release_ranks_if_idle()
 
     def _step_tasks(self) -> Iterator[tuple[str, EngineOutput]]:
+        """Yield the (task ID, output) pairs that need no forward pass, and then those of one scheduler step."""
+        # `add_request` handles requests that only tokenize a prompt, and leaves their answers in this list.
         answers = self._tokenizer_answers
         self._tokenizer_answers = []
         yield from answers
-        yield from self._admit_compiled_requests()
+        # A request with a JSON schema or tools is scheduled once its grammar has compiled. This call yields outputs
+        # only for the requests that failed or were cancelled while they waited.
+        yield from self._schedule_from_grammar_queue()
         outputs = self._active_scheduler.step()
         profiler = self._loaded.profiler
         if profiler and profiler.task_ids:
@@ -230,9 +242,14 @@ class MlxEngine:
             yield from outputs
 
     def check_health(self, cancelled: Cancelled) -> None:
-        """Run a minimal request after an unexplained error. The other ranks are still following, and take part."""
-        if self._ring is not None and self._tasks_finished == self._tasks_received:
-            return  # The other ranks are not following: the task failed before it reached them.
+        """Run a minimal request on all ranks, to test whether the model still works after an unexplained error.
+
+        The other ranks execute rank 0's commands only until rank 0 tells them that all received tasks have finished.
+        If rank 0 has already told them so, the check is skipped.
+        """
+        have_other_ranks_stopped = self._ring is not None and self._tasks_finished == self._tasks_received
+        if have_other_ranks_stopped:
+            return  # The task failed before it reached the other ranks, and never set `_is_health_check_due`.
         run_request(self._active_scheduler, MINIMAL_CHAT, cancelled)
         self._is_health_check_due = False
         self._release_ranks_if_idle()
@@ -260,12 +277,12 @@ class MlxEngine:
         return 0 if self._follower is None else self._follower.rows.size_bytes
 
     def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
-        """Limit the prefix cache. An idle rank shrinks its part at once; otherwise rank 0's next step shrinks all."""
+        """Set how many bytes the prefix cache may use beyond its reservation. `spare_bytes` has one entry per rank."""
         self._spare_bytes = spare_bytes
-        if self._scheduler is not None:
+        if self._scheduler is not None:  # Only rank 0 has a scheduler. Its next step evicts the excess on all ranks.
             self._scheduler.set_spare_bytes(spare_bytes)
-        if (rank_cache := self._rank_cache) is not None:
-            rank_cache.shrink(spare_bytes)
+        if (rank_cache := self._rank_cache) is not None:  # The model is loaded.
+            rank_cache.shrink(spare_bytes)  # Evicts this rank's excess now if the engine is idle. Otherwise a no-op.
 
     def close(self) -> None:
         """Finish saving the prefix cache and release the model and ring before the process exits."""
@@ -273,7 +290,7 @@ class MlxEngine:
             rank_cache.flush()
         self._leader = self._follower = self._ring = self._scheduler = None
 
-    def _admit_compiled_requests(self) -> Iterator[tuple[str, EngineOutput]]:
+    def _schedule_from_grammar_queue(self) -> Iterator[tuple[str, EngineOutput]]:
         """Schedule the requests whose grammars have compiled. Yield the results of failed or cancelled ones."""
         is_idle = not self._active_scheduler.has_unfinished_requests
         for task_id, pending in self._grammar_queue.pop_ready(is_idle=is_idle):

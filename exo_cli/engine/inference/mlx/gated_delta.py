@@ -107,24 +107,30 @@ def chunked_gated_delta(
 
 
 def _decayed_scores(q: mx.array, k: mx.array, g: mx.array) -> tuple[mx.array, mx.array]:
-    """Return the causal products [..., C, C] of queries and keys with keys, decayed by the gates between the two.
+    """Return the query-key scores qk and the key-key scores kk, both [..., C, C], for chunks of C tokens.
 
-    The diagonal of the second result is unspecified.
+    q and k are [..., C, D], and the gates g are [..., C, 1] or [..., C, D]. With decay = g[j + 1] * ... * g[i]:
+        qk[i, j] = sum(q[i] * decay * k[j]) for j <= i
+        kk[i, j] = sum(k[i] * decay * k[j]) for j < i
+    The scores above the diagonal are 0. The diagonal of kk is unspecified.
     """
     chunk_size = g.shape[-2]
-    if g.shape[-1] == 1:  # One gate per head, which can be applied after the product.
+    if g.shape[-1] == 1:  # One gate per head, which can be applied after the matmul.
         below_diagonal = mx.tri(chunk_size, chunk_size, -1, dtype=mx.bool_)
         decay = mx.tril(mx.cumprod(mx.where(below_diagonal, g, 1), axis=-2))  # decay[i, j] = g[j + 1] * ... * g[i]
-        return q @ _transpose(k) * decay, k @ _transpose(k) * decay
-    # Per-channel gates must be applied before the product. Each quadrant pairs the tokens of one block with the keys of
-    # the block before it. Splitting their decay at the border between the two keeps both factors at most 1.
-    qk = q @ _transpose(k) * mx.eye(chunk_size)  # A token's own key has not decayed.
+        return (q @ _transpose(k)) * decay, (k @ _transpose(k)) * decay
+
+    # Per-channel gates must be applied before the matmul, so each decay is split into a factor for i and one for j.
+    # The loop cuts the chunk into blocks of 1, 2, 4, ... tokens, and pairs each odd block with the block before it.
+    # For C = 4, size 1 fills the scores [1, 0] and [3, 2]. Size 2 fills those with i in (2, 3) and j in (0, 1).
+    qk = (q @ _transpose(k)) * mx.eye(chunk_size)  # On the diagonal, there is no decay.
     kk = mx.zeros((chunk_size, chunk_size))
-    for size, quadrants in _lower_quadrants(chunk_size):
-        since_start, until_end = _block_decays(g, size)
-        keys = _transpose(k * until_end)
-        qk = mx.where(quadrants, q * since_start @ keys, qk)
-        kk = mx.where(quadrants, k * since_start @ keys, kk)
+    for block_size, scores_to_fill in _lower_quadrants(chunk_size):
+        # decay = since_block_start[i] * until_block_end[j]. Both factors are at most 1, so neither can overflow.
+        since_block_start, until_block_end = _block_decays(g, block_size)
+        decayed_keys = _transpose(k * until_block_end)
+        qk = mx.where(scores_to_fill, (q * since_block_start) @ decayed_keys, qk)
+        kk = mx.where(scores_to_fill, (k * since_block_start) @ decayed_keys, kk)
     return qk, kk
 
 

@@ -52,15 +52,15 @@ def _decode_step(runner: ModelRunner, lengths: tuple[int, ...]) -> mx.array:
     """Prefill one prompt of each length, decode them together and take the batch apart. Return logits [B, V]."""
     prompt_cache_id = 1
     no_cache_id = 0
-    batch = 0
+    batch_id = 0
     for length in lengths:
         runner.fork(prompt_cache_id, source=no_cache_id, length=0)  # Start with an empty cache.
         prompt = mx.arange(length, 2 * length)[None]  # Arbitrary tokens that differ between the rows.
         runner.prefill(prompt_cache_id, prompt, return_logits=False)
-        runner.add_to_batch(prompt_cache_id, 1, batch)  # The cache has one row.
+        runner.add_to_batch(prompt_cache_id, count=1, batch=batch_id)
     next_tokens = mx.array(lengths)[:, None]
-    logits = runner.decode(next_tokens, batch)()
+    logits = runner.decode(next_tokens, batch_id)()  # `decode` returns a function that waits for the logits.
     mx.eval(logits)
     for _ in lengths:
-        runner.remove_from_batch(0, no_cache_id, batch)  # Discard the first row.
+        runner.remove_from_batch(row=0, cache_id=no_cache_id, batch=batch_id)  # The row's cache is discarded.
     return logits

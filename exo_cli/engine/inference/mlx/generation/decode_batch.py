@@ -18,7 +18,7 @@ from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 
 SampledTokens = tuple[mx.array, mx.array]
-"""Token IDs [B] and normalizers [B, 1]. A non-finite normalizer marks a row with invalid logits."""
+"""Token IDs [B] and check values [B, 1]. A non-finite check value marks a row with invalid logits."""
 
 
 def sample_batch(requests: list[Request], logits: Array) -> SampledTokens:
@@ -37,8 +37,8 @@ def sample_batch(requests: list[Request], logits: Array) -> SampledTokens:
 
 def concat_samples(*sampled: SampledTokens) -> SampledTokens:
     """Concatenate samples along the batch axis."""
-    tokens, normalizers = zip(*sampled, strict=True)
-    return concatenate(tokens), concatenate(normalizers)
+    tokens, check_values = zip(*sampled, strict=True)
+    return concatenate(tokens), concatenate(check_values)
 
 
 def _sample_window(request: Request, logits: mx.array, draft: Sequence[int]) -> list[SampledTokens]:
@@ -59,21 +59,24 @@ def _sample_window(request: Request, logits: mx.array, draft: Sequence[int]) -> 
 
 
 def _sample_request(request: Request, logits: Array) -> SampledTokens:
-    """Sample one request's token. On failure, store the error on the request and return a NaN normalizer."""
+    """Sample one request's next token. Return its ID [1] and a check value [1, 1], which is finite on success.
+
+    If sampling raises, store the error on the request and return NaN as the check value. `emit_tokens` later sees the
+    NaN and fails the request.
+    """
     try:
         return request.sampler.sample(logits, len(request.output_tokens))
     except Exception as error:  # Fail only this request.
         request.error = error
-        return mx.zeros(1, mx.uint32), mx.full((1, 1), math.nan)
+        dummy_token = mx.zeros(1, mx.uint32)
+        return dummy_token, mx.full((1, 1), math.nan)
 
 
 class DecodeBatch:
     """Requests that decode together, in KV cache row order. A sampling error fails only its own request.
 
-    `_sampled` holds each row's next token, and the first `_num_emitted` rows have emitted theirs. `_in_flight` holds
-    the passes that have started but are not yet sampled: one decode step, or the windows of a lone request. A window is
-    a pass that verifies speculative draft tokens. `unverified` lists the draft tokens of those windows, which follow
-    the request's `num_computed_tokens` in the cache.
+    The passes in flight are either one decode step, or the windows of a lone request. A window is a pass that verifies
+    speculative draft tokens. In the cache, those tokens follow the request's `num_computed_tokens`.
     """
 
     def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_runner: BatchRunner) -> None:
@@ -81,10 +84,10 @@ class DecodeBatch:
         self._cache_manager = cache_manager
         self._batch_runner = batch_runner
         self.requests: list[Request] = []
-        self._sampled: SampledTokens | None = None
-        self._num_emitted = 0
-        self._in_flight: deque[LogitsFuture] = deque()
-        self.unverified: list[int] = []
+        self._sampled: SampledTokens | None = None  # The latest token of each row. None while the batch is empty.
+        self._n_emitted_rows = 0  # How many rows, from the first on, have already output their token in `_sampled`.
+        self._in_flight: deque[LogitsFuture] = deque()  # Forward passes that have started but are not yet sampled.
+        self.unverified: list[int] = []  # The IDs of the speculative draft tokens that those passes are verifying.
 
     def __len__(self) -> int:
         return len(self.requests)
@@ -107,20 +110,22 @@ class DecodeBatch:
         self._sampled = sampled if self._sampled is None else concat_samples(self._sampled, sampled)
 
     def decode(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Sample the step in flight, emit its tokens and start the next step."""
-        if self._model_runner.is_lazy and not self.unverified:
-            # Start the next step before waiting for the tokens, so that the device does not idle during the output.
-            if self._in_flight:
-                self._sample_step()
-            # No step is needed if every row still has a token to emit, and that token reaches its limit.
-            are_all_finishing = self._num_emitted == 0 and all(request.is_last_step for request in self.requests)
-            if not are_all_finishing:
+        """Finish the forward passes in flight, yield the output of their tokens, and start the next decode step."""
+        # A lazy runner can start a step on tokens that are still being computed, unless draft tokens are `unverified`.
+        can_start_early = self._model_runner.is_lazy and not self.unverified
+        if not can_start_early:
+            yield from self.synchronize()  # Waits for the tokens and yields their output.
+            if self.requests:
                 self._start_step()
-            yield from self.emit_tokens()
             return
-        yield from self.synchronize()
-        if self.requests:
+        # Start the next step before waiting for the tokens, so that the device does not idle during the output.
+        if self._in_flight:
+            self._sample_step()
+        every_row_has_new_token = self._n_emitted_rows == 0
+        are_all_finishing = every_row_has_new_token and all(request.is_last_step for request in self.requests)
+        if not are_all_finishing:
             self._start_step()
+        yield from self.emit_tokens()
 
     def synchronize(self) -> Iterator[tuple[str, EngineOutput]]:
         """Wait for the passes in flight and emit their tokens."""
@@ -146,22 +151,24 @@ class DecodeBatch:
         request.draft_tokens += len(draft)
 
     def verify_window(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Sample and emit the oldest window's tokens, up to and including the first that differs from the draft.
+        """Finish the oldest window (a forward pass that verifies draft tokens), and yield the output of its tokens.
 
-        Such a mismatch, or the end of the request, discards the rest of the draft and all later windows.
+        Tokens are sampled and emitted up to and including the first that differs from the draft. Such a mismatch, or
+        the end of the request, discards the rest of the draft and all later windows.
         """
         [request] = self.requests
-        logits = localize(self._in_flight.popleft()())
-        # A GPU samples all positions at once, to synchronize only once. A CPU samples each one as it is reached.
-        samples = _sample_window(request, logits, self.unverified) if device.on_gpu() else []
+        logits = localize(self._wait_for_oldest_pass())  # [positions, V]. On a CPU, `localize` converts to NumPy.
+        # A GPU samples all positions in advance, to synchronize only once. A CPU samples each one as it is reached.
+        presampled = _sample_window(request, logits, self.unverified) if device.on_gpu() else []
         for index in range(len(logits)):
-            if samples and not request.has_grammar:  # An emitted token may start a grammar, which `samples` ignored.
-                self._sampled = samples[index]
+            if presampled and not request.has_grammar:  # A grammar that starts mid-window voids the early samples.
+                sampled = presampled[index]
             else:
-                self._sampled = sample_batch(self.requests, logits[index : index + 1])
-            self._num_emitted = 0
-            next_draft = self.unverified[:1]  # It is empty after the end of the draft, and then matches nothing.
-            is_accepted = self._sampled[0].tolist() == next_draft
+                sampled = sample_batch(self.requests, logits[index : index + 1])
+            self._set_tokens_to_emit(sampled)
+            token, _check_value = sampled
+            draft_token = self.unverified[0] if self.unverified else None  # None after the end of the draft.
+            is_accepted = token.item() == draft_token
             if is_accepted:
                 request.accepted_draft_tokens += 1
             yield from self.emit_tokens()
@@ -173,16 +180,21 @@ class DecodeBatch:
             request.num_computed_tokens += 1
 
     def emit_tokens(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Wait for sampled tokens not yet emitted, yield their output, and remove finished requests."""
-        if self._num_emitted == len(self.requests):
+        """Wait for sampled tokens not yet emitted, yield their output, and remove finished requests.
+
+        Usually every row has a token to emit. After requests have joined the end of the batch, only their rows do.
+        """
+        if self._n_emitted_rows == len(self.requests):
             return
         assert self._sampled is not None, "the batch is not empty"
         # Index Python lists: any operation on the arrays, even a reshape, would queue behind the next step.
-        tokens, normalizers = (cast("list[Any]", part.tolist()) for part in self._sampled)
+        tokens, check_values = (cast("list[Any]", part.tolist()) for part in self._sampled)
         finished_rows = []
-        for index, request in enumerate(self.requests[self._num_emitted :], start=self._num_emitted):
+        for index, request in enumerate(self.requests[self._n_emitted_rows :], start=self._n_emitted_rows):
             try:
-                if not math.isfinite(normalizers[index][0]):  # Sampling failed, or the logits were invalid.
+                # Each token comes with a check value, which is not finite if sampling raised or the logits were bad.
+                [check_value] = check_values[index]
+                if not math.isfinite(check_value):
                     raise request.error or EngineError(NON_FINITE_LOGITS)
                 for output in request.append_token(tokens[index]):
                     yield request.task_id, output
@@ -195,7 +207,7 @@ class DecodeBatch:
                 if request.finish_reason is not None:
                     yield from finish_request(request, request.finish_reason)
                     finished_rows.append(index)
-        self._num_emitted = len(self.requests)
+        self._n_emitted_rows = len(self.requests)
         self._release_rows(finished_rows)
 
     def finish_cancelled(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -212,11 +224,15 @@ class DecodeBatch:
         self._release_rows([self.requests.index(request)])
 
     def steal_request(self, source: "DecodeBatch") -> None:
-        """Move the last request of `source` here. Both batches must be synchronized, with all tokens emitted."""
-        assert source._sampled is not None, "the batch is not empty"
-        tokens, normalizers = source._sampled
-        self.add_requests([source._detach_row(len(source) - 1)], (tokens[-1:], normalizers[-1:]))
-        self._num_emitted += 1
+        """Move the last request of `source` to this batch, together with its KV cache and its latest sampled token.
+
+        Neither batch may have a forward pass in flight, or a sampled token whose output has not been emitted yet.
+        """
+        assert source._sampled is not None, "the batch is not empty"  # Only an empty batch has no sampled tokens.
+        tokens, check_values = source._sampled  # A row's check value is finite if its token is valid.
+        last_request = source._detach_row(len(source) - 1)  # This also lowers the source's `_n_emitted_rows`.
+        self.add_requests([last_request], sampled=(tokens[-1:], check_values[-1:]))
+        self._n_emitted_rows += 1  # The source has already emitted the new row's token, so do not emit it again.
 
     def _release_rows(self, finished_rows: Sequence[int]) -> None:
         """Remove finished rows and move their KV caches into the prefix cache."""
@@ -225,16 +241,17 @@ class DecodeBatch:
 
     def _detach_row(self, index: int) -> Request:
         """Remove a row and its queued results. Return its request, with the KV cache detached under a new ID."""
-        self._discard_unverified()
+        self._discard_unverified()  # Keep speculative draft tokens out of the detached KV cache.
         remaining_rows = mx.array([row for row in range(len(self)) if row != index], mx.int32)
         request = self.requests.pop(index)
         # A failed or preempted request has no computed tokens, and ID 0 discards its cache.
         request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
         self._batch_runner.remove(index, request.cache_id)
-        if index < self._num_emitted:
-            self._num_emitted -= 1
-        if self.requests and self._sampled is not None:  # Cut the row out of the tokens, normalizers and logits.
-            self._sampled = self._sampled[0][remaining_rows], self._sampled[1][remaining_rows]
+        if index < self._n_emitted_rows:  # The rows that have emitted their latest token come first in the batch.
+            self._n_emitted_rows -= 1
+        if self.requests and self._sampled is not None:  # Cut the row out of the samples and the pending logits.
+            tokens, check_values = self._sampled
+            self._sampled = tokens[remaining_rows], check_values[remaining_rows]
             self._in_flight = deque(_select_rows(future, remaining_rows) for future in self._in_flight)
         else:
             self._sampled = None
@@ -242,31 +259,45 @@ class DecodeBatch:
         return request
 
     def _discard_unverified(self) -> None:
-        """Remove the unverified draft positions from the KV caches, and drop their windows without reading logits."""
+        """Remove the unverified draft tokens from the KV caches, and abandon the forward passes that verify them."""
         if self.unverified:
             self._batch_runner.discard(len(self.unverified))
             self.unverified = []
-            self._in_flight = deque()
+            self._in_flight = deque()  # While there are draft tokens, every pass in flight is one that verifies them.
+
+    def _wait_for_oldest_pass(self) -> mx.array:
+        """Remove the oldest forward pass from those in flight, and return its logits."""
+        wait_for_logits = self._in_flight.popleft()
+        return wait_for_logits()
+
+    def _set_tokens_to_emit(self, sampled: SampledTokens) -> None:
+        """Store a new token for every row, for the next `emit_tokens` to output."""
+        self._sampled = sampled
+        self._n_emitted_rows = 0
 
     def _sample_step(self) -> None:
-        self._sampled = sample_batch(self.requests, self._in_flight.popleft()())
-        self._num_emitted = 0
+        self._set_tokens_to_emit(sample_batch(self.requests, self._wait_for_oldest_pass()))
 
     def _start_step(self) -> None:
-        assert self._sampled is not None, "the batch is not empty"
-        tokens, _ = self._sampled
-        self._start_forward(to_mlx(localize(tokens)[:, None]))
+        """Start a forward pass that feeds each row its latest sampled token."""
+        assert self._sampled is not None, "the batch is not empty"  # Only an empty batch has no sampled tokens.
+        tokens, _check_values = self._sampled
+        # Reshape [B] to [B, 1]. On a CPU, `localize` first converts to NumPy, which is faster there than MLX.
+        input_ids = to_mlx(localize(tokens)[:, None])
+        self._start_forward(input_ids)
         for request in self.requests:
             request.num_computed_tokens += 1
 
     def _start_forward(self, tokens: mx.array, n_drafted: int = 0) -> None:
-        """Start a forward pass on `tokens` [B, L], of which the last `n_drafted` are draft tokens."""
+        """Start a forward pass on `tokens` [B, L], of which the last `n_drafted` are speculative draft tokens."""
+        # The draft tokens of earlier passes precede `tokens`, but `rope_position` counts them only once verified.
+        n_drafted_earlier = len(self.unverified)
+        # The model takes RoPE positions from the cache offsets. After an image, they may differ and must be passed.
         rope_positions = None
-        n_unverified = len(self.unverified)
-        # After an image, a row's RoPE position may differ from its cache offset.
         if any(request.rope_position != request.num_computed_tokens for request in self.requests):
-            rope_positions = mx.array([[[each.rope_position + n_unverified]] for each in self.requests], mx.float32)
-        n_tentative = n_unverified + n_drafted  # A rejected draft token may discard any of these positions.
+            start_positions = [request.rope_position + n_drafted_earlier for request in self.requests]
+            rope_positions = mx.array([[[position]] for position in start_positions], mx.float32)  # [B, 1, 1]
+        n_tentative = n_drafted_earlier + n_drafted  # A rejected draft token may discard any of these positions.
         self._in_flight.append(self._batch_runner.decode(tokens, n_tentative, rope_positions))
 
 

@@ -33,24 +33,25 @@ class PromptScorer:
         self._num_top = num_top
         self._describe_token = lru_cache(maxsize=4096)(describe_token)
         self._pending_entries = [self._build_entry(prompt[0], 0.0, ())]
-        self._num_scored = 1
+        self._next_target_index = 1
 
     @property
     def is_finished(self) -> bool:
-        return self._num_scored == len(self._prompt)
+        return self._next_target_index == len(self._prompt)
 
     def prefill(self, model_runner: ModelRunner, cache_id: int, tokens: mx.array, is_last: bool) -> mx.array | None:
         """Prefill the prompt's next chunk [1, L], and score the token that follows each of its positions.
 
         Return the last position's logits [1, V] if `is_last`, else None. Raises EngineError for non-finite logits.
         """
-        hidden = model_runner.prefill_hidden(cache_id, tokens)
-        # No token follows the prompt's last position, so the last chunk has one target fewer than positions.
-        targets = self._prompt[self._num_scored : self._num_scored + len(hidden)]
+        hidden = model_runner.prefill_hidden(cache_id, tokens)  # [L, 1, D]
+        # Position i predicts prompt token i + 1, so `_next_target_index` is one past the chunk's first position.
+        # No token follows the prompt's last position, so the last chunk has only L - 1 targets.
+        targets = self._prompt[self._next_target_index : self._next_target_index + len(hidden)]
         for start in range(0, len(targets), _BLOCK_POSITIONS):
             block = targets[start : start + _BLOCK_POSITIONS]
             self._pending_entries += self._score(model_runner.compute_logits(hidden[start : start + len(block)]), block)
-        self._num_scored += len(targets)
+        self._next_target_index += len(targets)
         return model_runner.compute_logits(hidden[-1:]) if is_last else None
 
     def pop_outputs(self) -> list[TextDelta]:

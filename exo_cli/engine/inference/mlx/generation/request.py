@@ -57,28 +57,34 @@ class Request:
         self.task_id = task_id
         self.client_id = params.client_id
         self.cancelled = cancelled
-        _precheck_length(params, tokenizer, context_tokens)
-        prompt, self._parser = prepare_prompt(task_id, params, tokenizer)
-        if isinstance(prompt.content, str):
-            self.prompt = tokenizer.encode(prompt.content, add_special_tokens=bool(params.raw))
-        else:
-            self.prompt = list(prompt.content)
-        self._checksums = checksum_prompt(str(prompt.content))
         self.images = images
-        # The prefix cache must tell images apart, so its copy of the prompt has their hashes in place of image tokens.
-        self._keyed_prompt = self.prompt if images is None else images.locate(str(prompt.content), self.prompt)
-        self._report_prompt = params.report_prompt
+        self._reports_prompt_usage = params.report_prompt
+        self.output_tokens: list[int] = []
+        self.cache_id = 0  # 0 means no KV cache. The request gets one when its prefill begins.
+        self.num_computed_tokens = self.cached_tokens = 0
+
+        # Render, tokenize and validate the prompt.
+        _precheck_length(params, tokenizer, context_tokens)
+        rendered, self._parser = prepare_prompt(task_id, params, tokenizer)
+        if isinstance(rendered.content, str):
+            self.prompt = tokenizer.encode(rendered.content, add_special_tokens=bool(params.raw))
+        else:  # The content already consists of token IDs.
+            self.prompt = list(rendered.content)
+        self._checksums = checksum_prompt(str(rendered.content))
+        # The prefix cache must tell images apart. Besides recording where the images are, `locate` returns a copy of
+        # the prompt in which each image token is replaced with the hash of its image.
+        self._prefix_cache_key = self.prompt if images is None else images.locate(str(rendered.content), self.prompt)
         if tokenizer.vocab_size is not None:
             check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
-        self.output_tokens: list[int] = []
-        self.cache_id = self.num_computed_tokens = self.cached_tokens = 0
-        if params.count_only:
+
+        # Set up generation.
+        if params.count_only:  # The client only wants to know the prompt's length.
             self._max_tokens = 0
         else:
             self._max_tokens = _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
         self.scorer = _create_scorer(params, self.prompt, tokenizer, context_tokens)
         self._init_sampling(params, tokenizer)
-        self._init_output(params, tokenizer, context_tokens, continues_text=prompt.continues_text)
+        self._init_output(params, tokenizer, context_tokens, continues_text=rendered.continues_text)
         self._queued_at = time.perf_counter()
         self.scheduled_at: float | None = None
 
@@ -111,13 +117,13 @@ class Request:
         self._num_generated = 0
         self.finish_reason: FinishReason | None = "stop" if params.count_only else None
         checkpoint = params.checkpoint
-        self._reports_tokens = checkpoint is not None  # The reported tokens make up the next checkpoint.
+        self._reports_token_ids = checkpoint is not None  # The reported tokens make up the next checkpoint.
         self._replayed_outputs = self._replay(checkpoint.tokens, tokenizer, context_tokens) if checkpoint else []
 
     @property
     def tokens(self) -> list[int]:
         """Prompt tokens followed by output tokens. Each token of an image is replaced with its negative cache key."""
-        return self._keyed_prompt + self.output_tokens
+        return self._prefix_cache_key + self.output_tokens
 
     @property
     def is_scoring(self) -> bool:
@@ -156,21 +162,23 @@ class Request:
         """Append a sampled token and return its parsed output. Set `finish_reason` if it ends the response."""
         if not self._first_token_seconds:
             self._first_token_seconds = time.perf_counter() - self._start_time
-        outputs = self._replayed_outputs  # A checkpoint's output goes out once, ahead of the first new token's.
+        # A request that resumes an interrupted response begins by repeating the output of the earlier tokens.
+        outputs = self._replayed_outputs
         self._replayed_outputs = []
         is_first_token = not self.output_tokens
-        if self._report_prompt and is_first_token:
+        if self._reports_prompt_usage and is_first_token:
             usage = Usage(prompt_tokens=len(self.prompt), cached_tokens=self.cached_tokens)
-            outputs.append(TextDelta("", 0, prompt_usage=usage))
+            outputs.append(TextDelta(text="", tokens=0, prompt_usage=usage))
         if self.finish_reason is not None:
-            # The checkpoint held the whole response, or the request is `count_only`, so this token yields no output.
+            # Two kinds of request are finished from the start: one that only counts its prompt's tokens, and one that
+            # resumes a response that was already complete. Prefill still samples a token, which yields no output.
             self.output_tokens.append(token)
             return outputs
         logprob = None
         if self._logprobs is not None:
             logprob = self._add_token_bytes(self._logprobs.read(token, len(self.output_tokens)))
         parsed = self._process_token(token, logprob)
-        if self._reports_tokens:
+        if self._reports_token_ids:  # The IDs are needed to resume this response after an interruption.
             return outputs + attach_tokens(parsed, GeneratedToken(token, logprob))
         return outputs + parsed
 
@@ -264,7 +272,9 @@ class Request:
             self._drop_grammar(error)
 
     def _set_grammar(self, grammar: "Grammar | None") -> None:
-        """Replace the grammar. Its mask is the last logits processor, and is removed so that greedy rows can batch."""
+        """Replace the grammar that constrains sampling. None removes the constraint."""
+        # While there is a grammar, `_mask_logits` is the last logits processor. It is not left in place as a no-op,
+        # because greedy requests can share one batched argmax only if they have no processors at all.
         if self._grammar is not None:
             self._processors.pop()
         if grammar is not None:

@@ -95,12 +95,16 @@ class LogprobCollector(LogprobBuffer):
         self._gathered: dict[int, list[mx.array]] = {}
 
     def gather(self, logprobs: mx.array, token: mx.array, position: int = 0) -> None:
-        """Gather the entries of `logprobs` [1, V] for the sampled `token` [1] and the top alternatives."""
-        gathered = self._gathered[position] = [mx.take_along_axis(logprobs, token[:, None], axis=-1)]
+        """Store the entries of `logprobs` [1, V] for the sampled `token` [1] and for the top alternatives.
+
+        `position` is the token's index in the response. `read` takes the same `position` to fetch the entries.
+        """
+        gathered = [mx.take_along_axis(logprobs, token[:, None], axis=-1)]
         if num_top := min(self._num_top, logprobs.shape[-1]):
             top_ids = mx.argpartition(-logprobs, num_top - 1, axis=-1)[:, :num_top]
             gathered += [top_ids, mx.take_along_axis(logprobs, top_ids, axis=-1)]
-        # Evaluate with the token, or this would queue behind the next decode step.
+        self._gathered[position] = gathered
+        # Start evaluating now. If `read` started the evaluation, it would queue behind the next decode step.
         mx.async_eval(*gathered)  # type: ignore[no-untyped-call]  # its stub has no types
 
     def read(self, token: int, position: int = 0) -> SampledTokenLogprob:
@@ -154,19 +158,22 @@ class Sampler:
         return self._temperature == 0 and not self._processors and self._logprob_collector is None
 
     def sample(self, logits: Array, position: int) -> tuple[mx.array, mx.array]:
-        """Sample from `logits` [1, V]. Return the token [1] and a normalizer that is finite if the logits are valid."""
-        logits = localize(logits)
-        xp = namespace(logits)  # NumPy on a CPU, and MLX on a GPU.
+        """Sample the response's token at `position` from `logits` [1, V]. Return its ID [1] and a check value [1, 1].
+
+        The check value is NaN or infinite if the logits are invalid. The caller must test it.
+        """
+        logits = localize(logits)  # Converts to NumPy on a CPU, and keeps the MLX array on a GPU.
+        xp = namespace(logits)  # `numpy` or `mlx.core`
         logits = logits.astype(xp.float32)
-        with np.errstate(all="ignore"):  # Invalid logits show in the normalizer instead.
+        with np.errstate(all="ignore"):  # The check value reveals invalid logits, so NumPy need not warn.
             if self._logprob_collector is None:
-                normalizer = logits.max(axis=-1, keepdims=True)  # This also detects them, faster than logsumexp.
-            else:
-                normalizer = sampling_ops.logsumexp(logits)
+                max_logit = logits.max(axis=-1, keepdims=True)  # A cheap check value.
+                token = to_mlx(self._select_token(logits, position).astype(xp.uint32))
+                return token, to_mlx(max_logit)
+            log_normalizer = sampling_ops.logsumexp(logits)  # Logprobs need this, and it also serves as check value.
             token = to_mlx(self._select_token(logits, position).astype(xp.uint32))
-            if self._logprob_collector is not None:
-                self._logprob_collector.gather(to_mlx(logits - normalizer), token, position)
-        return token, to_mlx(normalizer)
+            self._logprob_collector.gather(to_mlx(logits - log_normalizer), token, position)
+            return token, to_mlx(log_normalizer)
 
     def _select_token(self, logits: Array, position: int) -> Array:
         """Apply the logits processors. Then take the argmax at temperature 0, or else filter and sample."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import mlx.core as mx
 
 from exo_cli.engine.core.chunks import PrefillProgress, Usage
-from exo_cli.engine.core.fair_share import select_excess
+from exo_cli.engine.core.fair_share import ClientId, select_excess
 from exo_cli.engine.core.models.layout import ModelLayout
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS, CacheBudget
 from exo_cli.engine.core.sampling import Sampling
@@ -78,37 +78,40 @@ def select_prefill_batch(
     chunk_tokens: int,
     turns: PrefillTurns,
 ) -> list[Request]:
-    """Select either one partly prefilled request or a batch of new requests that fit in memory, if any.
+    """Select what to prefill next: one partly prefilled request, a batch of new requests, or nothing.
 
-    Clients take turns, and so do the requests of each. A new request is passed over if it should wait for another to
-    compute their shared prefix, or if a client with fewer running requests is waiting for memory. A prompt is never
-    batched with, and so delayed by, those of a client that has more requests.
+    Clients are considered in the round-robin order of `turns`. Each request that is considered moves to the back of
+    `prefill_queue`, even if it is skipped, so that the requests of one client take turns too.
     """
-    prefilling = [other for other in prefill_queue if other.cache_id]
+    prefilling = [other for other in prefill_queue if other.cache_id]  # A request gets a cache when its prefill begins.
     running = [*prefilling, *decoding]
-    n_running = Counter(other.client_id for other in running)
     turns.update([request.client_id for request in prefill_queue])
-    n_requests = Counter(other.client_id for other in (*prefill_queue, *decoding))
-    # A client with more running requests than this cannot start another. Initially, no client has more.
-    max_running = len(running)
+    blocked_clients: set[ClientId] = set()  # These may not start a new request in this step.
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
-        # Move the request to the back, so that its client's other requests come first next time.
         prefill_queue.remove(request)
         prefill_queue.append(request)
-        if request.cache_id:  # Its prefill has begun, so it was admitted earlier.
+        if request.cache_id:  # Its prefill has begun, so it already has its memory.
             return [request]
-        if n_running[request.client_id] > max_running:
+        if request.client_id in blocked_clients:
             continue
         if any(_should_wait_for_prefix(request, other, cache_manager) for other in prefilling):
             continue
         if not cache_manager.can_admit(request, running):
-            max_running = n_running[request.client_id]  # It waits for memory, which busier clients must not take.
+            # The request must wait for memory. Clients with more running requests must not take that memory first.
+            blocked_clients = _find_busier_clients(request.client_id, running)
             continue
         cache_manager.restore_from_disk(request)
-        may_start = (other for other in prefill_queue if n_running[other.client_id] <= max_running)
-        batchable = [other for other in may_start if n_requests[other.client_id] <= n_requests[request.client_id]]
+        # Each prompt that joins the batch delays this request. For fairness, clients with more requests may not join.
+        excluded_clients = blocked_clients | _find_busier_clients(request.client_id, [*prefill_queue, *decoding])
+        batchable = [other for other in prefill_queue if other.client_id not in excluded_clients]
         return _extend_prefill_batch(request, batchable, running, cache_manager, chunk_tokens)
     return []
+
+
+def _find_busier_clients(client_id: ClientId, requests: Sequence[Request]) -> set[ClientId]:
+    """Return the clients that own more of `requests` than the given client does."""
+    n_requests = Counter(request.client_id for request in requests)
+    return {other_id for other_id, count in n_requests.items() if count > n_requests[client_id]}
 
 
 def _should_wait_for_prefix(request: Request, prefilling: Request, cache_manager: KVCacheManager) -> bool:
@@ -143,7 +146,10 @@ def _extend_prefill_batch(
 
 
 def _select_similar_lengths(candidates: list[Request], cache_manager: KVCacheManager, max_tokens: int) -> list[Request]:
-    """Return the first candidate, and each other with which the padded batch wastes little and stays small enough."""
+    """Build a prefill batch greedily, starting with the first candidate. All rows are padded to the longest.
+
+    A candidate is skipped if the padded batch would exceed `max_tokens`, have too much padding, or not fit in memory.
+    """
     prefill_batch = [candidates[0]]
     lengths = [cache_manager.count_uncached_tokens(candidates[0])]
     for other in candidates[1:]:
@@ -151,7 +157,8 @@ def _select_similar_lengths(candidates: list[Request], cache_manager: KVCacheMan
         rows = len(prefill_batch) + 1
         width = max(*lengths, other_length)
         padding_tokens = rows * width - sum(lengths) - other_length
-        if rows * width > max_tokens or padding_tokens > _MAX_WASTED_TOKENS * len(prefill_batch):
+        max_padding_tokens = _MAX_WASTED_TOKENS * (rows - 1)  # Each row after the first gets this allowance.
+        if rows * width > max_tokens or padding_tokens > max_padding_tokens:
             continue
         kv_len = max(len(row.tokens) for row in (*prefill_batch, other))
         if cache_manager.fits_workspace(rows, width, kv_len):
@@ -205,16 +212,16 @@ class Scheduler:
         self.set_spare_bytes = self._cache_manager.set_spare_bytes
         self.prepare_idle = self._cache_manager.prepare_idle
         self._prefill_queue: deque[Request] = deque()
-        self._count_queue: deque[Request] = deque()
+        self._count_only_queue: deque[Request] = deque()
         self._reset_decode_batches()
-        self._slicer = TimeSlicer(model_runner.num_microbatches)
+        self._time_slicer = TimeSlicer(model_runner.num_microbatches)
         self._turns = PrefillTurns(min(config.chunk_tokens, config.interleaved_chunk_tokens))
         self._steps = 0
         self._drafter: Drafter | None = None
 
     @property
     def has_unfinished_requests(self) -> bool:
-        return bool(self._prefill_queue or self._count_queue or self._decoding)
+        return bool(self._prefill_queue or self._count_only_queue or self._decoding)
 
     def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request for prefill. Raises EngineError if the request is invalid."""
@@ -231,20 +238,23 @@ class Scheduler:
             boundaries = find_turn_boundaries(params, tokenizer, tokenizer.encode, len(request.prompt))
             self._cache_manager.checkpoint_positions[request] = boundaries
         if params.count_only and not request.scorer:  # Counting tokens needs no forward pass.
-            self._count_queue.append(request)
+            self._count_only_queue.append(request)
         else:
             self._prefill_queue.append(request)
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one prefill or decode step and yield (task ID, output) pairs.
 
+        The step's duration is reported to `_time_slicer`, which divides the time between prefill and decode.
+
         Raises:
             GroupLostError: A rank was lost.
         """
-        while self._count_queue:
-            request = self._count_queue.popleft()
+        while self._count_only_queue:  # These requests only ask for their prompt's length, and need no forward pass.
+            request = self._count_only_queue.popleft()
             yield request.task_id, GenerationResult("stop", Usage(prompt_tokens=len(request.prompt)))
-        error_scope: list[Request] = []  # The requests that an error would fail. Empty means all that are running.
+        # An error while a batch is being prefilled fails only that batch. Any other error fails all running requests.
+        batch_being_prefilled: list[Request] = []
         try:
             self._cache_manager.prepare_step()
             yield from self._finish_cancelled()
@@ -252,28 +262,29 @@ class Scheduler:
             prefill_batch = self._schedule_prefill()
             if not prefill_batch:
                 yield from self._decode()
-                self._slicer.record_decode(self._config.clock() - start_time)
+                self._time_slicer.record_decode(self._config.clock() - start_time)
                 return
 
-            error_scope = prefill_batch
+            batch_being_prefilled = prefill_batch
             first = prefill_batch[0]
             delays_others = any(request.client_id != first.client_id for request in self._decoding)
             n_tokens, sampled = self._prefill(prefill_batch)
             for request in prefill_batch:
                 for output in request.pop_prompt_logprobs():
                     yield request.task_id, output
-            if sampled is None:  # The prompt has more chunks.
-                yield first.task_id, TextDelta("", 0, prefill=_describe_progress(first))
+            if sampled is None:  # More chunks follow. A prompt that needs several chunks is alone in its batch.
+                yield first.task_id, TextDelta(text="", tokens=0, prefill=_describe_progress(first))
             else:
-                error_scope = []  # The requests now join a decode batch, which they share with others.
+                batch_being_prefilled = []  # The prefill is complete.
                 yield from self._start_decoding(prefill_batch, sampled)
             seconds = self._config.clock() - start_time
-            self._slicer.record_prefill(n_tokens, seconds, delays_others=delays_others, is_last=sampled is not None)
-            self._turns.record(first.client_id, n_tokens)
+            is_last = sampled is not None
+            self._time_slicer.record_prefill(n_tokens, seconds, delays_others=delays_others, is_last=is_last)
+            self._turns.record(first.client_id, n_tokens)  # Clients take turns at prefilling, measured in tokens.
         except GroupLostError:
             raise
         except Exception as error:  # Keep the scheduler usable for later requests.
-            yield from self._fail_requests(error, error_scope)
+            yield from self._fail_requests(error, batch_being_prefilled)
 
     @property
     def _decoding(self) -> list[Request]:
@@ -285,7 +296,7 @@ class Scheduler:
         return any(request.cache_id for request in self._prefill_queue)
 
     @property
-    def _chunk_tokens(self) -> int:
+    def _effective_chunk_tokens(self) -> int:
         chunk_tokens = min(self._config.chunk_tokens, self._model_runner.max_chunk_tokens)
         return min(chunk_tokens, self._config.interleaved_chunk_tokens) if any(self._decode_batches) else chunk_tokens
 
@@ -324,24 +335,33 @@ class Scheduler:
     def _schedule_prefill(self) -> list[Request]:
         """Select the next prefill batch. It is empty if no queued request can run, or if it is decode's turn."""
         decoding = self._decoding
-        chunk_tokens = self._chunk_tokens
+        effective_tokens = self._effective_chunk_tokens  # The configured chunk size, or less while requests decode.
         now = time.perf_counter()
-        if not self._slicer.allows_prefill(chunk_tokens, is_decoding=bool(decoding)) or not self._prefill_queue:
+        is_prefill_turn = self._time_slicer.allows_prefill(effective_tokens, is_decoding=bool(decoding))
+        if not is_prefill_turn or not self._prefill_queue:
             return []
-        # A batch is a single pass, in which pipeline stages cannot overlap, so its size is divided by their number.
-        batch_tokens = min(chunk_tokens, self._config.chunk_tokens // self._model_runner.num_microbatches)
+        # A batch of prompts is a single forward pass, which keeps only one pipeline stage busy at a time. A pipeline
+        # with more stages therefore gets smaller batches.
+        n_stages = self._model_runner.num_microbatches  # There is one microbatch per stage.
+        batch_tokens = min(effective_tokens, self._config.chunk_tokens // n_stages)
+        client_turns = self._turns  # The round-robin order in which clients get to prefill.
         prefill_batch = select_prefill_batch(
-            self._prefill_queue, decoding, self._cache_manager, batch_tokens, self._turns
+            self._prefill_queue, decoding, self._cache_manager, batch_tokens, client_turns
         )
         for request in prefill_batch:
             request.scheduled_at = request.scheduled_at or now
         return prefill_batch
 
     def _prefill(self, prefill_batch: list[Request]) -> tuple[int, SampledTokens | None]:
-        """Prefill one chunk. Return its padded size, and the first sampled tokens (None before the last chunk)."""
+        """Prefill one chunk. Return its padded size, and the first sampled tokens (None before the last chunk).
+
+        Only plain, short prompts are batched. A prompt that needs several chunks, checkpoints, images or prompt
+        logprobs is alone in its batch, so the code for those cases looks only at `first`.
+        """
         first = prefill_batch[0]
         if not first.cache_id:  # This is the first chunk.
             self._cache_manager.allocate(prefill_batch)
+        # A checkpoint copies the sliding windows and recurrent states, so that later prompts can reuse this prefix.
         self._cache_manager.checkpoint_if_due(first)
 
         chunks = self._cut_chunks(prefill_batch)
@@ -353,7 +373,7 @@ class Scheduler:
         if first.images is not None:
             start = first.num_computed_tokens
             self._model_runner.set_image_inputs(first.images.prefill_inputs(start, start + longest))
-        if first.scorer and first.is_scoring:
+        if first.scorer and first.is_scoring:  # The request asked for prompt logprobs, and some are still missing.
             logits = first.scorer.prefill(self._model_runner, first.cache_id, input_ids, is_last)
         else:
             logits = self._model_runner.prefill(first.cache_id, input_ids, is_last)
@@ -362,15 +382,21 @@ class Scheduler:
         sampled = None if logits is None else sample_batch(prefill_batch, logits)
 
         if len(prefill_batch) == 1:  # Only an unbatched prompt is offered to the prefix cache.
-            self._cache_manager.save_chunk(first, start=first.num_computed_tokens - longest)
-            if sampled is not None:
-                waiting = [request for request in self._prefill_queue if not request.cache_id]
-                self._cache_manager.snapshot_prompt(first, waiting)
+            self._save_for_reuse(first, chunk_length=longest, is_last_chunk=sampled is not None)
         return input_ids.size, sampled
+
+    def _save_for_reuse(self, request: Request, chunk_length: int, *, is_last_chunk: bool) -> None:
+        """Offer the chunk that was just prefilled to the disk cache, and a complete prompt to the in-memory cache."""
+        self._cache_manager.save_chunk(request, start=request.num_computed_tokens - chunk_length)
+        if is_last_chunk:
+            # A KV cache normally enters the in-memory prefix cache when its request ends. `snapshot_prompt` adds a
+            # copy now if a waiting request shares the prefix, or if the KV cache cannot be rewound after decoding.
+            waiting = [other for other in self._prefill_queue if not other.cache_id]  # Their prefill has not begun.
+            self._cache_manager.snapshot_prompt(request, waiting)
 
     def _cut_chunks(self, prefill_batch: list[Request]) -> list[list[int]]:
         """Return the next chunk of each prompt. In a pipeline, a lone prompt is cut finer, so that stages overlap."""
-        chunk_tokens = self._chunk_tokens
+        chunk_tokens = self._effective_chunk_tokens
         n_stages = self._model_runner.num_microbatches
         if n_stages > 1 and len(prefill_batch) == 1:
             n_tokens = len(prefill_batch[0].tokens) - prefill_batch[0].cached_tokens
@@ -401,12 +427,13 @@ class Scheduler:
         elif active_batches and drafter is not None:
             yield from self._speculate(active_batches[0], drafter)
         elif active_batches:
-            yield from self._decode_only_batch(active_batches[0])
+            yield from self._decode_without_draft(active_batches[0])
         self._steps += 1
         if self._steps % _CLEAR_EVERY_STEPS == 0:
             mx.clear_cache()
 
-    def _decode_only_batch(self, decode_batch: DecodeBatch) -> Iterator[tuple[str, EngineOutput]]:
+    def _decode_without_draft(self, decode_batch: DecodeBatch) -> Iterator[tuple[str, EngineOutput]]:
+        """Run an ordinary decode step for the only batch that has requests."""
         yield from decode_batch.decode()
         if not self._model_runner.is_lazy:  # There is no other batch to overlap with, so emit the tokens now.
             yield from decode_batch.synchronize()
@@ -422,53 +449,69 @@ class Scheduler:
         return self._drafter
 
     def _speculate(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
-        """Run one step of speculative decoding, or a plain step if no draft would pay off."""
-        if decode_batch.unverified:  # Earlier drafts are in flight, so this one continues them.
-            draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
-            yield from self._verify_drafts(decode_batch, drafter, draft)
+        """Run one step of speculative decoding, or an ordinary decode step if no draft would pay off."""
+        if decode_batch.unverified:  # Earlier draft tokens are still being verified, so draft what follows them.
+            continuation = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
+            yield from self._verify_drafts(decode_batch, drafter, continuation)
             return
+        # Drafting has to wait for the latest token, and that wait leaves a GPU idle. So first estimate from the earlier
+        # tokens whether a draft is likely to pay off.
         if not drafter.is_promising():
-            # A draft needs the latest token. Waiting for that in every step would leave a lazy runner's device idle.
-            yield from self._decode_and_time(decode_batch, drafter)
+            yield from self._time_decode_without_draft(decode_batch, drafter)  # The drafter needs a baseline time.
             return
-        yield from decode_batch.synchronize()
+        yield from decode_batch.synchronize()  # Waits for the latest token.
         if not decode_batch:  # The request has finished.
             return
         if draft := drafter.propose():
             yield from self._verify_drafts(decode_batch, drafter, draft)
-        else:
-            yield from self._decode_only_batch(decode_batch)
+        else:  # Given the latest token, the drafter has nothing to propose after all.
+            yield from self._decode_without_draft(decode_batch)
 
     def _verify_drafts(
         self, decode_batch: DecodeBatch, drafter: Drafter, draft: list[int]
     ) -> Iterator[tuple[str, EngineOutput]]:
-        """Start as many windows (passes that verify a draft) as the pipeline can use, and emit the oldest's tokens."""
+        """Start verifying `draft`, unless it is empty. Then finish the oldest window in flight and yield its output.
+
+        A window is one forward pass that verifies a draft. In a pipeline, the drafter may propose further drafts that
+        continue `draft`, so that every stage has a window to work on.
+        """
         request = drafter.request
         while draft:
             # Drafts grow the cache faster than `_preempt_if_needed` assumes, so each reserves its own memory.
             length = request.num_computed_tokens + len(decode_batch.unverified) + len(draft)
-            if not self._cache_manager.reserve_draft(length, decode_batch.n_in_flight + 1):
+            n_windows = decode_batch.n_in_flight + 1  # Including the new one.
+            if not self._cache_manager.reserve_draft(length, n_windows):
                 break
             decode_batch.start_window(draft)
             draft = drafter.propose_window(decode_batch.unverified, decode_batch.n_in_flight)
 
         n_accepted_before = request.accepted_draft_tokens
-        yield from decode_batch.verify_window()
+        yield from decode_batch.verify_window()  # Adds the tokens that it accepts to `request.accepted_draft_tokens`.
         n_accepted = request.accepted_draft_tokens - n_accepted_before
+        # While a prefill shares the model, the window's time says nothing about the cost of drafts, so report none.
         stage_seconds = None if self._is_prefilling else self._model_runner.stage_seconds
-        drafter.record_verification(n_accepted, decode_batch.n_lost, stage_seconds)
+        n_to_recompute = decode_batch.n_lost  # Rolling back rejected tokens can also undo accepted ones.
+        drafter.record_verification(n_accepted, n_to_recompute, stage_seconds)
 
-    def _decode_and_time(self, decode_batch: DecodeBatch, drafter: Drafter) -> Iterator[tuple[str, EngineOutput]]:
-        """Decode a plain step, and record its time as the baseline for drafts unless it included other work."""
-        is_undisturbed = not (self._is_prefilling or decode_batch.n_lost)
+    def _time_decode_without_draft(
+        self, decode_batch: DecodeBatch, drafter: Drafter
+    ) -> Iterator[tuple[str, EngineOutput]]:
+        """Run an ordinary decode step, and record its time as the baseline that speculative decoding has to beat.
+
+        The time is recorded only if the step emitted a token and did no other work.
+        """
+        n_to_recompute = decode_batch.n_lost  # Accepted tokens that were rolled back along with a rejected draft.
+        has_other_work = self._is_prefilling or n_to_recompute > 0
         n_tokens_before = len(drafter.request.output_tokens)
         start_time = time.perf_counter()
-        yield from self._decode_only_batch(decode_batch)
-        if is_undisturbed and decode_batch and len(drafter.request.output_tokens) > n_tokens_before:
+        yield from self._decode_without_draft(decode_batch)
+        has_emitted_token = len(drafter.request.output_tokens) > n_tokens_before
+        has_finished_request = not decode_batch.requests  # Then the time includes storing the request's KV cache.
+        if has_emitted_token and not has_other_work and not has_finished_request:
             drafter.costs.record_step(time.perf_counter() - start_time)
 
     def _preempt_if_needed(self) -> Iterator[tuple[str, EngineOutput]]:
-        """While the KV caches exceed the memory, preempt the newest request of the client with the most requests."""
+        """Preempt decoding requests until their KV caches fit in memory, or until only one request is left."""
         if self._steps % CACHE_GROWTH_TOKENS != 0:  # Each check leaves room for this many more tokens.
             return
         for decode_batch in self._decode_batches:
@@ -478,12 +521,22 @@ class Scheduler:
             fits = self._cache_manager.ensure_capacity([request.num_computed_tokens for request in decoding])
             if fits or len(decoding) == 1:
                 return
-            # `select_excess` picks from the end, so the largest batch goes last. On a tie, the last has the newest.
-            smallest_first = sorted(self._decode_batches, key=len)
-            batch_by_request = {request: batch for batch in smallest_first for request in batch.requests}
-            preempted = select_excess({request: request.client_id for request in batch_by_request})
-            batch_by_request[preempted].preempt(preempted)
-            self._prefill_queue.append(preempted)
+            self._preempt_one_request()
+
+    def _preempt_one_request(self) -> None:
+        """Discard the KV cache of one decoding request, and send that request back to the prefill queue.
+
+        The victim belongs to the client with the most requests. Among that client's requests, those in a larger decode
+        batch are preempted first. Within a batch, the newest request is preempted first.
+        """
+        # `select_excess` returns the last of the client's requests in the given order. So list the batches from
+        # smallest to largest. Each batch already lists its requests from oldest to newest.
+        smallest_first = sorted(self._decode_batches, key=len)
+        candidates = [request for batch in smallest_first for request in batch.requests]
+        victim = select_excess({request: request.client_id for request in candidates})
+        victim_batch = next(batch for batch in smallest_first if victim in batch.requests)
+        victim_batch.preempt(victim)
+        self._prefill_queue.append(victim)
 
     def _rebalance(self) -> Iterator[tuple[str, EngineOutput]]:
         """Move a request from the largest batch to the smallest if their sizes differ by more than one."""

@@ -20,23 +20,31 @@ class TimeSlicer:
 
     def __init__(self, n_stages: int) -> None:
         self._n_stages = n_stages
-        self._prefill_slice_tokens = self._n_pipelined_chunks = self._n_draining_steps = 0
-        self._decode_credit_seconds = 0.0
+        self._prefill_tokens_since_decode = self._n_pipelined_chunks = self._n_decode_steps_until_drained = 0
+        self._seconds_owed_to_decode = 0.0
 
     def allows_prefill(self, chunk_tokens: int, *, is_decoding: bool) -> bool:
-        """Return whether the next step may be a prefill. It always may if nothing is decoding."""
+        """Return whether the next step may be a prefill.
+
+        If nothing is decoding, prefill is always allowed, and this call also forgets any time that decode was owed.
+        """
         if not is_decoding:
             self._n_pipelined_chunks = 0
-            self._n_draining_steps = 0
-            self._decode_credit_seconds = 0.0
+            self._n_decode_steps_until_drained = 0
+            self._seconds_owed_to_decode = 0.0
             return True
-        is_decode_slice = self._prefill_slice_tokens == 0
-        if is_decode_slice:  # It lasts until its credit is spent and the pipeline has drained.
-            return self._decode_credit_seconds <= 0 and self._n_draining_steps == 0
-        # A prefill slice is running. In a pipeline it lasts several chunks, to amortize the bubble at its end.
+        was_last_step_decode = self._prefill_tokens_since_decode == 0
+        if was_last_step_decode:
+            # Decode continues until no prefill chunk is left in the pipeline, and until it has had the time that it
+            # is owed in return for being delayed by prefill.
+            return self._seconds_owed_to_decode <= 0 and self._n_decode_steps_until_drained == 0
+        # Prefill continues for at least one chunk's worth of tokens, which may take several short prompts.
+        if self._prefill_tokens_since_decode < chunk_tokens:
+            return True
+        # Switching to decode leaves pipeline stages idle, so a long prompt may send several chunks in a row.
+        is_prompt_in_pipeline = self._n_pipelined_chunks > 0
         max_pipelined_chunks = _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
-        is_filling_pipeline = 0 < self._n_pipelined_chunks < max_pipelined_chunks
-        return self._prefill_slice_tokens < chunk_tokens or is_filling_pipeline
+        return is_prompt_in_pipeline and self._n_pipelined_chunks < max_pipelined_chunks
 
     def record_prefill(self, n_tokens: int, seconds: float, *, delays_others: bool, is_last: bool) -> None:
         """Record a prefill pass of `n_tokens` that took `seconds` on this rank.
@@ -44,25 +52,28 @@ class TimeSlicer:
         `delays_others` means that other clients are decoding. `is_last` marks a prompt's final chunk; any other chunk
         is still running on the later stages of a pipeline.
         """
-        self._prefill_slice_tokens += n_tokens
-        if delays_others:
-            self._decode_credit_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
-        is_pipelined = delays_others and not is_last and self._n_stages > 1
-        if is_pipelined:
+        self._prefill_tokens_since_decode += n_tokens
+        if delays_others:  # The other clients get decode time in return for the delay.
+            self._seconds_owed_to_decode += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
+        is_still_in_pipeline = not is_last and self._n_stages > 1
+        if delays_others and is_still_in_pipeline:
+            # The chunk goes on delaying the other clients. Count the decode steps that it can affect, so that
+            # `record_decode` makes up for that delay too. Up to `_n_stages` decode passes are ahead of the chunk in
+            # the pipeline, and one more pass has to wait behind the chunk.
             self._n_pipelined_chunks += 1
-            # The decode passes that are already in flight return first, and the next one waits behind the chunks.
-            self._n_draining_steps = self._n_stages + 1
+            self._n_decode_steps_until_drained = self._n_stages + 1
         else:
-            self._n_pipelined_chunks = self._n_draining_steps = 0
+            self._n_pipelined_chunks = self._n_decode_steps_until_drained = 0
 
     def record_decode(self, seconds: float) -> None:
-        """Record a decode step, which spends credit. A step that waits behind prefill chunks earns credit instead."""
-        self._prefill_slice_tokens = self._n_pipelined_chunks = 0
-        if self._n_draining_steps:
-            self._n_draining_steps -= 1
-            self._decode_credit_seconds += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
-        elif self._decode_credit_seconds > 0:
-            self._decode_credit_seconds -= seconds
+        """Record a decode step that took `seconds`, and update the time that decode is owed for delays by prefill."""
+        self._prefill_tokens_since_decode = self._n_pipelined_chunks = 0  # A decode step ends the prefill slice.
+        are_prefill_chunks_in_pipeline = self._n_decode_steps_until_drained > 0
+        if are_prefill_chunks_in_pipeline:  # The step's time went into waiting for them, so it counts as prefill time.
+            self._n_decode_steps_until_drained -= 1
+            self._seconds_owed_to_decode += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
+        elif self._seconds_owed_to_decode > 0:
+            self._seconds_owed_to_decode -= seconds
 
 
 class PrefillTurns:
@@ -71,9 +82,12 @@ class PrefillTurns:
     def __init__(self, turn_tokens: int) -> None:
         self._turn_tokens = turn_tokens
         self._rotation = ClientRotation()
-        self.rank = self._rotation.rank
-        self._client: ClientId | None = None
-        self._n_tokens = 0
+        self._client: ClientId | None = None  # The client that has the current turn.
+        self._n_tokens = 0  # The tokens that this client has prefilled so far in the current turn.
+
+    def rank(self, client: ClientId) -> tuple[int, int]:
+        """Return a client's sort key. The client with the lowest key prefills next."""
+        return self._rotation.rank(client)
 
     def update(self, clients: Collection[ClientId]) -> None:
         """Set the clients that have prompts, and move the current client to the back if its turn is over.

@@ -22,8 +22,8 @@ from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.system.filesystem.files import create_once
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 
-_EXACT_VERSION = 2
-"""The cache format of 0.2.0, whose saved prefixes remain valid. Format 1 decoded Q4_K incorrectly."""
+_INDEX_OF_0_2_0_FOLDER = 1
+"""The index in `cache_names` of format 2, whose saved prefixes remain valid. Format 1 decoded Q4_K incorrectly."""
 _TOKENIZER = "tokenizer.json"
 
 
@@ -46,17 +46,25 @@ def convert_gguf_cached(
 
 
 def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | None) -> Path:
-    """Create the conversion's directory, delete those of older formats, and write the files that `layers` lack."""
-    # There is a name for each format version, from version 1 on, and then one for the current version's native form.
-    *outdated, complete_folder, native_folder = (cache_folder / name for name in cache_names(list(converter.headers)))
-    folder = native_folder if converter.is_native else complete_folder
+    """Return the folder of the cached conversion, after creating it and writing any files that `layers` still lack.
+
+    Also deletes the folders into which older releases converted the same model.
+    """
+    gguf_files = list(converter.headers)
+    # The possible names are [oldest format, ..., current format, current format + "-native"]. A native folder leaves
+    # out the weights that the CPU kernels read directly from the GGUF file.
+    *outdated_names, complete_name, native_name = cache_names(gguf_files)
+    folder = cache_folder / (native_name if converter.is_native else complete_name)
+    outdated_folders = [cache_folder / name for name in outdated_names]
 
     def create_folder(temp_dir: Path) -> None:
         converter.write_configs(temp_dir, has_index=True)
-        inherit_legacy_identity(temp_dir, outdated[_EXACT_VERSION - 1])  # Its saved prefixes remain usable.
+        # exo 0.2.0 saved the KV caches of prompts under a key derived from the files in its own folder. Record those
+        # files' names, sizes and times in the new folder, so that the KV caches can still be found.
+        inherit_legacy_identity(temp_dir, replaced=outdated_folders[_INDEX_OF_0_2_0_FOLDER])
 
     create_once(folder, create_folder)
-    for old_folder in outdated:
+    for old_folder in outdated_folders:
         shutil.rmtree(old_folder, ignore_errors=True)
     _write_missing_files(folder, converter, layers)
     return folder
@@ -97,10 +105,12 @@ def _release_heap() -> None:
 
 
 def _group_by_file(weights: Iterable[Weight]) -> dict[str, list[Weight]]:
-    """Put weights that the same layers need in one file."""
+    """Assign each weight to a file that is named after the layers that need it, e.g. model-layers-3.safetensors."""
     files = defaultdict[str, list[Weight]](list)
     for weight in weights:
-        layers = layers_by_file({weight.name: ""})[""]  # The layers that need this weight, under a dummy file name.
+        # `layers_by_file` turns {weight name: file name} into {file name: layers that need the file}. To get the layers
+        # that need one weight, ask about an imaginary file that holds only this weight.
+        layers = layers_by_file({weight.name: "imaginary"})["imaginary"]
         files[f"model-layers-{'-'.join(map(str, layers))}.safetensors"].append(weight)
     return files
 
@@ -115,6 +125,11 @@ class _Converter:
     """Writes the files of a converted model. Progress counts bytes of weights, out of `total_bytes`."""
 
     def __init__(self, source: Path, on_progress: Progress, *, native: bool = False) -> None:
+        """Read the headers of the GGUF file `source` and plan its conversion. Raises EngineError if it is unsupported.
+
+        With `native`, the plan sets `is_native` on the weights that the CPU kernels can read directly from the GGUF
+        file. Those weights need no conversion, so `self.weights` leaves them out.
+        """
         self._source = source
         self._on_progress = on_progress
         self.is_native = native
@@ -134,7 +149,7 @@ class _Converter:
         """Create `folder` with the model's and the tokenizer's configs and, if `has_index`, the weight index."""
         config = self.plan.config | self._vocabulary.build_model_config()
         if self.plan.rope_tensors:
-            config |= self._read_rope_factors()
+            config |= self._read_rope_scaling()
         documents = {CONFIG: config, "tokenizer_config.json": self._vocabulary.build_tokenizer_config()}
         if has_index:
             weight_map = {}
@@ -163,12 +178,13 @@ class _Converter:
         self._done_bytes += size_bytes
         self._on_progress(self._done_bytes, self.total_bytes)
 
-    def _read_rope_factors(self) -> dict[str, Any]:
+    def _read_rope_scaling(self) -> dict[str, Any]:
+        """Return config.json's overrides for RoPE scaling, which GGUF stores as a divisor (factor) per frequency."""
         from exo_cli.engine.inference.mlx.gguf_import.reader import TensorReader
         from exo_cli.engine.inference.mlx.gguf_import.rope_factors import read_rope_factors
         from exo_cli.engine.inference.mlx.gguf_import.weights import read_floats
 
-        reader = TensorReader(self.headers, 1)
+        reader = TensorReader(self.headers, n_threads=1)
         divisors = {tensor.name: read_floats(reader, tensor) for tensor in self.plan.rope_tensors}
         try:
             return read_rope_factors(self.plan.config, divisors)

@@ -110,11 +110,16 @@ class NativeWeights:
 
 
 def _install_matrix(module: Any, matrix: GgmlMatrix, weight: Weight) -> None:
+    """Replace a module's placeholder `weight` parameter with the quantized `matrix`, for the CPU kernels to use."""
     module.ggml_matrix = matrix
     del module["weight"]
-    # This takes no memory, but counts the blocks among the parameters' bytes.
+    # Memory accounting sums the sizes of the MLX parameters, and `matrix` is not one of them. So add a dummy parameter
+    # of the same size. A broadcast array allocates no memory.
     module.ggml_bytes = mx.broadcast_to(mx.array(0, mx.uint8), (*weight.shape[:-1], matrix.row_bytes))
-    has_permuted_columns = 1 not in weight.swapped_columns  # Swapping with an axis of size 1 changes nothing.
+    # GGUF may store a row's columns permuted: as an array [a, b, rest] where the model expects [b, a, rest]. The
+    # kernels then need a and b, to permute the module's input in the same way.
+    a, b = weight.swapped_columns
+    has_permuted_columns = a != 1 and b != 1
     if has_permuted_columns:  # Bypass `Module.__setattr__`, which would store a tuple in the parameter tree.
         vars(module)["swapped_columns"] = weight.swapped_columns
 

@@ -42,17 +42,15 @@ class TensorReader:
             EngineError: The file is unreadable or truncated.
         """
         tensor = weight.tensor
-        rows_per_expert = tensor.shape[weight.row_axis]  # The shape is [*experts, rows, *columns].
-        n_file_rows = math.prod(tensor.shape[: weight.row_axis + 1])
+        n_file_rows = math.prod(tensor.shape[: weight.row_axis + 1])  # The shape is [*experts, rows, *columns].
         row_bytes = tensor.size_bytes // n_file_rows
-        expert_starts = np.arange(0, tensor.size_bytes // row_bytes, rows_per_expert)
-        rows_in_expert = np.concatenate([_list_rows(rows) for rows in weight.rows])
-        row_indexes = (expert_starts[:, None] + rows_in_expert).ravel()  # Take the same rows from each expert.
+        row_indexes = _list_file_rows(weight, row_bytes)  # Where in the file's tensor each row of the weight is.
 
         def visit_chunk(first_row: int) -> None:
             visit(first_row, self._read(tensor, row_indexes[first_row : first_row + n_rows], row_bytes))
 
-        list(self._executor.map(visit_chunk, range(0, len(row_indexes), n_rows)))  # Wait for all, and raise any error.
+        chunk_starts = range(0, len(row_indexes), n_rows)
+        list(self._executor.map(visit_chunk, chunk_starts))  # Wait for all chunks, and raise any error.
 
     def _read(self, tensor: Tensor, indexes: Array, row_bytes: int) -> Array:
         """Read a tensor's rows at `indexes`, with one system call for each run of consecutive rows."""
@@ -70,6 +68,20 @@ class TensorReader:
         except OSError as error:
             raise EngineError(f"{file} cannot be read: {error.strerror}", "bad_model") from error
         return rows
+
+
+def _list_file_rows(weight: Weight, row_bytes: int) -> Array:
+    """Return, for each row of a converted weight, the index of that row in the GGUF tensor.
+
+    `weight.rows` lists the ranges of rows to take from each expert. A dense tensor counts as one expert. For example,
+    rows 2 and 3 of two experts with four rows each give [2, 3, 6, 7].
+    """
+    n_file_rows = weight.tensor.size_bytes // row_bytes
+    rows_per_expert = weight.tensor.shape[weight.row_axis]
+    expert_starts = np.arange(0, n_file_rows, rows_per_expert)
+    offsets_in_expert = np.concatenate([_list_rows(row_range) for row_range in weight.rows])
+    row_indexes: Array = (expert_starts[:, None] + offsets_in_expert).ravel()
+    return row_indexes
 
 
 def _list_rows(rows: Rows) -> Array:

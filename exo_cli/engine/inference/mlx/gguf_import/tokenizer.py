@@ -55,6 +55,7 @@ class Vocabulary:
     def build_tokenizer_config(self) -> dict[str, Any]:
         """Return the contents of tokenizer_config.json."""
         config: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", "clean_up_tokenization_spaces": False}
+        # The EOS token doubles as `pad_token`. The GGUF file's own padding token is not read.
         gguf_names = {"bos_token": "bos", "eos_token": "eos", "pad_token": "eos", "unk_token": "unknown"}
         for config_key, gguf_name in gguf_names.items():
             if (token_id := self._get(f"{gguf_name}_token_id")) is not None:
@@ -73,7 +74,7 @@ class Vocabulary:
         from tokenizers import processors
 
         model = self._get("model")
-        tokenizer = self._build_byte_level() if model == BYTE_LEVEL else self._build_sentencepiece()
+        tokenizer = self._build_byte_level() if model == BYTE_LEVEL else self._build_with_byte_fallback()
         tokenizer.add_tokens(self._list_added_tokens())
         adds_bos_by_default = get_pre_tokenizer(self._metadata).adds_bos if model == BYTE_LEVEL else True
         adds_bos = self._get("add_bos_token", adds_bos_by_default)
@@ -113,7 +114,7 @@ class Vocabulary:
         tokenizer.decoder = decoders.ByteLevel()
         return tokenizer
 
-    def _rank_merges(self) -> list[tuple[str, str]]:
+    def _derive_merges_from_scores(self) -> list[tuple[str, str]]:
         """Derive BPE merges from scores. SentencePiece first joins the neighbors that form the best-scoring token."""
         ids = self._index_tokens()
         scores = self._get("scores")
@@ -129,12 +130,16 @@ class Vocabulary:
                     merges.append((left, right))
         return merges
 
-    def _build_sentencepiece(self) -> Any:
-        """Return a BPE tokenizer with byte fallback that marks spaces as SentencePiece does."""
+    def _build_with_byte_fallback(self) -> Any:
+        """Return a BPE tokenizer with byte fallback that marks spaces as SentencePiece does.
+
+        This serves two kinds of vocabulary. A SentencePiece vocabulary stores a score per token instead of merges, and
+        by default puts a space before the text. Gemma 4's vocabulary stores its merges, and never adds that space.
+        """
         from tokenizers import Tokenizer, decoders, models, normalizers
 
-        is_sentencepiece = self._get("model") == SENTENCEPIECE  # It stores scores instead of merges.
-        merges = self._rank_merges() if is_sentencepiece else self._read_merges()
+        is_sentencepiece = self._get("model") == SENTENCEPIECE
+        merges = self._derive_merges_from_scores() if is_sentencepiece else self._read_merges()
         tokenizer = Tokenizer(models.BPE(self._index_tokens(), merges, byte_fallback=True))
         normalizer_steps: list[Any] = [normalizers.Replace(" ", _SPACE)]
         decoder_steps = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]

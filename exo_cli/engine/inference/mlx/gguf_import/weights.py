@@ -33,26 +33,30 @@ def read_floats(reader: TensorReader, tensor: Tensor) -> Array:
 def write_safetensors(
     reader: TensorReader, weights: Sequence[Weight], target: Path, on_written: Callable[[int], None]
 ) -> None:
-    """Convert `weights` into the safetensors file `target`, calling `on_written` with the bytes of each."""
-    header, offsets = _build_header(weights)
+    """Convert `weights` into the safetensors file `target`, calling `on_written` with each one's size in bytes.
 
-    # Threads write each chunk of rows at its offset. The safetensors library needs all tensors in memory at once.
+    Several threads convert chunks of rows, and write each chunk at its offset in the file. The safetensors library is
+    not used, because it needs all tensors in memory at once.
+    """
+    header, offsets = _build_header(weights)
     with target.open("wb") as out:
         out.write(header)
         lock = threading.Lock()
 
         def write_rows(weight: Weight, first_row: int, rows: Array) -> None:
+            # A quantized weight is stored as several parameters, such as packed codes, scales and biases.
             for parameter, array in zip(weight.parameters, _convert_rows(rows, weight), strict=True):
-                # Restore the order of the columns, which GGUF may store permuted.
-                data = array.reshape(len(rows), *weight.swapped_columns, -1).swapaxes(1, 2).tobytes()
+                # GGUF stores some weights with permuted columns. Undo that: [rows, a, b, rest] -> [rows, b, a, rest].
+                a, b = weight.swapped_columns  # (1, 1) if the columns are not permuted.
+                data = array.reshape(len(rows), a, b, -1).swapaxes(1, 2).tobytes()
                 row_offset = first_row * len(data) // len(rows)
                 with lock:
                     out.seek(len(header) + offsets[parameter.name] + row_offset)
                     out.write(data)
 
         for weight in weights:
-            weights_per_row = math.prod(weight.tensor.shape[weight.row_axis + 1 :])
-            rows_per_chunk = max(1, CHUNK_WEIGHTS // weights_per_row)
+            elements_per_row = math.prod(weight.tensor.shape[weight.row_axis + 1 :])
+            rows_per_chunk = max(1, CHUNK_WEIGHTS // elements_per_row)  # `CHUNK_WEIGHTS` counts elements.
             reader.visit_rows(weight, rows_per_chunk, partial(write_rows, weight))
             on_written(weight.size_bytes)
 
@@ -79,23 +83,35 @@ def _decode(blocks: Array, kind: TensorType) -> Array:
 
 
 def _convert_rows(rows: Array, weight: Weight) -> tuple[Array, ...]:
-    """Convert raw GGUF rows to floats, or to packed codes, scales and any biases. Each is row-major, in any shape."""
+    """Convert raw GGUF rows to MLX's format. Return one array for each of `weight.parameters`.
+
+    An unquantized result is one array of floats. A quantized result is the packed codes, the scales and (except in
+    MXFP4) the biases. The caller reshapes the arrays, so only the order of their elements matters.
+    """
     ggml_type = weight.tensor.type
-    target = weight.format
+    mlx_format = weight.format
     blocks = rows.reshape(-1, ggml_type.block_bytes)
-    if weight.function:  # It undoes a transformation that the GGUF converter applied.
-        return (_FUNCTIONS[weight.function](_decode(blocks, ggml_type)),)
-    if target is None:  # The weight is not to be quantized.
-        is_float = ggml_type.block_size == 1
-        return (blocks if is_float else _decode(blocks, ggml_type).astype(np.float16),)
-    if target.mode == "mxfp4":
+    if weight.function:  # This names how to undo a change that llama.cpp's converter made, such as adding 1 to a norm.
+        undo_change = _FUNCTIONS[weight.function]
+        return (undo_change(_decode(blocks, ggml_type)),)
+    if mlx_format is None:  # The result is unquantized.
+        is_stored_as_floats = ggml_type.block_size == 1
+        return (blocks if is_stored_as_floats else _decode(blocks, ggml_type).astype(np.float16),)
+    if mlx_format.mode == "mxfp4":
         return _reorder_nibbles(blocks, ggml_type), blocks[:, 0]  # A block starts with its scale.
-    if target.is_exact:
-        return _convert_with_stored_scales(blocks, ggml_type, target.bits)
-    # Quantize again. The codes must be computed from the scales and biases as they will be stored, in float16.
-    groups = _decode(blocks, ggml_type).reshape(-1, target.group_size)
-    scales, biases = np.array(fit_scales_and_biases(groups, target.bits), np.float16).astype(np.float32)
-    return _quantize_and_pack(groups, scales, biases, target.bits)
+    if mlx_format.is_exact:  # MLX's format can hold the GGUF file's integer codes unchanged.
+        return _convert_with_stored_scales(blocks, ggml_type, mlx_format.bits)
+    groups = _decode(blocks, ggml_type).reshape(-1, mlx_format.group_size)
+    return _convert_with_new_scales(groups, mlx_format.bits)
+
+
+def _convert_with_new_scales(groups: Array, bits: int) -> tuple[Array, ...]:
+    """Quantize floats [n_groups, group_size]. Return the packed codes, the scales and the biases."""
+    scales, biases = fit_scales_and_biases(groups, bits)
+    # The scales and biases will be stored as float16. Round them now, so that the codes match the stored values.
+    scales = scales.astype(np.float16).astype(np.float32)
+    biases = biases.astype(np.float16).astype(np.float32)
+    return _quantize_and_pack(groups, scales, biases, bits)
 
 
 def _convert_with_stored_scales(blocks: Array, kind: TensorType, bits: int) -> tuple[Array, ...]:

@@ -53,19 +53,27 @@ class Checkpoint:
         return groups
 
     def _create_stand_ins(self) -> Weights:
-        """Return fake tensors for other ranks' layers, borrowed from the same module of a local layer, or dummies."""
-        local_modules = defaultdict[str, Weights](dict)
-        for name, value in sorted(self.tensors.items()):
+        """Return fake tensors for the layers that other ranks hold.
+
+        They are needed because mlx-lm's `sanitize`, which converts a checkpoint's layout, expects every layer. A module
+        such as `layers.9.mlp.up_proj` borrows all the tensors of the same module in a local layer, such as
+        `layers.2.mlp.up_proj`. If no local layer has that module, each of its tensors is replaced with a tiny dummy.
+        """
+        local_modules = defaultdict[str, Weights](dict)  # module path -> {"weight": tensor, "scales": tensor, ...}
+        for name, tensor in sorted(self.tensors.items()):
             path, _, parameter = name.rpartition(".")
-            local_modules[path][parameter] = value
-        parameters_by_pattern = {_mask_layer_index(path): parameters for path, parameters in local_modules.items()}
+            local_modules[path][parameter] = tensor
+        # The keys have a wildcard in place of the layer, so that a module of any layer finds its local counterpart.
+        modules_by_pattern = {_mask_layer_index(path): tensors for path, tensors in local_modules.items()}
 
         stand_ins = Weights()
         dummy = mx.zeros((1, 2, 1))  # `sanitize` halves fused projections along axis 1.
         for name in self.remote_names:
-            path, _, parameter = name.rpartition(".")
-            parameters = parameters_by_pattern.get(_mask_layer_index(path)) or {parameter: dummy}
-            stand_ins.update((f"{path}.{key}", value) for key, value in parameters.items())
+            path, _, _ = name.rpartition(".")
+            if local_module := modules_by_pattern.get(_mask_layer_index(path)):
+                stand_ins.update((f"{path}.{parameter}", tensor) for parameter, tensor in local_module.items())
+            else:
+                stand_ins[name] = dummy
         return stand_ins
 
 

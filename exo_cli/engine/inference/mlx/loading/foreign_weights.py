@@ -14,19 +14,21 @@ from exo_cli.engine.inference.mlx.loading.checkpoint import Weights
 _SCALE_SUFFIXES = ("_scale_inv", ".weight_scale")
 """Both multiply the weight. The second is vLLM's name for a scale per tensor."""
 _ACTIVATION_SCALES = ("activation_scale", ".input_scale", ".kv_scale", ".k_scale", ".v_scale")
+_DEFAULT_FP8_BLOCK_SHAPE = (128, 128)
 
 
 def prepare_foreign_weights(model: Any, quantization: ForeignQuantization) -> None:
-    """Make a model's `sanitize` decode FP8 first. Raises EngineError for a scheme that mlx-lm would misread."""
-    if quantization.settings.get("format") == "pack-quantized":
+    """Make a model's `sanitize` decode FP8 weights, if needed. Raises EngineError for an unsupported scheme."""
+    if quantization.settings.get("format") == "pack-quantized":  # mlx-lm always reads this format as 4-bit.
         for scheme in weight_schemes(quantization.settings):
-            bits = scheme.get("num_bits") or 4
-            if bits != 4:
+            bits = scheme.get("num_bits")
+            if bits and bits != 4:
                 raise EngineError(f"{bits!a}-bit compressed-tensors quantization is not supported", "unsupported_model")
-    loads_as_16_bits = quantization.bits is None
-    if quantization.method == "fp8" and loads_as_16_bits:
+    # FP8 is decoded to 16 bits, except for one variant that MLX can keep quantized as mxfp8. Only that one has `bits`.
+    needs_fp8_decoding = quantization.method == "fp8" and quantization.bits is None
+    if needs_fp8_decoding:
         sanitize = getattr(model, "sanitize", dict)  # `dict` leaves the weights as they are.
-        block = quantization.settings.get("weight_block_size") or (128, 128)
+        block = quantization.settings.get("weight_block_size") or _DEFAULT_FP8_BLOCK_SHAPE  # A block shares one scale.
         model.sanitize = lambda weights: sanitize(_decode_fp8(weights, block))
 
 

@@ -16,19 +16,31 @@ _OPTIONAL_MEMBERS = {"q_proj", "q_a_proj", "q_a_layernorm", "q_b_proj", "rope", 
 
 
 def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
-    """Use the absorbed form in every latent attention module: always with the CPU kernels, else where it is cheaper."""
-    for module in model.modules():
-        # A variant with other members, such as an output gate, keeps its own code.
-        has_standard_members = _MEMBERS <= set(module) <= _MEMBERS | _OPTIONAL_MEMBERS
-        if has_standard_members and hasattr(module, "q_head_dim"):
-            # Families order the arguments after the input differently.
-            argument_names = list(inspect.signature(module.__call__).parameters)[1:]
-            vars(module).update(argument_names=argument_names, has_kernels=has_kernels)
-            patches.override_method(module, "__call__", _forward_best_form)
-            if has_kernels and "indexer" in module:
-                from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import install_indexer
+    """Patch the model's latent attention modules, so that each call can choose the absorbed form.
 
-                install_indexer(module.indexer)
+    With `has_kernels`, the modules use the CPU kernels. So does a module's indexer, if it has one, which selects the
+    keys for sparse attention.
+    """
+    for module in model.modules():
+        if not _is_standard_latent_attention(module):
+            continue
+        # Model families order the arguments after the input differently, so `_forward_best_form` needs their names.
+        argument_names = list(inspect.signature(module.__call__).parameters)[1:]
+        # Bypass `Module.__setattr__`, which would store a list in the parameter tree.
+        vars(module).update(argument_names=argument_names, has_kernels=has_kernels)
+        patches.override_method(module, "__call__", _forward_best_form)
+        if has_kernels and "indexer" in module:
+            from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import install_indexer
+
+            install_indexer(module.indexer)
+
+
+def _is_standard_latent_attention(module: Any) -> bool:
+    """Return whether a module has everything that `_forward_absorbed` uses, and no extras such as an output gate."""
+    members = set(module)  # An MLX module is a dict of its submodules and parameters.
+    has_required_members = members.issuperset(_MEMBERS)
+    has_extra_members = not members.issubset(_MEMBERS | _OPTIONAL_MEMBERS)
+    return has_required_members and not has_extra_members and hasattr(module, "q_head_dim")
 
 
 def _forward_best_form(self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
@@ -36,11 +48,16 @@ def _forward_best_form(self: Any, inner: patches.Method, x: mx.array, *args: Any
     arguments = dict(zip(self.argument_names, args, strict=False)) | kwargs
     layer_cache = arguments.get("cache")
     length = x.shape[1]
-    # The dense kernels leave a sparse layer's decode step to mlx-lm, which then reads only the selected keys.
-    uses_dense_kernels = self.has_kernels and (length > 1 or not hasattr(self, "indexer"))
+    # A decode step of sparse attention needs only a few selected keys, but the dense kernels would read all keys. Such
+    # a step runs on the sparse kernels if they apply, and otherwise in mlx-lm.
+    uses_dense_kernels = self.has_kernels and not _is_sparse_decode_step(self, length)
     if uses_dense_kernels or _uses_sparse_kernels(self, layer_cache) or _is_absorbed_cheaper(self, length, layer_cache):
         return _forward_absorbed(self, x, **arguments)
     return inner(x, **arguments)
+
+
+def _is_sparse_decode_step(module: Any, length: int) -> bool:
+    return length == 1 and hasattr(module, "indexer")  # Only sparse attention has an indexer, which selects the keys.
 
 
 def _uses_sparse_kernels(module: Any, layer_cache: Any) -> bool:
@@ -64,28 +81,27 @@ def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
 
 
 def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = None, attn_scale: Any = None) -> Any:
-    """Attend in the latent space, with the sparse CPU kernels, the dense ones, or MLX's fused attention."""
+    """Attend in the latent space, with the sparse CPU kernels, the dense ones, or MLX's fused attention.
+
+    A sparse attention layer has an indexer, which selects the keys to attend to. The `cache` of such a layer is a pair:
+    the KV cache and the indexer's cache. Only the CPU kernels can run without a `cache`. `attn_scale` is a
+    position-dependent factor that some models apply to the queries, on top of the softmax scale `module.scale`.
+    """
     batch_size, length, _ = x.shape
     compressed_queries = module.q_a_layernorm(module.q_a_proj(x)) if "q_a_proj" in module else None
-    queries = module.q_proj(x) if compressed_queries is None else module.q_b_proj(compressed_queries)
-    queries = queries.reshape(batch_size, length, -1, module.q_head_dim).swapaxes(1, 2)
-    if attn_scale is not None:
-        queries = queries * attn_scale
-    queries, rope_queries = mx.split(queries, [module.qk_nope_head_dim], axis=-1)
+    queries, rope_queries = _project_queries(module, x, compressed_queries, attn_scale)
     latents, rope_keys = mx.split(module.kv_a_proj_with_mqa(x)[:, None], [module.kv_lora_rank], axis=-1)
 
-    # Let a sparse attention indexer select the keys. Its layer has two caches: that of the latents, and the indexer's.
-    kv_cache = cache
+    # Run the indexer, if any. The sparse kernels take its selection as indexes, and the other two paths as a mask.
+    has_indexer = getattr(module, "indexer", None) is not None
+    kv_cache, index_cache = (cache[0], cache[1]) if has_indexer and cache is not None else (cache, None)
     uses_sparse_kernels = _uses_sparse_kernels(module, cache)
+    selected: Any = None
     if uses_sparse_kernels:
-        kv_cache = cache[0]
-        selected = module.indexer(x, compressed_queries, None, cache=cache[1])
-    elif (indexer := getattr(module, "indexer", None)) is not None:  # Its selection becomes a mask for dense attention.
-        kv_cache, index_cache = (None, None) if cache is None else (cache[0], cache[1])
-        selected = indexer(x, compressed_queries, _to_array_mask(mask, length, kv_cache), cache=index_cache)
-        if selected is not None:
-            mask = _to_array_mask(mask, length, kv_cache)
-            mask = _select_keys(selected, mask, kv_len=length + (kv_cache.size() if kv_cache else 0))
+        no_mask = None  # The indexer's CPU kernel is causal by itself.
+        selected = module.indexer(x, compressed_queries, no_mask, cache=index_cache)
+    elif has_indexer:
+        mask = _mask_unselected_keys(module.indexer, x, compressed_queries, mask, kv_cache, index_cache)
 
     # Apply RoPE, and map the queries into the latent space.
     if "rope" in module:
@@ -111,6 +127,29 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
         latents, rope_keys = kv_cache.update_and_fetch(latents, rope_keys)
         out = _attend_fused(queries, rope_queries, latents, rope_keys, mask, scale=module.scale)
     return module.o_proj(module.unembed_out(out).swapaxes(1, 2).reshape(batch_size, length, -1))
+
+
+def _project_queries(module: Any, x: mx.array, compressed_queries: Any, attn_scale: Any) -> list[mx.array]:
+    """Return the queries [B, H, L, features] in two parts: the features that get no RoPE, and those that do."""
+    batch_size, length, _ = x.shape
+    queries = module.q_proj(x) if compressed_queries is None else module.q_b_proj(compressed_queries)
+    queries = queries.reshape(batch_size, length, -1, module.q_head_dim).swapaxes(1, 2)
+    if attn_scale is not None:
+        queries = queries * attn_scale
+    return list(mx.split(queries, [module.qk_nope_head_dim], axis=-1))
+
+
+def _mask_unselected_keys(
+    indexer: Any, x: mx.array, compressed_queries: Any, mask: Any, kv_cache: Any, index_cache: Any
+) -> Any:
+    """Run a sparse attention indexer, and return `mask` restricted to the keys that the indexer selects."""
+    length = x.shape[1]
+    # `mask` may be the string "causal", which `_to_array_mask` turns into a boolean array.
+    selected = indexer(x, compressed_queries, _to_array_mask(mask, length, kv_cache), cache=index_cache)
+    if selected is None:  # There are so few keys that the indexer keeps them all.
+        return mask
+    array_mask = _to_array_mask(mask, length, kv_cache)
+    return _select_keys(selected, array_mask, kv_len=length + (kv_cache.size() if kv_cache else 0))
 
 
 def _attend_fused(queries: Any, rope_queries: Any, latents: Any, rope_keys: Any, mask: Any, *, scale: float) -> Any:

@@ -296,18 +296,24 @@ def load_model(
 
 
 def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict[int, list[mx.array]]]:
-    """Return a stage's model with lazy weights, and the tensors to read by layer. See `load_model` for errors."""
-    if folder.is_native and _can_load_directly(folder):
+    """Return a stage's model with lazy weights, and a map from each layer's index to its arrays that are still on disk.
+
+    Raises EngineError if a file or weight is missing or does not match the config.
+    """
+    has_known_architecture = folder.is_native
+    if has_known_architecture and _can_load_directly(folder):
         model, unread = _load_directly(folder, stage_spec)
     else:
         model, _ = load_with_mlx_lm(folder)
         if not on_gpu():  # The CPU kernels know only mlx-lm's expert classes.
             use_mlx_lm_experts(model)
-        if folder.is_native or stage_spec.is_split:  # Any other model runs whole, as a black box.
+        runs_as_black_box = not has_known_architecture and not stage_spec.is_split
+        if not runs_as_black_box:
             prune_to_stage(model, stage_spec)
         unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
-    if "model_file" not in folder.config:  # The model has no remote code.
-        check_decoded(model)
+    has_remote_code = "model_file" in folder.config
+    if not has_remote_code:
+        check_decoded(model)  # Rejects FP8 weights that are still raw bytes, which only remote code could interpret.
     return model, unread
 
 
@@ -358,26 +364,35 @@ def _build_model(folder: ModelDirectory) -> Any:
 
 def load_with_mlx_lm(folder: ModelDirectory) -> tuple[Any, dict[str, Any]]:
     """Return the whole model with lazy weights, and its stored config. mlx-lm reads third-party quantizations."""
-    options: dict[str, Any] = {"trust_remote_code": True}  # Already checked by open_model_directory.
     foreign = read_foreign_quantization(folder.config)
-    if "model_file" in folder.config:  # The model's remote code builds it.
+    options: dict[str, Any]
+    if "model_file" in folder.config:  # The model has remote code, which builds it.
         sys.dont_write_bytecode = True  # Do not write __pycache__ into the model directory.
-    else:
-        model = _build_model(folder)
+        options = {"trust_remote_code": True}  # `open_model_directory` has checked that the user trusts the code.
+    else:  # Build the model here, and let mlx-lm only load the weights into it.
+        empty_model = _build_model(folder)
         if foreign:
-            prepare_foreign_weights(model, foreign)
-        # mlx-lm builds a model as `model_class(args_class.from_dict(config))`. These stand-ins make it use ours.
-        model_class, args_class = (lambda _args: model), SimpleNamespace(from_dict=dict)
-        options = {"get_model_classes": lambda config: (model_class, args_class)}
+            prepare_foreign_weights(empty_model, foreign)
+        options = {"get_model_classes": lambda config: _fake_model_classes(empty_model)}
     try:
         model, config = import_mlx_lm_full("utils").load_model(folder.path, lazy=True, **options)
     except (FileNotFoundError, ValueError, KeyError, TypeError, RuntimeError) as error:
-        # Mismatched weights mean that mlx-lm cannot read the quantization, unless that is FP8, which exo supports.
-        if foreign and foreign.method != "fp8" and isinstance(error, ValueError | KeyError):
+        is_weight_mismatch = isinstance(error, ValueError | KeyError)  # Weights are missing, extra or misshapen.
+        # Blame a mismatch on the third-party quantization. FP8 is not to blame, because exo decodes that itself.
+        if is_weight_mismatch and foreign and foreign.method != "fp8":
             raise explain_foreign_failure(foreign, folder.config.get("model_type"), error) from error
         # The message may list hundreds of weights; the log has the full text.
         raise EngineError(f"mlx-lm rejected the files: {str(error)[:300]}", "bad_model") from error
     return model, config
+
+
+def _fake_model_classes(model: Any) -> tuple[Any, Any]:
+    """Return a fake (model class, args class) pair that makes mlx-lm use `model` instead of building a new one.
+
+    mlx-lm builds a model with `model_class(args_class.from_dict(config))`. With these fakes, that returns `model`.
+    """
+    args_class = SimpleNamespace(from_dict=dict)
+    return (lambda _args: model), args_class
 
 
 def _load_directly(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict[int, list[mx.array]]]:

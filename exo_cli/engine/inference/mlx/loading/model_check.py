@@ -1,6 +1,6 @@
 """Run the loader on a whole model without reading its weights, to find what loading or splitting it would raise."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -36,23 +36,28 @@ STORED_DTYPES = {
 def check_weights(path: Path, n_layers: int, *, headers_only: bool) -> Any:
     """Return the lazy model. Raise EngineError if it cannot be built from its config, or its weights do not fit it.
 
-    With `headers_only`, the weight files end after their headers. Remote code never runs.
+    `path` is a model directory. Pass `headers_only` if its weight files contain only their headers and no tensor data.
+    Remote code never runs.
     """
-    with patches.replace_temporarily(mx, "load", _load_stand_ins if headers_only else mx.load):
-        return open_model(open_model_directory(path, path), StageSpec(range(n_layers), is_first_rank=True))[0]
+    with patches.replace_temporarily(mx, "load", _load_stand_ins) if headers_only else nullcontext():
+        folder = open_model_directory(path, cache_folder=path)  # Only GGUF files use the cache folder.
+        whole_model = StageSpec(range(n_layers), is_first_rank=True)
+        model, _unread_tensors = open_model(folder, whole_model)
+        return model
 
 
 def check_split(path: Path, model: Any) -> SplitReport:
-    """Report a model's layer sizes, and the layers at which a pipeline stage can start or else why none can.
+    """Report the size of each of a model's layers, and the layers at which a pipeline stage can start (the cuts).
 
-    `model` is the lazy result of `check_weights`. Neither failure is raised, because it can still run on one node.
+    `path` is the model's directory, and `model` is the lazy result of `check_weights`. If the model cannot be split,
+    the report's `refusal` gives the reason. That is not raised as an error, because the model can run on one node.
     """
     from exo_cli.engine.inference.mlx.stages.measurement import measure_layers
     from exo_cli.engine.inference.mlx.stages.split_check import find_cuts
 
-    config = open_model_directory(path, path).config
+    config = open_model_directory(path, cache_folder=path).config  # Only GGUF files use the cache folder.
     report = SplitReport()
-    with suppress(Exception):  # Without sizes, placement keeps its estimates. `find_cuts` explains the failure.
+    with suppress(Exception):  # If measuring fails, the report has no sizes, and placement keeps its estimates.
         layers, outer_bytes = measure_layers(model, get_text_fields(config))
         report = SplitReport(layers=tuple(layers), outer_bytes=outer_bytes)
     try:

@@ -27,7 +27,7 @@ class _StoredTensor:
     read_header: Callable[[], tuple[int, dict[str, Any]]]
 
 
-_origins: dict[int, _StoredTensor] = {}
+_file_origin_by_array_id: dict[int, _StoredTensor] = {}
 """The origin of each array from `load_lazily` that is still alive, by its ID."""
 
 
@@ -36,8 +36,8 @@ def load_lazily(file: Path) -> dict[str, mx.array]:
     arrays = cast("dict[str, mx.array]", mx.load(str(file)))
     read_header = cache(partial(read_safetensors_header, file))
     for name, array in arrays.items():
-        _origins[id(array)] = _StoredTensor(file, name, read_header)
-        weakref.finalize(array, _origins.pop, id(array), None)
+        _file_origin_by_array_id[id(array)] = _StoredTensor(file, name, read_header)
+        weakref.finalize(array, _file_origin_by_array_id.pop, id(array), None)
     return arrays
 
 
@@ -45,8 +45,12 @@ def slice_parameter(module: Any, name: str, axis: int, ranges: Sequence[range]) 
     """Lazily reduce a module's array to `ranges` of an axis. Call `read_slices` before evaluating it."""
     array = module[name]
     module[name] = take_ranges(array, axis, ranges)
-    if id(array) in _origins:  # It is unchanged from the file, so `read_slices` can read just these ranges.
-        vars(module).setdefault("unread_slices", {})[name] = array, axis % array.ndim, ranges
+    is_unchanged_from_file = id(array) in _file_origin_by_array_id
+    if is_unchanged_from_file:  # Leave a note for `read_slices`, which can then read just these ranges from the file.
+        # Bypass `Module.__setattr__`, which would store a dict in the parameter tree.
+        unread_slices = vars(module).setdefault("unread_slices", {})
+        non_negative_axis = axis % array.ndim
+        unread_slices[name] = (array, non_negative_axis, ranges)
 
 
 def take_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array:
@@ -73,7 +77,7 @@ def read_slices(layer: Any, stored: Sequence[mx.array]) -> list[mx.array]:
 
 def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.array:
     """Read `ranges` of one axis of a stored array from its file, without evaluating the array."""
-    tensor = _origins[id(array)]
+    tensor = _file_origin_by_array_id[id(array)]
     # Each index of the axes before `axis` is one row of bytes, in which each range is contiguous.
     outer, length, inner = array.shape[:axis], array.shape[axis], array.shape[axis + 1 :]
     out = np.empty((*outer, sum(map(len, ranges)), *inner), f"u{array.itemsize}")  # Raw bits: numpy has no bfloat16.

@@ -44,8 +44,9 @@ def quantize_model(
 
 
 def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress: Callable[[int, int], None]) -> None:
-    # A GGUF file is decoded next to temp_dir, so the intermediate copy is deleted with it.
-    folder = open_model_directory(source, temp_dir.with_name(".decoded"))
+    """Write a quantized copy of the model `source` to `temp_dir`. If `bits` is None, choose a width for each matrix."""
+    # A GGUF file is first decoded into a sibling of `temp_dir`. The caller deletes their parent directory afterwards.
+    folder = open_model_directory(source, cache_folder=temp_dir.with_name(".decoded"))
     if "quantization" in folder.config:
         raise EngineError(f"{source} is already quantized", "bad_model")
     mlx_lm = import_mlx_lm_full("utils")
@@ -54,7 +55,7 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress
         if bits is None:
             config, quantizers = _prepare_mixed_precision(model, config)
         else:
-            _, config = mlx_lm.quantize_model(model, config, None, bits)
+            _, config = mlx_lm.quantize_model(model, config, group_size=None, bits=bits)  # mlx-lm's default groups.
             quantizers = {}
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         raise EngineError(f"mlx-lm cannot quantize {source}: {error}", "unsupported_model") from error
@@ -119,14 +120,18 @@ def _quantize_matrix(weight: mx.array, target: Format) -> dict[str, mx.array]:
     return {name: array.reshape(*weight.shape[:-1], -1) for name, array in arrays.items()}
 
 
-def _run_quantizer(quantizers: _Quantizers, path: str) -> dict[str, mx.array]:
+def _pop_and_run_quantizer(quantizers: _Quantizers, path: str) -> dict[str, mx.array]:
     """Return a module's parameters by their full names. Remove its quantizer, which holds the source weight."""
     quantizer = quantizers.pop(path)
     return {f"{path}.{key}": array for key, array in quantizer().items()}
 
 
 def _save_weights(model: Any, quantizers: _Quantizers, folder: Path, on_progress: Callable[[int, int], None]) -> None:
-    """Evaluate and save lazy weights, keeping one file in memory. mlx-lm's `save_model` cannot report progress."""
+    """Evaluate and save the model's lazy weights, keeping one file in memory at a time. This empties the model.
+
+    If a module has an entry in `quantizers`, that function's results are saved instead of the module's own arrays.
+    mlx-lm's `save_model` is not used, because it cannot report progress.
+    """
     mlx_lm = import_mlx_lm_full("utils")
     n_parameters = mlx_lm.get_total_parameters(model)
     shards = mlx_lm.make_shards(dict(tree_flatten(model.parameters())))
@@ -134,16 +139,18 @@ def _save_weights(model: Any, quantizers: _Quantizers, folder: Path, on_progress
     done_bytes = 0
     total_bytes = sum(weight.nbytes for shard in shards for weight in shard.values())
     files: dict[str, str] = {}
-    computed: dict[str, mx.array] = {}
+    pending_arrays: dict[str, mx.array] = {}
     folder.mkdir(exist_ok=True)
     for number, shard in enumerate(shards, 1):
         file = "model.safetensors" if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
         for name in shard:
             path = name.rpartition(".")[0]
-            if path in quantizers:  # One call computes the module's weight, scales and biases.
-                computed |= _run_quantizer(quantizers, path)
-            if name in computed:  # Replace the placeholder.
-                shard[name] = computed.pop(name)
+            # A quantizer runs only once, and returns the module's weight, scales and biases together. Each of the three
+            # arrays waits in `pending_arrays` until the loop reaches its name.
+            if path in quantizers:
+                pending_arrays |= _pop_and_run_quantizer(quantizers, path)
+            if name in pending_arrays:
+                shard[name] = pending_arrays.pop(name)
             mx.eval(shard[name])
             files[name] = file
             done_bytes += shard[name].nbytes
