@@ -66,10 +66,14 @@ def compile_matmul(weight_format: WeightFormat, tile_size: int) -> CompiledKerne
 def compile_blas_matmul(weight_format: WeightFormat) -> CompiledKernel:
     """Compile a matmul for large batches that dequantizes blocks of rows and multiplies them with OpenBLAS.
 
-    The kernel takes the same arguments as that of `compile_matmul`. It needs a [BLOCK_ROWS, I] scratch buffer, and
-    OpenBLAS must be loaded in the process.
+    The kernel takes the same five pointers and four integers as that of `compile_matmul`. It needs a float32 scratch
+    buffer [BLOCK_ROWS, input features], and OpenBLAS must be loaded in the process.
     """
-    return compile_kernel(5, 4, lambda function: _MatmulEmitter(function, weight_format, 0).emit_blas())
+
+    def emit_body(function: Any) -> None:
+        _MatmulEmitter(function, weight_format, tile_size=0).emit_blas()  # OpenBLAS multiplies, so no tile is needed.
+
+    return compile_kernel(n_pointers=5, n_integers=4, emit_body=emit_body)
 
 
 class _MatmulEmitter:

@@ -27,6 +27,8 @@ from exo_cli.engine.inference.mlx.cpu.runtime.operation import Step
 REDUCTION_IDENTITIES = {"Add": 0.0, "Multiply": 1.0, "Maximum": -math.inf, "Minimum": math.inf}
 _RANGE_COLUMNS = 64
 """Rows are divided at multiples of this, which are whole vectors and whole cache lines."""
+_SCALAR = 0
+"""The lane count for which `load` returns a scalar instead of a vector."""
 
 
 class _Formula(NamedTuple):
@@ -35,6 +37,14 @@ class _Formula(NamedTuple):
     name: str | int
     dtype: mx.Dtype
     operands: "tuple[_Formula, ...]" = ()
+
+    @property
+    def is_input(self) -> bool:
+        return isinstance(self.name, int)
+
+    @property
+    def input_index(self) -> int:
+        return int(self.name)
 
     def has_take(self) -> bool:
         return self.name == "Take" or any(operand.has_take() for operand in self.operands)
@@ -69,21 +79,28 @@ class Elementwise(RangeOperation):
         return [*self.plan_ranges(inputs, outputs, None)]
 
     def find_domain(self, inputs: Sequence[views.View], outputs: Sequence[views.View]) -> Domain | None:
-        """Return None for a reduction, a gather, or rows that are not multiples of `_RANGE_COLUMNS`: none is split."""
-        has_whole_units = bool(self._shape) and self._shape[-1] % _RANGE_COLUMNS == 0
-        if self._reduction or not has_whole_units or self._formula.has_take():
+        """Describe how the output's elements can be divided into ranges for threads. Return None if they cannot be."""
+        if self._reduction:
             return None
-        return find_row_domain(outputs[0], _RANGE_COLUMNS)
+        if not self._shape or self._shape[-1] % _RANGE_COLUMNS != 0:  # A range is a multiple of this many columns.
+            return None
+        if self._formula.has_take():  # "Take" is a gather, which may read its input outside the range.
+            return None
+        return find_row_domain(outputs[0], unit=_RANGE_COLUMNS)
 
     def plan_ranges(self, inputs: Sequence[Array], outputs: Sequence[Array], split: Split | None) -> list[Array]:
+        """Return a list with one array, which holds the thread-pool tasks that evaluate the expression.
+
+        `split` says which range of elements each task computes. If `split` is None, `plan_rows` divides the work.
+        """
         arrays = [*inputs, *outputs]
         if not self._shape:  # A scalar becomes a row of one element.
             arrays = [array[None] for array in arrays]
-        # A kernel works on rows of [depth, width]. The last axis is the width, and any other reduced axis the depth.
+        # The kernel loops over the last axis (the width). To reduce a different axis, it also loops over `depth_axis`.
         reduces_width = self._axis == len(self._shape) - 1
-        layout = row_layout(arrays, depth_axis=None if reduces_width else self._axis)
-        kernel, layout = _select_kernel(self._formula, self._reduction, tuple(layout), reduces_width=reduces_width)
-        return [plan_rows(kernel, arrays, layout, split)]
+        layout = tuple(row_layout(arrays, depth_axis=None if reduces_width else self._axis))
+        kernel, merged_layout = _select_kernel(self._formula, self._reduction, layout, reduces_width=reduces_width)
+        return [plan_rows(kernel, arrays, merged_layout, split)]
 
     def _to_formula(self, value: views.Value) -> _Formula:
         if isinstance(value, views.View):
@@ -102,46 +119,55 @@ def plan_function(name: str, inputs: Sequence[Array], out: Array) -> Array:
 def _select_kernel(
     formula: _Formula, reduction: str | None, layout: tuple[views.Shape, ...], *, reduces_width: bool
 ) -> tuple[CompiledKernel, list[views.Shape]]:
-    """Return the kernel for a formula and layout, and the layout to run it with, in which short rows are joined.
+    """Return a kernel for a formula, and the layout to run the kernel with.
 
-    The kernel is vectorized if each array's rows are either contiguous or one repeated element (stride 0).
+    A layout is a shape, followed by the byte strides of each input and of the output. `reduces_width` says that the
+    `reduction` runs along the last axis.
     """
-    joined = list(layout) if reduces_width else join_short_rows(layout)  # Joining would merge separate totals.
-    shape, *array_strides = joined
-    width = shape[-1]
-    column_strides = [strides[-1] for strides in array_strides]  # One for each input, then the output's.
-    output_index = len(column_strides) - 1
-    dense_strides = {output_index: formula.dtype.size, **_dense_strides(formula)}
-    is_vectorized = width > 1 and all(stride in (0, dense_strides[i]) for i, stride in enumerate(column_strides))
-    repeats = tuple(is_vectorized and stride == 0 for stride in column_strides)  # These arrays need a broadcast.
+    # Concatenate short rows into longer rows, unless each row must be reduced to a total of its own.
+    merged_layout = list(layout) if reduces_width else join_short_rows(layout)
+    shape, *array_strides = merged_layout
+    last_axis_strides = [strides[-1] for strides in array_strides]
+    is_vectorized = shape[-1] > 1 and _can_vectorize(formula, last_axis_strides)
+    needs_broadcast = tuple(is_vectorized and stride == 0 for stride in last_axis_strides)
     lanes = vector_lanes() if is_vectorized else 1
-    return _compile(formula, reduction, repeats, lanes, reduces_width=reduces_width), joined
+    return _compile(formula, reduction, needs_broadcast, lanes, reduces_width=reduces_width), merged_layout
 
 
-def _dense_strides(formula: _Formula) -> dict[int, int]:
-    """Return, by input index, the stride in bytes that the input must have to be loaded as a vector."""
-    if isinstance(formula.name, int):
-        return {formula.name: formula.dtype.size}
+def _can_vectorize(formula: _Formula, last_axis_strides: Sequence[int]) -> bool:
+    """Return whether each array's last axis is broadcast (stride 0) or has the byte stride that vectors require."""
+    *input_strides, output_stride = last_axis_strides
+    required_strides = _find_vector_strides(formula)
+    can_load = all(stride in (0, required_strides[index]) for index, stride in enumerate(input_strides))
+    can_store = output_stride in (0, formula.dtype.size)
+    return can_load and can_store
+
+
+def _find_vector_strides(formula: _Formula) -> dict[int, int]:
+    """Map the index of each input to the byte stride that its last axis must have in a vectorized kernel."""
+    if formula.is_input:
+        return {formula.input_index: formula.dtype.size}  # The elements must be contiguous.
     strides: dict[int, int] = {}
     for operand in formula.operands:
-        strides |= _dense_strides(operand)
-    if formula.name == "Take":  # All lanes of a vector must have the same displacement.
-        displacements = formula.operands[1]
-        strides[int(displacements.name)] = 0
+        strides |= _find_vector_strides(operand)
+    if formula.name == "Take":  # A gather, which reads its source at the given byte offsets.
+        _source, byte_offsets = formula.operands
+        strides[byte_offsets.input_index] = 0  # Override the loop's entry: all lanes must share one offset.
     return strides
 
 
 @cache
 def _compile(
-    formula: _Formula, reduction: str | None, repeats: tuple[bool, ...], lanes: int, *, reduces_width: bool
+    formula: _Formula, reduction: str | None, needs_broadcast: tuple[bool, ...], lanes: int, *, reduces_width: bool
 ) -> CompiledKernel:
-    """Compile a formula. A `reduction` runs over each row's width if `reduces_width`, and else over its depth.
+    """Compile a kernel that evaluates a formula one "row" at a time. A row is a 2-D block of shape [depth, width].
 
-    `repeats` tells for each array whether its rows repeat one element. The last array is the output.
+    A `reduction` runs along the width axis if `reduces_width`, and otherwise along the depth axis. `needs_broadcast`
+    has a flag for each input and then for the output, which is True if that array is broadcast along the width axis.
     """
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], depth: Value, width: Value) -> None:
-        row_emitter = _RowEmitter(emitter, formula, repeats, lanes, rows, depth, width)
+        row_emitter = _RowEmitter(emitter, formula, needs_broadcast, lanes, rows, depth, width)
         if reduction is None:
             row_emitter.emit_map()
         elif reduces_width:
@@ -149,11 +175,11 @@ def _compile(
         else:
             row_emitter.emit_depth_reduction(reduction)
 
-    return compile_rows(len(repeats), emit_row)
+    return compile_rows(n_arrays=len(needs_broadcast), emit_row=emit_row)
 
 
 class _RowEmitter(NamedTuple):
-    """Emits a formula over one row [depth, width]. `rows` has each input's part of it, and then the output's."""
+    """Emits a formula's IR for one block [depth, width]. `rows` locates it in each input and then in the output."""
 
     emitter: Emitter
     formula: _Formula
@@ -171,17 +197,20 @@ class _RowEmitter(NamedTuple):
         emit_columns(self.emitter, self.width, self.lanes, emit_column)
 
     def emit_width_reduction(self, reduction: str) -> None:
+        """Emit code that reduces the formula's values along the width to one total, and stores that total."""
         combine = FUNCTIONS[reduction]
-        totals = self._create_totals(reduction)
+        # `emit_columns` visits whole vectors and then single elements, so keep a running total for each lane count.
+        totals_by_lanes = self._create_totals(reduction)
 
         def accumulate(column: Value, n_lanes: int) -> None:
-            total = totals[n_lanes]
-            total.value = combine(total.value, self._evaluate(column, n_lanes, depth_index=column.like(0)))
+            total = totals_by_lanes[n_lanes]
+            total.value = combine(total.value, self._evaluate(column, n_lanes, depth_index=self.emitter.integer(0)))
 
         emit_columns(self.emitter, self.width, self.lanes, accumulate)
-        row_total = totals[self.lanes].value.reduce(combine).broadcast(1)
+        scalar_total = totals_by_lanes[self.lanes].value.reduce(combine)
+        row_total = scalar_total.broadcast(lanes=1)  # `combine` takes only vectors, so make a vector of one lane.
         if self.lanes > 1:  # Include the elements after the last whole vector.
-            row_total = combine(row_total, totals[1].value)
+            row_total = combine(row_total, totals_by_lanes[1].value)
         store(self.rows[-1].start, self.formula.dtype, row_total)
 
     def emit_depth_reduction(self, reduction: str) -> None:
@@ -208,26 +237,30 @@ class _RowEmitter(NamedTuple):
 
 
 def _emit_formula(
-    emitter: Emitter, formula: _Formula, pointers: Sequence[Pointer], repeats: Sequence[bool], lanes: int
+    emitter: Emitter, formula: _Formula, pointers: Sequence[Pointer], needs_broadcast: Sequence[bool], lanes: int
 ) -> Value:
-    """Emit one vector of a formula, whose inputs are at `pointers`. Equal subexpressions are emitted once."""
+    """Emit the IR that computes one vector of a formula's values. Equal subexpressions are emitted once.
 
-    def read(leaf: _Formula, displacement: Value | int = 0) -> Value:
-        pointer = pointers[int(leaf.name)] + displacement
-        if repeats[int(leaf.name)]:  # Broadcast its one element.
-            return load(pointer, leaf.dtype, 1).shuffle([0] * lanes)
+    Input i is at `pointers[i]`. If `needs_broadcast[i]`, a single element of that input fills all lanes.
+    """
+
+    def read(leaf: _Formula, byte_offset: Value | int = 0) -> Value:
+        pointer = pointers[leaf.input_index] + byte_offset
+        if needs_broadcast[leaf.input_index]:
+            one_lane_vector = load(pointer, leaf.dtype, lanes=1)
+            return one_lane_vector.shuffle([0] * lanes)
         return load(pointer, leaf.dtype, lanes)
 
     @cache
     def emit(node: _Formula) -> Value:
-        if isinstance(node.name, int):  # An input.
+        if node.is_input:
             return read(node)
-        if not node.operands:  # A literal.
+        if not node.operands:  # A literal. Its name is its value as text, such as "0.5".
             return emitter.constant([float(node.name)] * lanes)
-        if node.name == "Take":
-            source, displacements = node.operands
-            displacement = load(pointers[int(displacements.name)], mx.int64, lanes=0)  # A scalar, for all lanes.
-            return read(source, displacement)
+        if node.name == "Take":  # A gather. All lanes share one byte offset into the source.
+            source, byte_offsets = node.operands
+            byte_offset = load(pointers[byte_offsets.input_index], mx.int64, lanes=_SCALAR)
+            return read(source, byte_offset)
         return round_to(FUNCTIONS[node.name](*map(emit, node.operands)), node.dtype)
 
     return emit(formula)

@@ -1,4 +1,4 @@
-"""Fuse consecutive light operations into one round, in which each task takes a range of elements through all of them.
+"""Fuse consecutive light operations, so that each thread-pool task runs all of them on one range of elements.
 
 Alone, each is too small to repay a barrier, and would run on one thread. In a prefill, a task's results stay in cache.
 """
@@ -38,22 +38,36 @@ class _Fused(Operation):
         return "; ".join(call.operation.describe() for call, _ in self._members)
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        """Plan each member's rounds, then join them into one round in which each task runs one range of one chain."""
-        splits = _split_chains(tuple(domain for _, domain in self._members), pool.thread_count)
-        rounds_by_size: dict[int, list[Array]] = {size: [] for size in splits}
+        """Plan the fused calls as a single round, unless that would save no barrier.
+
+        A *round* is an array of tasks that run in parallel, followed by a barrier. Calls with the same element count
+        are split into the same ranges, so one task can run all of those calls on one range.
+        """
+        rounds_by_size = self._plan_each_call(inputs, outputs)
+        all_rounds = [round_ for rounds in rounds_by_size.values() for round_ in rounds]
+        is_single_threaded = all(len(round_) == 1 for round_ in all_rounds)
+        if len(all_rounds) == 1 or is_single_threaded:
+            return [*all_rounds]
+        # Row i of a table lists the tasks for range i, one from each round. One new task runs a whole row.
+        tables = [np.stack(rounds, axis=1) for rounds in rounds_by_size.values()]
+        self._referenced_arrays = all_rounds + tables  # The new tasks point into these arrays, so keep them alive.
+        return [np.concatenate([_build_chain_tasks(table) for table in tables])]
+
+    def _plan_each_call(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> dict[int, list[Array]]:
+        """Plan each call separately, and return the calls' arrays of tasks, grouped by the calls' element counts.
+
+        `inputs` and `outputs` list the arrays of all calls, one call after another.
+        """
+        splits_by_size = _split_chains(tuple(domain for _call, domain in self._members), pool.thread_count)
+        task_arrays_by_size: dict[int, list[Array]] = {size: [] for size in splits_by_size}
+        remaining_inputs, remaining_outputs = iter(inputs), iter(outputs)
         for call, domain in self._members:
             assert isinstance(call.operation, RangeOperation), "it has a domain"
-            # Each member takes its own arrays from the front of those that remain.
-            own_inputs, inputs = inputs[: len(call.inputs)], inputs[len(call.inputs) :]
-            own_outputs, outputs = outputs[: len(call.outputs)], outputs[len(call.outputs) :]
-            rounds_by_size[domain.size] += call.operation.plan_ranges(own_inputs, own_outputs, splits[domain.size])
-        member_rounds = [tasks for chain in rounds_by_size.values() for tasks in chain]
-        if len(member_rounds) == 1 or all(len(tasks) == 1 for tasks in member_rounds):  # Joining saves no barrier.
-            return [*member_rounds]
-        # Row i of a chain's table lists the tasks for range i, one from each round. One new task runs a whole row.
-        tables = [np.stack(chain, axis=1) for chain in rounds_by_size.values()]
-        self._referenced_arrays = member_rounds + tables  # The tasks point into these, so keep them alive.
-        return [np.concatenate([_build_chain_tasks(table) for table in tables])]
+            call_inputs = [next(remaining_inputs) for _ in call.inputs]
+            call_outputs = [next(remaining_outputs) for _ in call.outputs]
+            size = domain.size  # The call's element count.
+            task_arrays_by_size[size] += call.operation.plan_ranges(call_inputs, call_outputs, splits_by_size[size])
+        return task_arrays_by_size
 
 
 def fuse_calls(calls: Sequence[Call]) -> list[Call]:
@@ -96,40 +110,54 @@ def fuse_calls(calls: Sequence[Call]) -> list[Call]:
 
 @lru_cache(maxsize=512)
 def _split_chains(domains: tuple[Domain, ...], threads: int) -> dict[int, Split]:
-    """Return the split of each chain, by its size. All stay whole if threads would save less than a barrier costs."""
+    """Decide how to divide fused operations among threads. Each `Domain` describes the elements of one operation.
+
+    Operations with the same element count (`size`) form a *chain*, and are split into the same ranges. The result maps
+    each size to its split.
+    """
     chains: dict[int, list[Domain]] = {}
     for domain in domains:
         chains.setdefault(domain.size, []).append(domain)
     splits = {size: _split_chain(chain, threads) for size, chain in chains.items()}
-    longest_task = max(size * len(chain) // splits[size].n_ranges for size, chain in chains.items())
-    total_work = sum(domain.size for domain in domains)
-    saved_work = total_work - longest_task
-    if saved_work < _BARRIER_WORK:
+    work_by_size = {size: size * len(chain) for size, chain in chains.items()}  # Elements times operations.
+    longest_task_work = max(work // splits[size].n_ranges for size, work in work_by_size.items())
+    saved_work = sum(work_by_size.values()) - longest_task_work
+    if saved_work < _BARRIER_WORK:  # Threads would save less than their barrier costs, so split nothing.
         return {size: Split(size, unit=size, n_ranges=1) for size in chains}
     return splits
 
 
 def _split_chain(chain: Sequence[Domain], threads: int) -> Split:
-    """Divide a chain's elements into ranges for the threads, each a multiple of a unit.
-
-    The unit is as large as still balances the tasks, because a kernel has an overhead for each row or part of a row.
-    """
+    """Divide the elements of a `chain` of equally large operations into ranges, one range for each task."""
     size = chain[0].size
-    work = size * len(chain)
+    work = size * len(chain)  # Elements times operations.
     # Use one task per thread, but fewer if they would be too small, and more if they would be too large.
     n_busy_threads = min(threads, work // _MIN_TASK_WORK)
-    n_tasks = max(1, n_busy_threads, work // _MAX_TASK_WORK)
-    # The smallest unit and the shortest row that suit every member.
+    n_wanted_tasks = max(1, n_busy_threads, work // _MAX_TASK_WORK)
+    unit = _choose_unit(chain, n_wanted_tasks)  # The length of every range is a multiple of this.
+    n_ranges = min(n_wanted_tasks, size // unit)
+    return Split(size, unit if n_ranges > 1 else size, n_ranges)
+
+
+def _choose_unit(chain: Sequence[Domain], n_tasks: int) -> int:
+    """Return the *unit* for a chain of equally large operations. Each task will get a multiple of that many elements.
+
+    Large units are faster, because a kernel has an overhead for each row or part of a row. Small units give the tasks
+    more equal shares.
+    """
+    size = chain[0].size
+    # Each operation has its own smallest unit and its own row width. Find common multiples that suit all operations.
     min_unit = math.lcm(*(domain.unit for domain in chain))
     row_size = math.lcm(min_unit, *(domain.width for domain in chain))
-    # Start from the smallest divisor of a row that gives each task at most one unit, or else from a whole row.
-    row_divisors = (divisor for divisor in range(min_unit, row_size, min_unit) if row_size % divisor == 0)
-    unit = next((divisor for divisor in row_divisors if divisor * n_tasks >= size), row_size)
-    # Double the unit while each task still gets several.
+    # If there are more tasks than rows, try to cut the rows into equal parts, with at most one part per task.
+    for part_size in range(min_unit, row_size, min_unit):
+        if row_size % part_size == 0 and part_size * n_tasks >= size:
+            return part_size
+    # Otherwise use whole rows. Double the unit as long as each task would still get several units.
+    unit = row_size
     while size % (2 * unit) == 0 and size >= 2 * unit * _MIN_UNITS_PER_TASK * n_tasks:
         unit *= 2
-    n_ranges = min(n_tasks, size // unit)
-    return Split(size, unit if n_ranges > 1 else size, n_ranges)
+    return unit
 
 
 def _build_chain_tasks(table: Array) -> Array:

@@ -16,69 +16,77 @@ class Lowering:
     """The `calls` that compute a graph's `output` from its `inputs`, and update the recurrent states."""
 
     def __init__(self, graph: Graph) -> None:
-        """Schedule every node that matters, then the stores of the new recurrent states.
+        """Turn the graph's nodes into `calls`, followed by the calls that store the new recurrent states.
 
         Raises CaptureError if the graph has an unsupported primitive or type.
         """
         self._graph = graph
         self._schedule = Schedule()
         self.calls = self._schedule.calls
-        self.inputs = [View.allocate(shape, dtype) for _, shape, dtype in graph.inputs]
-        self._values: dict[str, Value] = {
-            name: view for (name, *_), view in zip(graph.inputs, self.inputs, strict=True)
-        }
+        self.inputs = [View.allocate(shape, dtype) for _name, shape, dtype in graph.inputs]
+        self._values: dict[str, Value] = dict(zip(_list_names(graph.inputs), self.inputs, strict=True))
         self._projections_by_inputs: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
-        self._overwritable_states: set[str] = set()
-        self._new_state_names = {name for name, _, _ in filter(None, graph.new_states)}
-        results = [graph.output, *filter(None, graph.new_states)]
-        self._use_counts = Counter(name for name, _, _ in results)  # `_drop_unused` adds the uses by nodes.
+        self._overwritable_states: set[str] = set()  # The names of old states that may be updated in place.
+        new_states = [state for state in graph.new_states if state is not None]  # A cache's unused slots are None.
+        self._new_state_names = set(_list_names(new_states))
+        self._use_counts = Counter(_list_names([graph.output, *new_states]))  # `_drop_unused` adds the uses by nodes.
 
         nodes = self._drop_unused(graph.nodes)
         self._group_projections(nodes)
-        states = self._allocate_states()
+        state_views = self._allocate_states()
+        self._bind_old_states(state_views)
         for node in nodes:
-            name, _, _ = node.outputs[0]
-            if name not in self._values:  # A projection may have been lowered with another of the same input.
+            # Projections that share an input are all lowered together with the first of them, so skip the later ones.
+            output_name, _shape, _dtype = node.outputs[0]
+            if output_name not in self._values:
                 self._lower(node)
-        self.output = self._to_own_temporary(self._get_value(graph.output))
-        self._store_states(states)
+        # The output must not share memory with a state, because `_store_states` overwrites the states.
+        self.output = self._to_temporary_buffer(self._get_value(graph.output))
+        self._store_states(state_views)
 
     def _allocate_states(self) -> list[View | None]:
-        """Return a view for each recurrent state, or None for an absent one. It holds its old value, then its new."""
-        states: list[View | None] = []
-        for index, new in enumerate(self._graph.new_states):
-            if new is None:
-                states.append(None)
+        """Allocate one buffer for each recurrent state. Return a view of each buffer, or None for an absent state."""
+        views: list[View | None] = []
+        for index, state in enumerate(self._graph.new_states):
+            if state is None:
+                views.append(None)
             else:
-                _, shape, dtype = new
-                states.append(View.allocate(shape, dtype, state_index=index))
-        for old, view in zip(self._graph.old_states, states, strict=True):
-            if old and view:
-                name, _, _ = old
+                _name, shape, dtype = state
+                views.append(View.allocate(shape, dtype, state_index=index))
+        return views
+
+    def _bind_old_states(self, state_views: Sequence[View | None]) -> None:
+        """Make the graph read each old recurrent state from its view, and note which states can be updated in place."""
+        for old_state, view in zip(self._graph.old_states, state_views, strict=True):
+            if old_state is not None and view is not None:
+                name, _shape, _dtype = old_state
                 self._values[name] = view
-                if self._use_counts[name] == 1:  # Its only reader may update it in place.
+                if self._use_counts[name] == 1:  # A state's only reader may overwrite it.
                     self._overwritable_states.add(name)
-        return states
 
     def _store_states(self, states: Sequence[View | None]) -> None:
         """Copy each new state to its view, unless it was computed there."""
         new_states = self._graph.new_states
         stores = [(self._get_value(new), view) for new, view in zip(new_states, states, strict=True) if new and view]
         # Move all sources to temporaries first, since a store could overwrite a state that another source reads.
-        safe_stores = [(self._to_own_temporary(source), target) for source, target in stores if source != target]
+        safe_stores = [(self._to_temporary_buffer(source), target) for source, target in stores if source != target]
         for source, target in safe_stores:
             self._schedule.store(source, target)
 
     def _drop_unused(self, nodes: Sequence[Node]) -> list[Node]:
-        """Return the nodes that have side effects or feed a result, and add their inputs to `_use_counts`."""
+        """Return the nodes that have side effects or contribute to the graph's results.
+
+        `_use_counts` must already contain the names of the results. This method adds the inputs of every kept node.
+        """
         kept = []
         for node in reversed(nodes):
-            has_effects = node.cache_index is not None or (node.operation and node.operation.is_collective)
+            advances_kv_cache = node.cache_index is not None
+            is_collective = node.operation is not None and node.operation.is_collective
             # The walk is backward, so every use of this node's outputs has already been counted.
-            is_output_used = any(name in self._use_counts for name, _, _ in node.outputs)
-            if has_effects or is_output_used:
+            is_output_used = any(name in self._use_counts for name, _shape, _dtype in node.outputs)
+            if advances_kv_cache or is_collective or is_output_used:
                 kept.append(node)
-                self._use_counts.update([name for name, _, _ in node.inputs])
+                self._use_counts.update(_list_names(node.inputs))
         return kept[::-1]
 
     def _group_projections(self, nodes: Sequence[Node]) -> None:
@@ -98,7 +106,7 @@ class Lowering:
                 self._values[name] = View.of_constant(array)
         return self._schedule.latest(self._values[name])
 
-    def _to_own_temporary(self, value: Value) -> View:
+    def _to_temporary_buffer(self, value: Value) -> View:
         """Return a value in a temporary of its own, which no update of a state can change."""
         is_own_temporary = isinstance(value, View) and value.buffer.is_temporary and value.fills_buffer
         return self._schedule.evaluate(value) if is_own_temporary else self._schedule.copy(value)
@@ -132,22 +140,34 @@ class Lowering:
         for (name, shape, dtype), value in zip(outputs, results, strict=True):
             if (value.shape, value.dtype) != (shape, dtype):
                 raise CaptureError(f"{node.name} gives {value.dtype} {value.shape}, not {dtype} {shape}")
-            # A new state that was not computed in a state's buffer waits in a temporary for `_store_states`.
-            is_in_place = isinstance(value, View) and value.buffer.state_index is not None and value.fills_buffer
-            needs_temporary = name in self._new_state_names and not is_in_place
-            self._values[name] = self._to_own_temporary(value) if needs_temporary else value
+            if name in self._new_state_names and not _fills_state_buffer(value):
+                # This recurrent state was not updated in place. Keep it in a temporary until `_store_states` runs.
+                self._values[name] = self._to_temporary_buffer(value)
+            else:
+                self._values[name] = value
 
     def _call_operation(self, node: Node, operation: Operation, values: Sequence[Value]) -> list[View]:
-        """Schedule a native operation. It updates a recurrent state in place if nothing else reads the old one."""
+        """Schedule a native operation on the node's input `values`, and return views of its outputs."""
+        # An operation that accepts strides needs only the rows (the last axis) of its inputs to be contiguous.
         inputs = [self._schedule.contiguous(value, only_rows=operation.accepts_strides) for value in values]
-        outputs = [View.allocate(shape, dtype) for _, shape, dtype in node.outputs]
+        outputs = [View.allocate(shape, dtype) for _name, shape, dtype in node.outputs]
+        # `in_place` maps an output to the input that it may overwrite. Use that for states that nothing else reads.
         for output_index, input_index in operation.in_place.items():
-            name, input_shape, input_dtype = node.inputs[input_index]
-            _, output_shape, output_dtype = node.outputs[output_index]
-            if name in self._overwritable_states and (input_shape, input_dtype) == (output_shape, output_dtype):
+            input_name, input_shape, input_dtype = node.inputs[input_index]
+            _output_name, output_shape, output_dtype = node.outputs[output_index]
+            if input_name in self._overwritable_states and (input_shape, input_dtype) == (output_shape, output_dtype):
                 outputs[output_index] = inputs[input_index]
-        self.calls.append(Call(operation, inputs, outputs, node.cache_index))
+        self.calls.append(Call(operation, inputs, outputs, node.cache_index))  # The index names a KV cache to advance.
         return outputs
+
+
+def _list_names(variables: Sequence[Variable]) -> list[str]:
+    return [name for name, _shape, _dtype in variables]
+
+
+def _fills_state_buffer(value: Value) -> bool:
+    """Return whether a value occupies the whole buffer of a recurrent state. Only such buffers have a `state_index`."""
+    return isinstance(value, View) and value.buffer.state_index is not None and value.fills_buffer
 
 
 def _treats_nans_as_equal(node: Node) -> bool:

@@ -1,4 +1,4 @@
-"""The weight matmuls and embedding lookups of a program. Matmuls on the same input share their rounds of tasks."""
+"""The weight matmuls and embedding lookups of a program. Matmuls on the same input run as one operation."""
 
 import itertools
 import math
@@ -14,7 +14,7 @@ from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix
 from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import InputFormat
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, RangeOperation, Split
 from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call, Schedule
-from exo_cli.engine.inference.mlx.cpu.graph.views import Expression, Value, View
+from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer, Expression, Value, View
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, apply
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
@@ -22,9 +22,9 @@ _FLOAT_BYTES = 4
 
 
 class Projection(Operation):
-    """Multiplies x [P, I] by `matrices`, or with indices [P, top_k] by their experts.
+    """Multiplies x [positions, columns] by weight `matrices`. For MoE layers, a second input selects the experts.
 
-    `project` schedules it: it allocates the buffers, and first adds any `_Conversion` that rounds x.
+    `project` schedules it: it allocates the buffers, and first adds any `_ActivationConversion` that x needs.
     """
 
     def __init__(self, *matrices: WeightMatrix) -> None:
@@ -34,16 +34,23 @@ class Projection(Operation):
         return f"Projection {' + '.join(matrix.describe() for matrix in self.matrices)}"
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        addresses = [array.ctypes.data for array in (*inputs, *outputs)]
-        if len(inputs) == 1:  # There are no expert indices.
-            positions = len(inputs[0])
-            return [*matmul.plan_matmul(self.matrices, positions, *addresses, converts=False)]
-        positions, top_k = inputs[1].shape
+        """Return the matmul's thread-pool tasks.
+
+        `converts=False` leaves out the conversion of x to int8 or bfloat16, which `_ActivationConversion` does earlier.
+        """
+        if len(inputs) == 1:  # A dense layer.
+            [x] = inputs
+            [out] = outputs
+            return [*matmul.plan_matmul(self.matrices, len(x), x.ctypes.data, out.ctypes.data, converts=False)]
+        x, expert_indices = inputs
+        out, scratch = outputs
+        positions, top_k = expert_indices.shape
+        addresses = [array.ctypes.data for array in (x, expert_indices, out, scratch)]
         return [*grouped_matmul.plan_gather_matmul(self.matrices, positions, top_k, *addresses, converts=False)]
 
 
-class _Conversion(RangeOperation):
-    """Rounds x [P, I] to the matrices' input formats, into its output or else into the padding after x."""
+class _ActivationConversion(RangeOperation):
+    """Converts float32 x [positions, columns] to the `formats` that the matrices' kernels read, such as int8."""
 
     def __init__(self, matrices: Sequence[WeightMatrix]) -> None:
         self._matrices = matrices
@@ -57,13 +64,21 @@ class _Conversion(RangeOperation):
         return Domain(positions * columns, columns, math.lcm(*(each.block_columns for each in self.formats)))
 
     def plan_ranges(self, inputs: Sequence[Array], outputs: Sequence[Array], split: Split) -> list[Array]:
-        positions, columns = inputs[0].shape
-        x_address = inputs[0].ctypes.data
-        x_bytes = _FLOAT_BYTES * matmul.padded_positions(positions) * columns
-        out_address = outputs[0].ctypes.data if outputs else x_address + x_bytes
-        rounds, _ = matmul.plan_conversion(self._matrices, positions, x_address, out_address, split.list_bounds())
-        [tasks] = rounds  # It has a task for each format and range. Make one round for each format.
-        return list(tasks.reshape(len(self.formats), split.n_ranges, -1))
+        """Return an array of thread-pool tasks for each format, with one task for each range of elements in `split`.
+
+        The converted values go to the output. If there is no output, they go to spare room at the end of x's buffer.
+        """
+        [x] = inputs
+        positions, columns = x.shape
+        x_address = x.ctypes.data
+        if outputs:
+            out_address = outputs[0].ctypes.data
+        else:  # The spare room starts after x has been padded to whole tiles of positions.
+            out_address = x_address + _FLOAT_BYTES * matmul.padded_positions(positions) * columns
+        [all_tasks], _converted_addresses = matmul.plan_conversion(
+            self._matrices, positions, x_address, scratch_address=out_address, bounds=split.list_bounds()
+        )
+        return list(all_tasks.reshape(len(self.formats), split.n_ranges, -1))
 
 
 class _Lookup(Operation):
@@ -84,12 +99,20 @@ class _Lookup(Operation):
 
 
 def record_matmul(module: Any, x: mx.array, indices: mx.array | None = None) -> mx.array:
-    """Record x [..., I] times the matrix, or x [..., 1, I] times the experts that `indices` [...] select."""
-    matrix = module.matrix
+    """Record x times a layer's weight matrix in the graph being traced, and return a placeholder for the result.
+
+    A dense layer takes x [..., in_features]. An MoE layer takes x [..., M, in_features] and expert `indices` [...],
+    whose leading axes broadcast against each other as in `mx.gather_mm`.
+    """
+    out_features = module.matrix.rows
     if indices is None:
-        return apply(Projection(matrix), [x], [((*x.shape[:-1], matrix.rows), mx.float32)])[0]
-    shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2], matrix.rows)
-    return apply(Projection(matrix), [x, indices], [(shape, mx.float32)])[0]
+        inputs = [x]
+        out_shape: tuple[int, ...] = (*x.shape[:-1], out_features)
+    else:
+        inputs = [x, indices]
+        out_shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2], out_features)
+    [out] = apply(Projection(module.matrix), inputs, outputs=[(out_shape, mx.float32)])
+    return out
 
 
 def record_lookup(module: Any, indices: mx.array) -> mx.array:
@@ -98,7 +121,10 @@ def record_lookup(module: Any, indices: mx.array) -> mx.array:
 
 
 def project(schedule: Schedule, operations: Sequence[Any], x: Value, indices: Value | None = None) -> list[View]:
-    """Schedule projections of one input as a single operation, and return each one's result."""
+    """Schedule several `Projection`s of the same x as one matmul, and return one result for each weight matrix.
+
+    For MoE layers, `indices` selects the experts. For dense layers, `indices` is None.
+    """
     merged = Projection(*(matrix for operation in operations for matrix in operation.matrices))
     column_bounds = list(itertools.accumulate((matrix.rows for matrix in merged.matrices), initial=0))
     total_width = column_bounds[-1]  # The merged output has the matrices' outputs side by side.
@@ -112,54 +138,67 @@ def project(schedule: Schedule, operations: Sequence[Any], x: Value, indices: Va
 
 
 def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: int) -> View:
-    """Schedule a matmul, with the padding that the kernels need after its input and output."""
+    """Schedule the matmul of x [..., columns] with the operation's matrices, and return the result [..., width]."""
     positions = math.prod(x.shape[:-1])
     columns = x.shape[-1]
-    source = schedule.evaluate(x)
-    if not (source.buffer.is_temporary and source.fills_buffer):  # Only a whole temporary can be padded.
-        source = schedule.copy(source)
-    padding_bytes = _FLOAT_BYTES * matmul.input_floats(positions, columns) - source.buffer.size_bytes
-    source.buffer.padding_bytes = max(source.buffer.padding_bytes, padding_bytes)  # Another matmul may need more.
+    x_view = schedule.evaluate(x)
+    if not (x_view.buffer.is_temporary and x_view.fills_buffer):  # Only a whole temporary buffer can be padded.
+        x_view = schedule.copy(x_view)
     out = View.allocate((*x.shape[:-1], width), mx.float32)
-    out.buffer.padding_bytes = _FLOAT_BYTES * (matmul.padded_positions(positions) - positions) * width
-    inputs = [source.reshape((positions, columns))]
-    conversion = _Conversion(operation.matrices)
-    if conversion.formats:
-        schedule.calls.append(Call(conversion, inputs, outputs=[]))  # It writes into the padding after x.
-    schedule.calls.append(Call(operation, inputs, [out]))
+    # The kernels process whole tiles of positions, so pad both buffers. x's buffer also gets room for converted copies.
+    _pad_buffer(x_view.buffer, total_floats=matmul.input_floats(positions, columns))
+    _pad_buffer(out.buffer, total_floats=matmul.padded_positions(positions) * width)
+    flat_x = x_view.reshape((positions, columns))
+    conversion = _ActivationConversion(operation.matrices)
+    if conversion.formats:  # Some kernels read x as int8 or bfloat16 instead of float32.
+        # A conversion that has no outputs writes its copies into the padding of x's buffer.
+        schedule.calls.append(Call(conversion, [flat_x], outputs=[]))
+    schedule.calls.append(Call(operation, [flat_x], [out]))
     return out
 
 
+def _pad_buffer(buffer: Buffer, total_floats: int) -> None:
+    """Grow a buffer's padding, if needed, until the buffer and its padding hold `total_floats` float32 values."""
+    buffer.padding_bytes = max(buffer.padding_bytes, _FLOAT_BYTES * total_floats - buffer.size_bytes)
+
+
 def _flatten_expert_inputs(
-    schedule: Schedule, x: Value, indices: Value, slot_shape: tuple[int, ...]
+    schedule: Schedule, x: Value, indices: Value, out_rows_shape: tuple[int, ...]
 ) -> tuple[View, View]:
-    """Return contiguous x [P, I] and uint32 indices [P, top_k], with an index for each element of `slot_shape`."""
-    batch_shape, slots_per_token = slot_shape[:-2], slot_shape[-2]
-    experts_share_row = x.shape[-3:-1] == (1, 1)  # Otherwise each row of x has a single expert.
-    top_k = slots_per_token if experts_share_row else 1
-    x = schedule.broadcast(x, (*batch_shape, slots_per_token // top_k, *x.shape[-2:]))
-    indices = schedule.reshape(indices, (*indices.shape, 1))
-    indices = schedule.broadcast(indices, slot_shape)
-    if indices.dtype != mx.uint32:
-        indices = schedule.apply("AsType", mx.uint32, indices)
-    positions = math.prod(slot_shape) // top_k
-    flat_x = schedule.contiguous(x).reshape((positions, x.shape[-1]))
-    return flat_x, schedule.contiguous(indices).reshape((positions, top_k))
+    """Flatten the inputs of an MoE matmul to contiguous x [positions, columns] and uint32 indices [positions, top_k].
+
+    `out_rows_shape` is the output's shape without its last axis. For [B, L] tokens with K experts each, that shape is
+    [B, L, K, 1], `indices` is [B, L, K], and x has one of two shapes:
+
+        [B, L, 1, 1, columns]: A token's experts share one row of x, so top_k is K.
+        [B, L, K, 1, columns]: Each expert has its own row of x, so top_k is 1.
+    """
+    token_shape, experts_per_token = out_rows_shape[:-2], out_rows_shape[-2]
+    experts_share_row = x.shape[-3:-1] == (1, 1)
+    top_k = experts_per_token if experts_share_row else 1
+    x_rows_per_token = 1 if experts_share_row else experts_per_token
+    full_x = schedule.broadcast(x, (*token_shape, x_rows_per_token, *x.shape[-2:]))
+    full_indices = schedule.broadcast(schedule.reshape(indices, (*indices.shape, 1)), out_rows_shape)
+    if full_indices.dtype != mx.uint32:
+        full_indices = schedule.apply("AsType", mx.uint32, full_indices)
+    positions = math.prod(out_rows_shape) // top_k
+    flat_x = schedule.contiguous(full_x).reshape((positions, x.shape[-1]))
+    return flat_x, schedule.contiguous(full_indices).reshape((positions, top_k))
 
 
 def _project_experts(schedule: Schedule, operation: Projection, x: Value, indices: Value, width: int) -> View:
-    """Schedule a matmul with the experts at `indices`. Its scratch holds the routing, then the rounded inputs."""
-    # A slot is one row of the output: a row of x times one expert.
-    slot_shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
-    flat_x, flat_indices = _flatten_expert_inputs(schedule, x, indices, slot_shape)
+    """Schedule the MoE matmul of x [..., M, columns] with the experts at `indices` [...], giving [..., M, width]."""
+    out_rows_shape = (*mx.broadcast_shapes(x.shape[:-2], indices.shape), x.shape[-2])
+    flat_x, flat_indices = _flatten_expert_inputs(schedule, x, indices, out_rows_shape)
     positions, top_k = flat_indices.shape
     scratch = View.allocate((grouped_matmul.gather_scratch_bytes(operation.matrices, positions, top_k),), mx.uint8)
-    out = View.allocate((*slot_shape, width), mx.float32)
-    conversion = _Conversion(operation.matrices)
-    if conversion.formats:
+    out = View.allocate((*out_rows_shape, width), mx.float32)
+    conversion = _ActivationConversion(operation.matrices)
+    if conversion.formats:  # Some kernels read x as int8 or bfloat16 instead of float32.
+        # The scratch buffer starts with routing tables, which group the rows by expert. The converted x follows them.
         routing_bytes = grouped_matmul.routing_bytes(positions * top_k)
-        after_routing = scratch.narrow(0, routing_bytes, scratch.shape[0] - routing_bytes)
-        schedule.calls.append(Call(conversion, [flat_x], [after_routing]))
+        converted_x = scratch.narrow(axis=0, start=routing_bytes, size=scratch.shape[0] - routing_bytes)
+        schedule.calls.append(Call(conversion, [flat_x], [converted_x]))
     schedule.calls.append(Call(operation, [flat_x, flat_indices], [out, scratch]))
     return out
 

@@ -115,17 +115,21 @@ def _arg_reduce(schedule: Schedule, node: Node, x: Value) -> Value:
 
 
 def _gather(schedule: Schedule, node: Node, x: Value, *indices: Value) -> Value:
-    """Gather slices of x. The result has the shape of the indices, followed by that of one slice."""
+    """Gather slices of x. The result has the shape of the indices, followed by that of one slice.
+
+    For example, a gather of rows reads `x[i, j]` at the address of `x[0, j]` plus the byte offset of row i.
+    """
     axes, slice_shape = node.arguments
-    _, shape, _ = node.outputs[0]
+    _name, out_shape, _dtype = node.outputs[0]
     source = schedule.evaluate(x)
-    # A slice's offset in the source, in bytes, is the sum of its offsets along the indexed axes.
+    # `displacement` converts the indices for one axis to byte offsets. Their sum is each slice's offset in the source.
     offsets_by_axis = [schedule.displacement(source, axis, index) for axis, index in zip(axes, indices, strict=True)]
     slice_offsets = schedule.evaluate(reduce(lambda a, b: schedule.apply("Add", mx.int64, a, b), offsets_by_axis))
-    # Each element is read at its address in the source's first slice, plus the offset of its own slice.
-    element_offsets = slice_offsets.reshape(slice_offsets.shape + (1,) * len(slice_shape)).broadcast(shape)
-    first_slice = source.slice([0] * len(slice_shape), tuple(slice_shape))
-    return schedule.take(first_slice.broadcast(shape), element_offsets)
+    # Repeat each slice's offset for all elements of that slice.
+    element_offsets = slice_offsets.reshape(slice_offsets.shape + (1,) * len(slice_shape)).broadcast(out_shape)
+    first_slice = source.slice(starts=[0] * len(slice_shape), shape=tuple(slice_shape))
+    # Unlike NumPy's `take`, this one adds a byte offset to the address of each element that it reads.
+    return schedule.take(first_slice.broadcast(out_shape), element_offsets)
 
 
 def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, updates: Value) -> Value:
@@ -147,22 +151,23 @@ def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, upda
 
 
 def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
-    """Schedule `a @ b` on the matmul kernels if b is a weight, or else as products [..., M, K, N] summed over K."""
-    if (product := project_constant(schedule, a, b)) is not None:
-        return product
-    shape = (*a.shape, b.shape[-1])
-    a = schedule.reshape(a, (*a.shape, 1))  # [..., M, K, 1]
-    a = schedule.broadcast(a, shape)
-    b = schedule.reshape(schedule.evaluate(b), (*b.shape[:-2], 1, *b.shape[-2:]))  # [..., 1, K, N]
-    b = schedule.broadcast(b, shape)
-    products = schedule.apply("Multiply", mx.float32, a, b)
-    k_axis, n_axis = len(shape) - 2, len(shape) - 1
-    if isinstance(b, View) and b.strides[-2] == 1:  # b is contiguous along K, so swap K to the end and sum there.
-        swapped = schedule.transpose(products, [*range(k_axis), n_axis, k_axis])
-        total = schedule.reduce("Add", swapped, len(shape) - 1)
+    """Schedule `a @ b`. Use the matmul kernels if b is a weight, or else multiply elementwise and sum over K."""
+    if (kernel_result := project_constant(schedule, a, b)) is not None:
+        return kernel_result
+    products_shape = (*a.shape, b.shape[-1])  # a is [..., M, K] and b is [..., K, N], so this is [..., M, K, N].
+    expanded_a = schedule.broadcast(schedule.reshape(a, (*a.shape, 1)), products_shape)
+    b_view = schedule.evaluate(b)  # Only an evaluated value has strides, which are tested below.
+    expanded_b = schedule.broadcast(schedule.reshape(b_view, (*b.shape[:-2], 1, *b.shape[-2:])), products_shape)
+    products = schedule.apply("Multiply", mx.float32, expanded_a, expanded_b)
+    k_axis, last_axis = len(products_shape) - 2, len(products_shape) - 1
+    is_b_contiguous_along_k = isinstance(expanded_b, View) and expanded_b.strides[k_axis] == 1
+    if is_b_contiguous_along_k:  # Kernels vectorize along the last axis, so move K there.
+        swapped = schedule.transpose(products, [*range(k_axis), last_axis, k_axis])  # [..., M, N, K]
+        total = schedule.reduce("Add", swapped, last_axis)
     else:
         total = schedule.reduce("Add", products, k_axis)
-    total = _reshape(schedule, node, total)  # To the node's output shape, without the summed axis.
+    _name, out_shape, _dtype = node.outputs[0]
+    total = schedule.reshape(total, out_shape)  # Drop the summed axis.
     return total if a.dtype == mx.float32 else schedule.apply("AsType", a.dtype, total)
 
 

@@ -13,10 +13,10 @@ import numpy as np
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, aligned_zeros
 from exo_cli.engine.inference.mlx.cpu.graph.fusion import fuse_calls
 from exo_cli.engine.inference.mlx.cpu.graph.lowering import Lowering
-from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers
+from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, StateSpec
 from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call
 from exo_cli.engine.inference.mlx.cpu.graph.stand_ins import CacheBinding
-from exo_cli.engine.inference.mlx.cpu.graph.tracing import Graph
+from exo_cli.engine.inference.mlx.cpu.graph.tracing import Graph, Variable
 from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer, View
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, from_numpy, numpy_view
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import Program, pool
@@ -45,7 +45,7 @@ class _Planned(NamedTuple):
     steps: list[Step]
 
 
-class _Link(NamedTuple):
+class _LinkedProgram(NamedTuple):
     """A program linked to one set of recurrent state buffers.
 
     A run calls the `bindings`, which advance the KV caches, and then the `functions`. `planned` keeps alive what the
@@ -69,71 +69,89 @@ class GraphProgram:
         """Lower, fuse and plan the graph's operations. Raises CaptureError if the graph cannot be replayed."""
         lowering = Lowering(graph)
         self.calls = fuse_calls(lowering.calls)
-        self._deferred = graph.deferred
+        self._other_rank_bindings = graph.deferred  # Functions that advance the caches of other ranks' layers.
         self.inputs = lowering.inputs
         self.output = lowering.output
-        # A state is (name, shape, dtype), and its spec is the last two.
-        self._state_specs = tuple(None if state is None else state[1:] for state in graph.new_states)
+        self._state_specs = tuple(map(_get_state_spec, graph.new_states))
         self.offsets, self.arena_bytes = _assign_offsets(self.calls, self.inputs, self.output)
         self.memory = arena.reserve(self.arena_bytes + _ARENA_SLACK_BYTES)
+        # Map each temporary buffer to the slice of `self.memory` that starts at the buffer's offset.
         self._memories = {buffer: self.memory[offset:] for buffer, offset in self.offsets.items()}
-        self._input_arrays = [self._resolve(view, ()) for view in self.inputs]
-        self._output_array = self._resolve(self.output, ())
+        self._input_arrays = [self._to_array(view) for view in self.inputs]
+        self._output_array = self._to_array(self.output)
         # Calls that touch a recurrent state are planned again for each cache. Planning them now, on placeholder
-        # memory, raises any CaptureError before the first run.
+        # memory, raises any CaptureError before the first run. The spec of an unused cache slot is None.
         placeholders = [None if spec is None else _allocate_placeholder(*spec) for spec in self._state_specs]
         self._planned = [self._plan(call, placeholders) for call in self.calls]
-        self._link = None if self._state_specs else self._create_link(states=())  # With states, `run` links.
+        # Linking turns the plans into runnable functions. It needs the addresses of any recurrent states, so a graph
+        # that has such states is linked later, in `run`.
+        self._link = None if self._state_specs else self._link_program(state_memory=())
 
     @property
     def steps(self) -> list[list[Step]]:
         return [planned.steps for planned in self._planned]
 
     def run(
-        self, inputs: Sequence[Any], leaves: Sequence[Any], recurrent: Sequence[Any], states: Any, n_fillers: int = 0
+        self,
+        inputs: Sequence[Any],
+        leaves: Sequence[Any],
+        recurrent: Sequence[Any],
+        states: StateBuffers | None,
+        n_fillers: int = 0,
     ) -> mx.array:
-        """Run the program on `inputs`, advance the caches in `leaves`, and return a copy of the output.
+        """Run the program on `inputs`, advance the caches, and return a copy of the output.
 
-        `recurrent` lists the caches with recurrent states, and `states` is their `StateBuffers` or None. The first
-        `n_fillers` positions of the input are padding.
+        `leaves` lists the caches of all layers, and `recurrent` lists those that hold recurrent states. `states` has
+        the writable buffers of those states, if any exist yet. The first `n_fillers` input positions are padding.
         """
         for target, source in zip(self._input_arrays, inputs, strict=True):
             target[...] = source
-        link = self._link
-        if link is None:  # The tasks point into recurrent states, so each set of state buffers has its own link.
-            if states is None or states.specs != self._state_specs:
-                states = StateBuffers(recurrent, self._state_specs)  # This also installs the buffers in the caches.
-            link = states.links.get(self)
-            if link is None:
-                link = self._create_link(states.memory)
-                states.links[self] = link
-        for index, bind in link.bindings:
-            bind(leaves[index], n_fillers)
-        for function in link.functions:
+        program = self._get_linked_program(recurrent, states)
+        for cache_index, advance_cache in program.bindings:
+            advance_cache(leaves[cache_index], n_fillers)
+        for function in program.functions:
             function()
         return from_numpy(self._output_array, self.output.dtype)
 
-    def _create_link(self, states: Sequence[Any]) -> _Link:
-        """Plan the calls that touch a recurrent state again for these buffers, and link them with the others."""
-        planned = []
+    def _get_linked_program(self, recurrent_caches: Sequence[Any], buffers: StateBuffers | None) -> _LinkedProgram:
+        """Return this program *linked*, which means that its tasks have the addresses of the caches' recurrent states.
+
+        If the states' `buffers` are missing or have the wrong shapes, new buffers are installed in the caches.
+        """
+        if self._link is not None:  # `__init__` has already linked the program, because it has no recurrent states.
+            return self._link
+        if buffers is None or buffers.specs != self._state_specs:
+            buffers = StateBuffers(recurrent_caches, self._state_specs)
+        linked: _LinkedProgram | None = buffers.links.get(self)  # The buffers cache every program linked to them.
+        if linked is None:
+            linked = self._link_program(buffers.memory)
+            buffers.links[self] = linked
+        return linked
+
+    def _link_program(self, state_memory: Sequence[Any]) -> _LinkedProgram:
+        """Assemble the functions that run this program with its recurrent states at `state_memory`, one array each.
+
+        A plan contains raw addresses, so each call that touches a recurrent state is planned again.
+        """
+        plans = []
         bindings = []
         for call, initial_plan in zip(self.calls, self._planned, strict=True):
-            plan = self._plan(call, states) if states and _touches_state(call) else initial_plan
-            planned.append(plan)
-            if call.cache_index is not None:
+            plan = self._plan(call, state_memory) if state_memory and _touches_state(call) else initial_plan
+            plans.append(plan)
+            if call.cache_index is not None:  # The call uses a KV cache, which `bind` must advance before each run.
                 bindings.append(CacheBinding(call.cache_index, plan.operation.bind))
-        functions = _join_native_steps([step for plan in planned for step in plan.steps])
-        collectives = [plan.operation for plan in planned if plan.operation.is_collective]
-        if collectives:  # They share one all-reduce, so the last one reports the errors of all.
+        functions = _join_native_steps([step for plan in plans for step in plan.steps])
+        collectives = [plan.operation for plan in plans if plan.operation.is_collective]
+        if collectives:  # All collectives record errors in one shared status, so one `finish` raises any error.
             functions.append(collectives[-1].finish)
-        return _Link(planned, bindings + self._deferred, functions)
+        return _LinkedProgram(plans, bindings + self._other_rank_bindings, functions)
 
     def _plan(self, call: Call, states: Sequence[Any]) -> _Planned:
         operation = copy.copy(call.operation) if _touches_state(call) else call.operation
-        inputs, outputs = ([self._resolve(view, states) for view in views] for views in (call.inputs, call.outputs))
+        inputs, outputs = ([self._to_array(view, states) for view in views] for views in (call.inputs, call.outputs))
         return _Planned(operation, operation.plan(inputs, outputs))
 
-    def _resolve(self, view: View, states: Sequence[Any]) -> Array:
+    def _to_array(self, view: View, states: Sequence[Any] = ()) -> Array:
         """Return a view as a NumPy array in the memory of its recurrent state, constant or temporary."""
         buffer = view.buffer
         if buffer.state_index is not None:
@@ -150,6 +168,13 @@ def _join_native_steps(steps: Sequence[Step]) -> list[Callable[[], None]]:
         run: list[Any] = list(group)
         functions += run if is_python else [partial(pool.run_program, Program(run))]
     return functions
+
+
+def _get_state_spec(state: Variable | None) -> StateSpec:
+    if state is None:
+        return None
+    _name, shape, dtype = state
+    return shape, dtype
 
 
 def _allocate_placeholder(shape: Sequence[int], dtype: mx.Dtype) -> Array:

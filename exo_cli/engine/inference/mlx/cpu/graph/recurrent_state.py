@@ -33,41 +33,47 @@ def set_states(leaf: Any, states: Sequence[mx.array | None]) -> None:
 
 
 class StateBuffers:
-    """Writable copies of some caches' recurrent states.
-
-    `links` holds each program's plan for these addresses, and `memory` has a NumPy view of each state. `is_private`
-    turns False once other code may share the arrays, after which programs must not write them.
-    """
+    """Writable copies of some caches' recurrent states, which captured programs update in place."""
 
     def __init__(self, leaves: Sequence[Any], specs: Sequence[StateSpec]) -> None:
-        """Replace the caches' states with private copies of these `specs`. An absent state starts as zeros."""
+        """Replace the states of the layer caches in `leaves` with writable copies.
+
+        `specs` has the shape and type of each copy, one cache after another. A missing state starts as zeros, unless
+        its spec is None too.
+        """
         self.specs = tuple(specs)
-        self.is_private = True
-        self.is_padded = False
+        self.is_private = True  # False once other code may share the copies. Programs must then stop writing them.
+        self.is_padded = False  # Whether any cache has arrays that describe the padding of a batch.
+        # Maps each program to a version of that program whose tasks have the addresses of these copies.
         self.links: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
-        self.memory: list[Any] = []
+        self.memory: list[Any] = []  # A NumPy view of each copy.
         self._arrays: list[mx.array | None] = []
-        for leaf in leaves:  # One at a time, which bounds the memory in use.
-            old_states = get_states(leaf)
-            remaining_specs = specs[len(self._arrays) :]  # `specs` lists the states of all caches, one after another.
+        remaining_specs = iter(specs)
+        for layer_cache in leaves:  # One at a time, which bounds the memory in use.
+            old_states = get_states(layer_cache)
             mx.eval(old_states)
-            copies = [_copy(state, spec) for state, spec in zip(old_states, remaining_specs, strict=False)]
-            set_states(leaf, copies)
-            leaf.cache = _WatchedStates(leaf.cache, self)
-            self.is_padded |= leaf.left_padding is not None or leaf.lengths is not None
+            copies = [_copy(state, next(remaining_specs)) for state in old_states]
+            set_states(layer_cache, copies)
+            # `.cache` is mlx-lm's list of states. Wrap the list so that `find` and snapshots can reach this object.
+            layer_cache.cache = _WatchedStates(layer_cache.cache, owner=self)
+            self.is_padded |= layer_cache.left_padding is not None or layer_cache.lengths is not None
             self._arrays += copies
             self.memory += [None if array is None else numpy_view(array) for array in copies]
 
     @classmethod
     def find(cls, leaves: Sequence[Any]) -> "StateBuffers | None":
-        """Return the caches' writable buffers, or None if they have none, share them, or have had a state replaced."""
-        # A cache that has buffers keeps its states in a `_WatchedStates`, whose `owner` is the same for all caches.
-        owner: StateBuffers | None = getattr(leaves[0].cache, "owner", None) if leaves else None
-        if owner is None or not owner.is_private:
+        """Return the `StateBuffers` installed in the layer caches `leaves`, or None if there are no usable buffers."""
+        if not leaves:
+            return None
+        # `__init__` stores the `StateBuffers` as the `owner` of every cache's list of states. A plain list has none.
+        buffers: StateBuffers | None = getattr(leaves[0].cache, "owner", None)
+        if buffers is None:
+            return None
+        if not buffers.is_private:  # Other code may share the arrays, so programs must not write them.
             return None
         states = [state for leaf in leaves for state in get_states(leaf)]
-        is_unchanged = len(states) == len(owner._arrays) and all(map(operator.is_, states, owner._arrays))
-        return owner if is_unchanged else None
+        no_state_was_replaced = len(states) == len(buffers._arrays) and all(map(operator.is_, states, buffers._arrays))
+        return buffers if no_state_was_replaced else None
 
 
 class _WatchedStates(list[Any]):
@@ -79,12 +85,17 @@ class _WatchedStates(list[Any]):
         self._buffers = tuple(states)
 
     def __deepcopy__(self, _memo: object) -> list[Any]:
-        """Return a plain list of the states, which later updates in place do not affect."""
-        if self.owner.is_padded:  # The cache's copy will share its padding arrays, so programs must stop writing.
-            self.owner.is_private = False
-        if self._is_writable():  # Programs may overwrite these buffers, so copy their memory.
+        """Return a snapshot of the states as a plain list, which later updates in place do not affect.
+
+        If the batch is padded, this also forbids further writes to the buffers. The cache's `left_padding` and
+        `lengths` arrays are outside this list, so a deep copy of the cache shares their memory with the original.
+        """
+        state_buffers = self.owner
+        if state_buffers.is_padded:
+            state_buffers.is_private = False  # This makes `_is_writable` False from now on.
+        if self._is_writable():  # The states may be overwritten later, so copy them at once, through NumPy.
             return [None if state is None else from_numpy(numpy_view(state), state.dtype) for state in self]
-        return [None if state is None else mx.array(state) for state in self]
+        return [None if state is None else mx.array(state) for state in self]  # MLX's lazy copy is enough.
 
     def overwrite(self, states: list[Any]) -> list[Any]:
         """Copy `states` into this list's buffers and return it. If that is not possible, return `states`."""

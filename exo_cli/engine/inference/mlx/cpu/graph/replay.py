@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import mlx.core as mx
 import numpy as np
@@ -27,7 +27,7 @@ from exo_cli.engine.inference.mlx.cpu.codegen.jit import converts_float16
 from exo_cli.engine.inference.mlx.cpu.graph.dump import dump_program
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
-from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, describe, get_states
+from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, StateSpec, describe, get_states
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, trace
 from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce, all_sum
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, numpy_view
@@ -52,99 +52,130 @@ _CHECK_ATTEMPTS = 4
 _IMAGE_FIELDS = [field.name for field in dataclasses.fields(ImageInputs)]
 
 
+class _CheckedStep(NamedTuple):
+    """The outputs of one forward pass that ran both as a program and as the model's own code."""
+
+    program_output: mx.array
+    model_output: mx.array
+    model_attributes: list[Any]
+    """The attribute values of all the model's modules after the pass."""
+
+
 class ModelReplayer:
     """Captures the methods of a `Stage` or `GenericModel`, in place. The model must already use the CPU kernels."""
 
     def __init__(self, adapter: Any, model: Any, all_reduce: SocketAllReduce | None = None) -> None:
         self._adapter = adapter
         self._model = model
-        self._all_sum = partial(all_sum, all_reduce=all_reduce)
+        self._sum_across_ranks = partial(all_sum, all_reduce=all_reduce)
         self._arena = Arena()
         self._is_running_model = False
         self._is_sharded = False
         self._programs: dict[tuple[Any, ...], GraphProgram | None] = {}
-        self._passed_check: dict[Forward, bool] = {}
+        """An LRU cache of programs, keyed by method and shapes. None records a failed capture."""
+        self._matches_model: dict[Forward, bool] = {}
+        """For each method tested so far, whether its programs gave the same results as the model's own code."""
         self._method_names: dict[Forward, str] = {}
         self._decode_methods: dict[Forward, Forward] = {}
-        """Maps the prefill method to the decode method, which equals it on one position and continues its caches."""
+        """Maps the prefill method to the decode method, which can stand in for prefill on a single position."""
         self._options = read_graph_options()
         matrices = [module.cpu_matmul.matrix for module in model.modules() if hasattr(module, "cpu_matmul")]
         self._n_weights = sum(matrix.experts * matrix.rows * matrix.columns for matrix in matrices)
+        """The number of matmul weights, which is used to estimate the cost of padding a prompt."""
         self.failures: list[str] = []
-        """Why calls take the ordinary path."""
+        """The reasons why calls have run the model's own code instead of a program."""
 
     def install(self) -> None:
-        """Wrap the adapter's forward methods and output head so that they replay programs, if this CPU has float16."""
-        if not converts_float16():
+        """Wrap the adapter's forward methods and output head so that they replay programs.
+
+        On a CPU without float16 instructions, report that as a fallback and wrap nothing.
+        """
+        cpu_supports_float16 = converts_float16()
+        if not cpu_supports_float16:
             self._report(CaptureError("this CPU cannot convert to float16"))
             return
-        if not self._options.captures:  # The methods are still wrapped, so that all ranks use the same all-reduce.
+        if not self._options.captures:
+            # The user has turned capture off, so log that without showing a fallback in the runner's status.
+            # The methods are still wrapped, so that all ranks use the same all-reduce.
             self._report(CaptureError(f"{NO_CAPTURE_VARIABLE} is set"), is_fallback=False)
-        for name in ("forward_tokens", "forward_prompt", "forward_hidden"):
-            if hasattr(self._adapter, name):
-                setattr(self._adapter, name, self._wrap_layers(name))
-        # `_wrap_layers` has registered each method. A prompt of one position can use the decode method's programs.
-        methods_by_name = {name: forward for forward, name in self._method_names.items()}
-        prefill, decode = methods_by_name["forward_prompt"], methods_by_name["forward_tokens"]
-        self._decode_methods[prefill] = decode
-        if isinstance(self._adapter, Stage):  # Override the method on this instance only.
-            vars(self._adapter)["compute_logits"] = self._wrap_head(self._adapter.compute_logits)
+        decode = self._wrap_layers("forward_tokens")
+        prefill = self._wrap_layers("forward_prompt")
+        self._decode_methods[prefill] = decode  # A prompt of one position can use the decode method's programs.
+        if hasattr(self._adapter, "forward_hidden"):
+            self._wrap_layers("forward_hidden")
+        if isinstance(self._adapter, Stage):
+            self._wrap_head("compute_logits")
 
-    def _wrap_head(self, method: Callable[[mx.array], mx.array]) -> Callable[[mx.array], mx.array]:
-        """Return a replacement for `compute_logits`, which passes on only the last position."""
+    def _wrap_head(self, name: str) -> None:
+        """Make the adapter's method `name`, which computes the logits of the last position, replay programs."""
+        method: Callable[[mx.array], mx.array] = getattr(self._adapter, name)
 
         def forward(arrays: Sequence[Any], _caches: PromptCache) -> mx.array:
+            """Call the original method. `_dispatch` requires this signature."""
             return method(arrays[0])
 
-        self._method_names[forward] = "compute_logits"
-        return lambda hidden: self._dispatch(forward, [hidden if hidden.shape[1] == 1 else hidden[:, -1:]], [])
+        def replacement(hidden: mx.array) -> mx.array:
+            # Drop the earlier positions first, so that one program serves inputs of every length.
+            last_position = hidden if hidden.shape[1] == 1 else hidden[:, -1:]
+            return self._dispatch(forward, [last_position], caches=[])
 
-    def _wrap_layers(self, name: str) -> Callable[..., mx.array]:
-        """Return a replacement for the adapter's method `name`. Image inputs become arguments, so a trace sees them."""
+        self._method_names[forward] = name  # Debug dumps of the method's programs carry this name.
+        setattr(self._adapter, name, replacement)
+
+    def _wrap_layers(self, name: str) -> Forward:
+        """Make the adapter's forward method `name` replay programs. Return the original method as a `Forward`.
+
+        The model reads image inputs from the attribute `image_inputs`, but a trace sees only arguments. So
+        `replacement` turns the attribute into arguments, and `forward` turns the arguments back into the attribute.
+        """
         method: Callable[[mx.array, PromptCache], mx.array] = getattr(self._adapter, name)
 
         def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
-            x, *image = arrays
-            self._adapter.image_inputs = ImageInputs(*image) if image else None
+            x, *image_arrays = arrays
+            self._adapter.image_inputs = ImageInputs(*image_arrays) if image_arrays else None
             return method(x, caches)
 
-        def call(x: mx.array, caches: PromptCache) -> mx.array:
+        def replacement(x: mx.array, caches: PromptCache) -> mx.array:
             if self._is_running_model:  # Another wrapped method is calling this one.
                 return method(x, caches)
-            image = self._adapter.image_inputs
-            image_arrays = [getattr(image, field) for field in _IMAGE_FIELDS] if image else []
+            image_inputs = self._adapter.image_inputs
+            image_arrays = [getattr(image_inputs, field) for field in _IMAGE_FIELDS] if image_inputs else []
             try:
                 return self._dispatch(forward, [x, *image_arrays], caches)
-            finally:
+            finally:  # Image inputs apply to a single forward pass.
                 self._adapter.image_inputs = None
 
-        self._method_names[forward] = name
-        return call
+        self._method_names[forward] = name  # The name labels debug dumps, and tells `_replay` which calls are prefills.
+        setattr(self._adapter, name, replacement)
+        return forward
 
     def _dispatch(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
-        """Run a call as a program if possible, or else on the ordinary path.
+        """Run the method `forward` as a program if possible, or else run the model's own Python code.
 
-        A method's first call compares both paths, and only a method that passes that check is ever replayed.
+        A method's first call tests whether its programs match the model. A method that fails is never replayed.
         """
-        if arrays[0].shape[1] == 1:  # On one position, the prefill method equals the decode method.
+        x = arrays[0]  # The tokens or hidden states.
+        sequence_length = x.shape[1]
+        if sequence_length == 1:  # On one position, the decode method can stand in for the prefill method.
             forward = self._decode_methods.get(forward, forward)
-        if self._options.captures and forward not in self._passed_check:
-            self._check_method(forward, example=arrays[0], has_caches=bool(caches))
-        if self._passed_check.get(forward):
-            out = self._replay(forward, arrays, caches, self._all_sum)
+        was_tested = forward in self._matches_model
+        if self._options.captures and not was_tested:  # The test records its result in `_matches_model`.
+            self._check_method(forward, example=x, has_caches=bool(caches))
+        if self._matches_model.get(forward, False):
+            out = self._replay(forward, arrays, caches, self._sum_across_ranks)
             if out is not None:
-                rank_timer.mark_collectives_timed()
+                rank_timer.mark_collectives_timed()  # Tell the timer that the program has timed all its all-reduces.
                 return out
-        with self._running_model(self._all_sum):
+        with self._running_model(self._sum_across_ranks):  # The model uses our all-reduce instead of MLX's.
             return forward(arrays, caches)
 
     def _check_method(self, forward: Forward, example: mx.array, *, has_caches: bool) -> None:
         """Record whether a method's programs match the ordinary path, over one call and two decode steps after it."""
         decode = self._decode_methods.get(forward, forward)
         steps = forward, decode, decode
-        self._passed_check[forward] = self._check_against_model(steps, example, has_caches=has_caches)
-        if self._passed_check[forward]:  # The decode method was part of the check, so it needs none of its own.
-            self._passed_check.setdefault(decode, True)
+        self._matches_model[forward] = self._check_against_model(steps, example, has_caches=has_caches)
+        if self._matches_model[forward]:  # The decode method was part of the check, so it needs none of its own.
+            self._matches_model.setdefault(decode, True)
         if self._is_sharded:  # The check's programs skip all-reduces, so real calls must not use them.
             self._programs.clear()
 
@@ -158,73 +189,75 @@ class ModelReplayer:
         finally:
             self._is_running_model = False
 
-    def _replay(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any) -> mx.array | None:
+    def _replay(
+        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Callable[..., mx.array]
+    ) -> mx.array | None:
         """Run a call's program and return its output, capturing the program first if these shapes are new.
 
         Return None, without advancing the caches, if the capture failed or the layers' caches have different offsets.
+        The caller must then run the model's own code.
         """
         leaves = list(iter_leaf_caches(caches))
-        recurrent = []
-        offsets = []
-        for leaf in leaves:
-            if is_recurrent(leaf):
-                recurrent.append(leaf)
-            else:
-                offsets.append(getattr(leaf, "offset", None))
+        recurrent_caches, kv_offsets = _find_recurrent_caches_and_kv_offsets(leaves)
 
-        # Pad a prompt with fillers. Only attention can ignore them, and images come with positions of their own.
-        has_images = len(arrays) > 1
-        can_pad = self._method_names[forward] == "forward_prompt" and not recurrent and not has_images
-        n_fillers = self._count_fillers(arrays[0].shape, len(leaves)) if can_pad else 0
-        if n_fillers:
-            arrays = [mx.pad(arrays[0], [(0, 0), (n_fillers, 0)])]
+        # Left-pad a text prompt, so that similar lengths share a program. Images bring their own positions, and
+        # recurrent layers cannot ignore padding.
+        is_text_prompt = self._method_names[forward] == "forward_prompt" and not _has_images(arrays)
+        can_pad = is_text_prompt and not recurrent_caches
+        n_pad_tokens = self._count_pad_tokens(arrays[0].shape, n_layers=len(leaves)) if can_pad else 0
+        if n_pad_tokens:
+            arrays = [mx.pad(arrays[0], [(0, 0), (n_pad_tokens, 0)])]
 
-        # Find or capture the program for these shapes of inputs and recurrent states.
-        states = StateBuffers.find(recurrent)
-        state_specs = states.specs if states else describe([state for leaf in recurrent for state in get_states(leaf)])
-        key = forward, describe(arrays), tuple(map(type, leaves)), state_specs
+        # Programs update recurrent states in place, in these buffers. If there are none yet, `run` creates them.
+        state_buffers = StateBuffers.find(recurrent_caches)
+        key = forward, describe(arrays), tuple(map(type, leaves)), _describe_states(recurrent_caches, state_buffers)
         if key in self._programs:
             program = self._programs.pop(key)
         else:
             program = self._capture(forward, arrays, caches, sum_ranks)
-        self._programs[key] = program  # The most recently used program comes last.
+        self._programs[key] = program  # Reinsert at the end, because `_programs` is an LRU cache.
 
-        # A program takes one offset for all layers, and would give the others wrong RoPE positions.
-        offset = offsets[0] if offsets else 0
-        has_unequal_offsets = isinstance(offset, int) and offsets.count(offset) != len(offsets)
-        if program is None or has_unequal_offsets:
-            if states is not None:
-                states.is_private = False  # The ordinary path will use these arrays, so programs must not write them.
+        # A program computes the RoPE positions of all layers from a single offset.
+        if _are_offsets_unequal(kv_offsets) or program is None:
+            if state_buffers is not None:  # The model's own code will share the buffers, so forbid updates in place.
+                state_buffers.is_private = False
             return None
+        offset = kv_offsets[0] if kv_offsets else 0
         mx.eval(arrays, offset)  # An error during NumPy's implicit evaluation would abort the process.
         inputs = [numpy_view(array) for array in arrays if array is not None]
-        padded_offset = np.asarray(offset) - n_fillers  # The fillers take the positions before the first real one.
-        return program.run([*inputs, padded_offset], leaves, recurrent, states, n_fillers)
+        padded_offset = np.asarray(offset) - n_pad_tokens  # The padding takes the positions before the first token.
+        return program.run([*inputs, padded_offset], leaves, recurrent_caches, state_buffers, n_pad_tokens)
 
-    def _count_fillers(self, shape: Sequence[int], n_layers: int) -> int:
-        """Return how many fillers round the length of prompts [B, L] up to a multiple that similar lengths share."""
+    def _count_pad_tokens(self, shape: Sequence[int], n_layers: int) -> int:
+        """Return how many padding tokens to add to prompts of `shape` [batch, length].
+
+        Rounding lengths up lets similar prompts share one program. For example, lengths 97 to 112 all become 112.
+        """
         batch_size, length = shape
         if length <= MAX_DECODE_POSITIONS:
             return 0  # The prompts are short enough for the decode kernels.
         lower_power_of_two = 1 << (length.bit_length() - 1)
         length_step = max(_MIN_LENGTH_STEP, lower_power_of_two // _STEPS_PER_DOUBLING)
-        max_filler_multiplies = batch_size * length_step * self._n_weights
-        if max_filler_multiplies > n_layers * _CAPTURE_MULTIPLIES:
-            return 0  # Computing the fillers could take longer than capturing a program for this length.
+        # Both costs are times, expressed as numbers of multiplications. A token takes at most one for each weight.
+        max_padding_cost = batch_size * length_step * self._n_weights
+        capture_cost = n_layers * _CAPTURE_MULTIPLIES
+        if max_padding_cost > capture_cost:
+            return 0  # Computing the padding could take longer than capturing a program for this exact length.
         return -length % length_step
 
     def _capture(
-        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Any
+        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Callable[..., mx.array]
     ) -> GraphProgram | None:
         """Trace a call and build its program. Report the reason and return None if that fails."""
         was_collecting = gc.isenabled()
         gc.disable()  # A capture creates enough objects for several collections, and almost no cycles.
         try:
-            with self._running_model(sum_ranks):
+            with self._running_model(sum_ranks):  # `sum_ranks` replaces MLX's all-reduce during the trace.
                 graph = trace(forward, arrays, caches)
             program = GraphProgram(push_down_slice(graph), self._arena)
         except Exception as error:  # Models fail in any way on arrays without values.
-            self._report(error, is_fallback=len(arrays) == 1)  # A failure on images is not the model's fallback.
+            # A failure with images concerns only that request, so do not show it as a fallback in the runner's status.
+            self._report(error, is_fallback=not _has_images(arrays))
             program = None
         finally:
             if was_collecting:
@@ -246,49 +279,63 @@ class ModelReplayer:
         max_kept = _MAX_PROGRAMS - 1
         self._programs = dict(kept[-max_kept:])  # The most recently used programs come last.
 
-    def _check_against_model(
-        self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool, attempt: int = 0
-    ) -> bool:
-        """Return whether programs match the ordinary path when `steps` run in turn on random inputs.
+    def _check_against_model(self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool) -> bool:
+        """Return whether programs can replace the model's own code when the methods in `steps` run in turn.
 
-        One of the last two steps must be within the tolerance, and both must be finite. A finite mismatch is retried
-        with other inputs. A failure is reported. All-reduces are skipped, so other ranks take no part.
+        The outputs must match on random inputs, and the model must keep no state outside its caches. A failure is
+        reported.
         """
-
-        def skip_sum(x: mx.array, **_options: Any) -> mx.array:
-            self._is_sharded = True  # Only a sharded model calls the all-reduce.
-            return x
-
-        program_caches = self._create_plain_caches() if has_caches else []
-        ordinary_caches = self._create_plain_caches() if has_caches else []
-        output_pairs = []
-        attributes_by_step = []
-        for forward, x in zip(steps, _create_inputs(example, attempt), strict=True):
-            with self._running_model(skip_sum):
-                expected = forward([x], ordinary_caches).astype(mx.float32)
-                mx.eval(expected)  # This also evaluates constants that the model built lazily.
-            actual = self._replay(forward, [x], program_caches, skip_sum)
-            if actual is None:
-                if not self.failures:  # A failed capture has already reported its own reason.
-                    self._report(CaptureError("the caches of its layers have different lengths"))
+        for attempt in range(_CHECK_ATTEMPTS):
+            results = self._run_programs_and_model(steps, example, has_caches=has_caches, seed=attempt)
+            if results is None:
                 return False
-            output_pairs.append((actual, expected))
-            attributes_by_step.append(_list_attributes(self._model))
+            # Require a match in only one of the last two steps. A near tie in an MoE router can spoil any single step,
+            # but state that a program misses spoils all later steps.
+            comparisons = [
+                compare_arrays(step.program_output, step.model_output, _CHECK_TOLERANCE) for step in results[-2:]
+            ]
+            best, worst = sorted(comparisons, key=lambda comparison: comparison.error)
+            has_match = not best.reason  # `reason` says why a comparison failed, and is None if it passed.
+            is_finite = not math.isinf(worst.error)
+            if has_match and is_finite:
+                return self._check_attributes_unchanged(before=results[-2], after=results[-1])
+            if not is_finite:  # Rounding cannot explain an infinite error, so do not retry with other inputs.
+                break
+        self._report(CaptureError(f"a program differs from the model: {worst.reason}"))
+        return False
 
-        # A near tie in an MoE router can spoil any one step, but state that a program misses spoils all later ones.
-        comparisons = [compare_arrays(actual, expected, _CHECK_TOLERANCE) for actual, expected in output_pairs[-2:]]
-        best, worst = sorted(comparisons, key=lambda comparison: comparison.error)
-        both_differ = bool(best.reason)  # Only a failed comparison has a reason.
-        is_finite = not math.isinf(worst.error)
-        if both_differ and is_finite and attempt + 1 < _CHECK_ATTEMPTS:
-            return self._check_against_model(steps, example, has_caches=has_caches, attempt=attempt + 1)
-        if both_differ or not is_finite:
-            self._report(CaptureError(f"a program differs from the model: {worst.reason}"))
-            return False
+    def _run_programs_and_model(
+        self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool, seed: int
+    ) -> list[_CheckedStep] | None:
+        """Run each method in `steps` as a program and as the model's own code, on random inputs like `example`.
 
-        # If the last step replaced an attribute of the model, that is state which a program would not update.
-        before_last_step, after_last_step = attributes_by_step[-2:]
-        if list(map(id, after_last_step)) != list(map(id, before_last_step)):
+        Report the reason and return None if a program cannot run.
+        """
+        program_caches = self._create_plain_caches() if has_caches else []
+        model_caches = self._create_plain_caches() if has_caches else []
+        results = []
+        for forward, x in zip(steps, _create_inputs(example, seed), strict=True):
+            with self._running_model(sum_ranks=self._skip_all_reduce):  # Other ranks take no part in this test.
+                model_output = forward([x], model_caches).astype(mx.float32)
+                mx.eval(model_output)  # This also evaluates constants that the model built lazily.
+            program_output = self._replay(forward, [x], program_caches, sum_ranks=self._skip_all_reduce)
+            if program_output is None:
+                # `_replay` reports a failed capture itself. The only other cause of None is unequal cache lengths.
+                if not self.failures:
+                    self._report(CaptureError("the caches of its layers have different lengths"))
+                return None
+            results.append(_CheckedStep(program_output, model_output, _list_attributes(self._model)))
+        return results
+
+    def _skip_all_reduce(self, x: mx.array, **_options: Any) -> mx.array:
+        """Stand in for an all-reduce by returning x. Also note that the model is sharded, since it called one."""
+        self._is_sharded = True
+        return x
+
+    def _check_attributes_unchanged(self, before: _CheckedStep, after: _CheckedStep) -> bool:
+        """Return whether the model's attributes are the same objects after two consecutive steps. Report it if not."""
+        # An attribute that a forward pass replaces is state which a program would not update.
+        if list(map(id, after.model_attributes)) != list(map(id, before.model_attributes)):
             self._report(CaptureError("the model keeps state outside its caches"))
             return False
         return True
@@ -305,6 +352,36 @@ class ModelReplayer:
             log_note("a forward pass runs without graph capture", reason)
         if is_fallback:
             report_fallback(FallbackKind.GRAPH_CAPTURE, reason)
+
+
+def _has_images(arrays: Sequence[Any]) -> bool:
+    """Return whether a call's arguments include image inputs, which follow the tokens or hidden states."""
+    return len(arrays) > 1
+
+
+def _find_recurrent_caches_and_kv_offsets(layer_caches: Sequence[Any]) -> tuple[list[Any], list[Any]]:
+    recurrent_caches = []
+    kv_offsets = []
+    for cache in layer_caches:
+        if is_recurrent(cache):
+            recurrent_caches.append(cache)
+        else:  # A cache of an unsupported type may have no offset. Its capture will fail later.
+            kv_offsets.append(getattr(cache, "offset", None))
+    return recurrent_caches, kv_offsets
+
+
+def _are_offsets_unequal(offsets: list[Any]) -> bool:
+    """Return whether KV caches have different integer offsets. A batch's offsets are arrays, and are not compared."""
+    if not offsets or not isinstance(offsets[0], int):
+        return False
+    return offsets.count(offsets[0]) != len(offsets)
+
+
+def _describe_states(recurrent_caches: Sequence[Any], buffers: StateBuffers | None) -> tuple[StateSpec, ...]:
+    """Return the shape and type of each recurrent state. The states' `buffers`, if any, have cached the result."""
+    if buffers is not None:
+        return buffers.specs
+    return describe([state for cache in recurrent_caches for state in get_states(cache)])
 
 
 def _create_inputs(example: mx.array, seed: int) -> Iterator[mx.array]:

@@ -4,7 +4,7 @@ import operator
 from collections.abc import Sequence
 from functools import cache
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, Variable
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, Array, CompiledKernel
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, RangeOperation, Split
 from exo_cli.engine.inference.mlx.cpu.graph.rows import (
@@ -46,30 +46,43 @@ class RowOperation(RangeOperation):
 
 @cache
 def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
-    """Compile RMSNorm for float32 x, an optional weight, and the output."""
+    """Compile an RMSNorm kernel that takes float32 arrays: x, then the weight if `has_weight`, then the output."""
     lanes = vector_lanes()
+    n_inputs = 2 if has_weight else 1
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
-        x, *weights, out = (row.start.cast("float32") for row in rows)  # `weights` is empty without `has_weight`.
-        # `emit_columns` visits whole vectors and then single elements, so keep a sum of squares for each lane count.
-        squares = {n_lanes: emitter.accumulator(n_lanes) for n_lanes in (lanes, 1)}
-
-        def accumulate(index: Value, n_lanes: int) -> None:
-            values = (x + index).load(n_lanes)
-            squares[n_lanes].value = values.multiply_add(values, squares[n_lanes].value)
-
-        emit_columns(emitter, width, lanes, accumulate)
-        total = squares[lanes].value.reduce(operator.add) + squares[1].value.reduce(operator.add)
-        mean_square = total / width.convert("uitofp", FLOAT)
-        scale = total.like(1.0) / (mean_square + eps).math("sqrt")  # `like` makes a constant of the same type.
+        """Emit the LLVM IR for one row of `width` elements. Only kernels that reduce another axis use `_depth`."""
+        pointers = [row.start.cast("float32") for row in rows]
+        x, out = pointers[0], pointers[-1]
+        weight = pointers[1] if has_weight else None
+        scale = _emit_inverse_rms(emitter, x, width, eps, lanes)
 
         def normalize(index: Value, n_lanes: int) -> None:
             values = (x + index).load(n_lanes) * scale
-            (out + index).store(values * (weights[0] + index).load(n_lanes) if weights else values)
+            target = out + index
+            if weight is not None:
+                values *= (weight + index).load(n_lanes)
+            target.store(values)
 
         emit_columns(emitter, width, lanes, normalize)
 
-    return compile_rows(3 if has_weight else 2, emit_row)
+    return compile_rows(n_arrays=n_inputs + 1, emit_row=emit_row)
+
+
+def _emit_inverse_rms(emitter: Emitter, x: Pointer, width: Value, eps: float, lanes: int) -> Value:
+    """Emit the LLVM IR for the scalar `1 / sqrt(mean(x**2) + eps)`, over the `width` float32 values at `x`."""
+    # `emit_columns` visits whole vectors and then single elements, so keep a sum of squares for each lane count.
+    sums_by_lanes = {n_lanes: emitter.accumulator(n_lanes) for n_lanes in (lanes, 1)}
+
+    def accumulate(index: Value, n_lanes: int) -> None:
+        values = (x + index).load(n_lanes)
+        sums_by_lanes[n_lanes].value = values.multiply_add(values, sums_by_lanes[n_lanes].value)
+
+    emit_columns(emitter, width, lanes, accumulate)
+    total = sums_by_lanes[lanes].value.reduce(operator.add) + sums_by_lanes[1].value.reduce(operator.add)
+    width_as_float = width.convert("uitofp", FLOAT)
+    rms = (total / width_as_float + eps).math("sqrt")
+    return rms.like(1.0) / rms  # `like` makes a constant of the same type.
 
 
 @cache
@@ -110,39 +123,54 @@ def compile_rope(dims: int, *, interleaved: bool) -> CompiledKernel:
 
 @cache
 def compile_argsort() -> CompiledKernel:
-    """Compile a stable argsort of int32 keys.
+    """Compile a stable argsort kernel that takes two arrays: int32 keys below INT32_MAX, and the output.
 
-    It counts the keys that precede each one, which takes quadratic time but no branches, and so suits MoE routers.
+    It ranks each key by counting the keys that sort before it. That takes quadratic time but no branches, and so suits
+    MoE routers.
     """
     lanes = vector_lanes()
 
     def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
+        """Emit the LLVM IR for one row of `width` keys. Only kernels that reduce another axis use `_depth`."""
         keys, out = (row.start.cast("int32") for row in rows)
         scratch = emitter.scratch.cast("int32")
 
         def rank_and_store(first: Value, count: int) -> None:
-            """Rank `count` keys from `first`, one in each lane, and store each key's index at its rank."""
-            lane_keys = (keys + first).load(count)
-            ranks = Variable(emitter.constant([0] * count, INT))
-            positions = emitter.constant(range(count), INT) + first.convert("trunc", INT)
-
-            def count_below(index: Value, bound: Value) -> None:
-                """Broadcast the key at `index`, and add 1 to the rank of each lane whose `bound` exceeds it."""
-                ranks.value += lane_keys.like((keys + index).load()).less_than(bound).convert("zext", INT)
-
-            # For a stable sort, an equal key counts only if it comes earlier. `< key + 1` stands for `<= key`.
-            with emitter.loop_between(0, first) as index:  # These keys are earlier than those of all lanes.
-                count_below(index, lane_keys + 1)
-            with emitter.loop_between(first, first + count) as index:  # These are the lanes' own keys.
-                is_earlier = lane_keys.like(index.convert("trunc", INT)).less_than(positions)
-                count_below(index, lane_keys + is_earlier.convert("zext", INT))
-            with emitter.loop_between(first + count, width) as index:  # These are later than those of all lanes.
-                count_below(index, lane_keys)
-            scratch.store(ranks.value)  # Spill the ranks, to read them one lane at a time.
+            """Rank the `count` keys that start at index `first`, and store each key's index in `out[rank]`."""
+            ranks = _emit_ranks(emitter, keys, width, first, count)
+            scratch.store(ranks)  # Spill the vector of ranks, to read it one lane at a time.
             with emitter.loop(count) as lane:
                 rank = (scratch + lane).load()
                 (out + rank).store((first + lane).convert("trunc", INT))
 
         emit_columns(emitter, width, lanes, rank_and_store)
 
-    return compile_rows(2, emit_row)
+    return compile_rows(n_arrays=2, emit_row=emit_row)
+
+
+def _emit_ranks(emitter: Emitter, keys: Pointer, n_keys: Value, first: Value, count: int) -> Value:
+    """Emit the LLVM IR that ranks `keys[first : first + count]` among all `n_keys` keys, with one key in each lane.
+
+    A key's rank is the number of smaller keys, plus the number of equal keys at earlier indices.
+    """
+    lane_keys = (keys + first).load(count)
+    ranks = Variable(emitter.constant([0] * count, INT))
+    lane_indices = emitter.constant(range(count), INT) + first.convert("trunc", INT)
+
+    def count_key_if_below(index: Value, limits: Value) -> None:
+        ranks.value += _emit_is_less((keys + index).load(), limits)
+
+    # An earlier key also counts if it is equal, so its limit is higher by 1: `a < b + 1` means `a <= b`.
+    with emitter.loop_between(0, first) as index:  # These keys are earlier than the keys of all lanes.
+        count_key_if_below(index, lane_keys + 1)
+    with emitter.loop_between(first, first + count) as index:  # These keys are earlier for only some lanes.
+        one_if_earlier = _emit_is_less(index.convert("trunc", INT), lane_indices)
+        count_key_if_below(index, lane_keys + one_if_earlier)
+    with emitter.loop_between(first + count, n_keys) as index:  # These keys are later than the keys of all lanes.
+        count_key_if_below(index, lane_keys)
+    return ranks.value
+
+
+def _emit_is_less(scalar: Value, vector: Value) -> Value:
+    """Emit an int32 vector that is 1 in each lane where `scalar < vector[lane]`, and 0 elsewhere."""
+    return scalar.broadcast(vector.lanes).less_than(vector).convert("zext", INT)

@@ -1,7 +1,8 @@
-"""Kernels that process strided arrays row by row. Shapes are run-time arguments, so a new length compiles nothing.
+"""Kernels that process strided arrays row by row. A *layout* is a list of tuples: first a shape [..., depth, width],
+then each array's strides in bytes. A *row* is one [depth, width] block, and the *outer axes* enumerate the rows. The
+depth is 1, except in a kernel that reduces an axis other than the last. That axis is then the depth.
 
-A *layout* is a shape [..., depth, width], followed by each array's strides in bytes. Its outer axes enumerate the
-*rows*. A kernel loops over a row's width, and over its depth for a reduction along another axis.
+Shapes are run-time arguments, so a new length compiles nothing.
 """
 
 import math
@@ -38,6 +39,13 @@ class Row(NamedTuple):
         return self.start + self.stride * index
 
 
+class _Axis(NamedTuple):
+    """One axis of a layout: its size, and each array's stride along it."""
+
+    size: int
+    strides: tuple[int, ...]
+
+
 def vector_lanes() -> int:
     """Return the number of float32 values in this CPU's widest vector, and at least `LANES`."""
     return 2 * LANES if "avx512bw" in host_features() else LANES
@@ -54,21 +62,29 @@ def emit_columns(emitter: Emitter, width: Value, lanes: int, body: Callable[[Val
 
 
 def compile_rows(n_arrays: int, emit_row: Callable[[Emitter, Sequence[Row], Value, Value], None]) -> CompiledKernel:
-    """Compile a kernel for `plan_rows`. `emit_row` takes the emitter, each array's row, the depth and the width."""
+    """Compile a kernel that loops over a range of rows in `n_arrays` arrays. `plan_rows` creates the kernel's tasks.
 
-    @jit(n_arrays + 1, 2)
+    `emit_row(emitter, rows, depth, width)` must emit the IR for one row. `rows` locates that row in each array.
+    """
+
+    @jit(n_pointers=n_arrays + 1, n_integers=2)
     def kernel(emitter: Emitter) -> None:
         *arrays, layout = emitter.pointers
         first_row, n_rows = emitter.integers
-        # The layout is the shape and then each array's strides, all of them `_AXES` int64 values long.
-        fields = [(layout.cast("int64") + index).load() for index in range(_AXES * (n_arrays + 1))]
-        shape, *array_strides = (fields[start : start + _AXES] for start in range(0, len(fields), _AXES))
-        depth, width = shape[_OUTER_AXES:]
+        shape, *array_strides = _load_layout(layout, n_arrays)
+        *_outer_sizes, depth, width = shape
         with emitter.loop(n_rows) as row:
-            bases = [array.cast("int8") for array in arrays]
-            emit_row(emitter, _locate_rows(bases, shape, array_strides, first_row + row), depth, width)
+            byte_pointers = [array.cast("int8") for array in arrays]
+            rows = _locate_rows(byte_pointers, shape, array_strides, first_row + row)
+            emit_row(emitter, rows, depth, width)
 
     return kernel
+
+
+def _load_layout(pointer: Pointer, n_arrays: int) -> list[list[Value]]:
+    """Emit the loads of a layout that is stored as int64 values: the shape, and then each array's strides."""
+    values = [(pointer.cast("int64") + index).load() for index in range(_AXES * (1 + n_arrays))]
+    return [values[start : start + _AXES] for start in range(0, len(values), _AXES)]
 
 
 def _locate_rows(starts: list[Pointer], shape: list[Value], strides: list[list[Value]], number: Value) -> list[Row]:
@@ -82,17 +98,19 @@ def _locate_rows(starts: list[Pointer], shape: list[Value], strides: list[list[V
 
 
 def plan_rows(kernel: Any, arrays: Sequence[Array], layout: Sequence[Shape], split: Split | None = None) -> Array:
-    """Return a round of tasks that run a `compile_rows` kernel on `arrays`, which have this `layout`.
+    """Return the thread-pool tasks that run a `compile_rows` kernel on `arrays`, which have this `layout`.
 
-    A `split` sets the tasks' ranges. Where it divides rows, the kernel must treat each column alike.
+    `split`, if given, says which range of elements each task computes. A range may end in the middle of a row only if
+    the kernel computes each column independently.
     """
+    # The template is one flat array: a table with a line for each task, followed by the layout that the tasks read.
     template, n_tasks = _plan_template(kernel, tuple(layout), pool.thread_count, split)
-    template = template.copy()  # The original is cached.
-    # The tasks and the layout that they read are views of one array, so the tasks keep the layout alive.
-    tasks = template[: n_tasks * (1 + MAX_TASK_ARGS)].reshape(n_tasks, -1)
-    stored_layout = template[tasks.size :]
+    storage = template.copy()  # The template is cached, so it must not change.
+    table_size = n_tasks * (1 + MAX_TASK_ARGS)  # A task is the kernel's address followed by the arguments.
+    tasks = storage[:table_size].reshape(n_tasks, -1)
+    stored_layout = storage[table_size:]  # `tasks` is a view of `storage` too, so it keeps this layout alive.
     addresses = [array.ctypes.data for array in (*arrays, stored_layout)]
-    tasks[:, 1 : 1 + len(addresses)] = addresses  # Column 0 is the kernel.
+    tasks[:, 1 : 1 + len(addresses)] = addresses  # These pointers are the first arguments of every task.
     return tasks
 
 
@@ -104,88 +122,103 @@ def find_row_domain(out: View, unit: int) -> Domain | None:
 
 
 def row_layout(arrays: Sequence[Array], depth_axis: int | None = None) -> list[Shape]:
-    """Return the shape of the first array, then each array's strides when it is broadcast to that shape.
+    """Return a layout: the shape of the first array, then each array's strides when it is broadcast to that shape.
 
-    The `depth_axis` moves to the second place from the end. Without one, an axis of size 1 is inserted there.
+    `depth_axis` is an axis that the kernel reduces. It moves to just before the last axis, so with `depth_axis=0` the
+    shape [A, B, C] becomes [B, A, C]. Without a `depth_axis`, that shape becomes [A, B, 1, C].
     """
     shape = arrays[0].shape
-    layout = [shape]
+    array_strides: list[Shape] = []
     for array in arrays:
-        strides = (0 if size == 1 else stride for size, stride in zip(array.shape, array.strides, strict=True))
+        own_strides = (0 if size == 1 else stride for size, stride in zip(array.shape, array.strides, strict=True))
         n_missing_axes = len(shape) - array.ndim
-        layout.append((0,) * n_missing_axes + tuple(strides))  # A stride of 0 repeats the array along an axis.
-    if depth_axis is None:
-        depth = [1] + [0] * len(arrays)  # Its size, then each array's stride.
-        return [(*axes[:-1], inserted, *axes[-1:]) for axes, inserted in zip(layout, depth, strict=True)]
-    return [(*axes[:depth_axis], *axes[depth_axis + 1 : -1], axes[depth_axis], axes[-1]) for axes in layout]
+        array_strides.append((0,) * n_missing_axes + tuple(own_strides))  # A stride of 0 broadcasts along an axis.
+    if depth_axis is None:  # Insert an axis of size 1 and stride 0.
+        new_shape: Shape = (*shape[:-1], 1, *shape[-1:])
+        new_strides: list[Shape] = [(*strides[:-1], 0, *strides[-1:]) for strides in array_strides]
+        return [new_shape, *new_strides]
+    last_axis = len(shape) - 1
+    outer_axes = [axis for axis in range(last_axis) if axis != depth_axis]
+    axis_order = [*outer_axes, depth_axis, last_axis]
+    return [tuple(values[axis] for axis in axis_order) for values in (shape, *array_strides)]
 
 
 def join_short_rows(layout: Sequence[Shape]) -> list[Shape]:
-    """Merge outer axes into rows that are short, for a kernel that treats each column alike."""
-    *outer, depth, width = zip(*layout, strict=True)  # Each axis is its size, then every array's stride.
-    while outer:
-        row_size, *_ = width
-        outer_size, *_ = outer[-1]
-        is_worth_joining = row_size < _MIN_ROW_ELEMENTS or outer_size == 1
-        joined = _join_axes(outer[-1], width) if is_worth_joining else None
-        if not joined:
+    """Return an equivalent layout with fewer and wider rows, for a kernel that computes each column independently.
+
+    While the rows are short, the last outer axis is merged into the width, if the strides allow that. For example, the
+    contiguous shape [8, 4, 1, 16] becomes [1, 512]. The depth axis stays separate, because the kernel may reduce it.
+    """
+    *outer_axes, depth_axis, width_axis = _layout_to_axes(layout)
+    while outer_axes:
+        is_worth_joining = width_axis.size < _MIN_ROW_ELEMENTS or outer_axes[-1].size == 1
+        joined = _join_axes(outer_axes[-1], width_axis) if is_worth_joining else None
+        if joined is None:
             break
-        outer = outer[:-1]
-        width = joined
-    return list(zip(*outer, depth, width, strict=True))
+        outer_axes.pop()
+        width_axis = joined
+    return _axes_to_layout([*outer_axes, depth_axis, width_axis])
 
 
-def _join_axes(outer: Shape, inner: Shape) -> Shape | None:
-    """Join two axes, each a size followed by every array's stride, or return None if not adjacent in all arrays."""
-    outer_size, *outer_strides = outer
-    inner_size, *inner_strides = inner
-    if inner_size == 1:
+def _layout_to_axes(layout: Sequence[Shape]) -> list[_Axis]:
+    """Regroup a layout, which is a shape followed by each array's strides, into one `_Axis` for each axis."""
+    return [_Axis(size, tuple(strides)) for size, *strides in zip(*layout, strict=True)]
+
+
+def _axes_to_layout(axes: Sequence[_Axis]) -> list[Shape]:
+    shape = tuple(axis.size for axis in axes)
+    strides_by_array = zip(*(axis.strides for axis in axes), strict=True)
+    return [shape, *strides_by_array]
+
+
+def _join_axes(outer: _Axis, inner: _Axis) -> _Axis | None:
+    """Join two axes into one, or return None if they are not adjacent in the memory of every array."""
+    if inner.size == 1:
         return outer
-    is_adjacent = outer_size == 1 or outer_strides == [stride * inner_size for stride in inner_strides]
-    return (outer_size * inner_size, *inner_strides) if is_adjacent else None
+    is_adjacent = outer.size == 1 or outer.strides == tuple(stride * inner.size for stride in inner.strides)
+    return _Axis(outer.size * inner.size, inner.strides) if is_adjacent else None
 
 
 @lru_cache(maxsize=512)
 def _plan_template(
     kernel: CompiledKernel, layout: tuple[Shape, ...], threads: int, split: Split | None
 ) -> tuple[Array, int]:
-    """Plan a row kernel's tasks, leaving their addresses 0.
+    """Plan a row kernel's tasks with null pointers, which the caller fills in. Each task gets a range of rows.
 
     Return one flat array, which holds the tasks and then the layout that they read, and the number of tasks.
     """
-    *axes, depth, width = zip(*layout, strict=True)  # Each axis is its size, then every array's stride.
-    if split is not None:
-        n_columns, *strides = width
-        piece_width = math.gcd(n_columns, split.unit)
-        if piece_width < n_columns:  # The split divides rows, so their pieces become rows along a new axis.
-            axes.append((n_columns // piece_width, *(stride * piece_width for stride in strides)))
-            width = piece_width, *strides
-    outer = _merge_outer_axes(axes, n_arrays=len(layout) - 1)
-
-    # Divide the rows among the tasks.
-    n_rows = math.prod(axis[0] for axis in outer)
-    if split is not None:
-        row_bounds = split.list_bounds() // width[0]  # From elements to rows.
-    else:
-        n_elements = math.prod(layout[0])
-        most_tasks = min(n_rows, n_elements // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
+    shape, *array_strides = layout
+    *outer_axes, depth_axis, width_axis = _layout_to_axes(layout)
+    if split is None:  # Divide the rows evenly, among as many tasks as are worthwhile.
+        n_rows = math.prod(axis.size for axis in outer_axes)
+        most_tasks = min(n_rows, math.prod(shape) // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
         n_tasks = max(1, most_tasks) if threads > 1 else 1
         row_bounds = Split(size=n_rows, unit=1, n_ranges=n_tasks).list_bounds()
-    null_addresses = [0] * len(layout)  # One for each array, and one for the layout.
-    tasks = build_tasks(kernel, *null_addresses, row_bounds[:-1], np.diff(row_bounds))
-    stored_layout = np.transpose([*outer, depth, width])
+    else:  # `split` gives each task a range of elements, whose length is a multiple of `split.unit`.
+        piece_width = math.gcd(width_axis.size, split.unit)
+        if piece_width < width_axis.size:  # A range may end inside a row, so cut the rows into narrower rows.
+            piece_strides = tuple(stride * piece_width for stride in width_axis.strides)
+            outer_axes.append(_Axis(width_axis.size // piece_width, piece_strides))
+            width_axis = _Axis(piece_width, width_axis.strides)
+        row_bounds = split.list_bounds() // width_axis.size  # From elements to rows.
+
+    n_arrays = len(array_strides)
+    stored_layout = np.array(_axes_to_layout([*_merge_outer_axes(outer_axes, n_arrays), depth_axis, width_axis]))
+    null_pointers = [0] * (n_arrays + 1)  # One for each array, and one for the stored layout.
+    first_rows, row_counts = row_bounds[:-1], np.diff(row_bounds)
+    tasks = build_tasks(kernel, *null_pointers, first_rows, row_counts)
     return np.concatenate([tasks.reshape(-1), stored_layout.reshape(-1)]), len(tasks)
 
 
-def _merge_outer_axes(axes: Sequence[Shape], n_arrays: int) -> list[Shape]:
+def _merge_outer_axes(axes: Sequence[_Axis], n_arrays: int) -> list[_Axis]:
     """Return exactly `_OUTER_AXES` axes: join those that are adjacent in memory, and pad with axes of size 1."""
-    unit_axis = (1,) + (0,) * n_arrays
+    unit_axis = _Axis(size=1, strides=(0,) * n_arrays)
     merged = [unit_axis]
     for axis in axes:
         if joined := _join_axes(merged[-1], axis):
             merged[-1] = joined
         else:
             merged.append(axis)
-    if len(merged) > _OUTER_AXES:
+    if len(merged) > _OUTER_AXES:  # The message adds 1 for the array's last axis, which is not an outer axis.
         raise CaptureError(f"an array has more than {_OUTER_AXES + 1} separate axes")
     return [unit_axis] * (_OUTER_AXES - len(merged)) + merged

@@ -144,12 +144,12 @@ def _floor_divide(x: Value, y: Value) -> Value:
     if _is_float(x):
         return (x / y).math("floor")
     is_zero = _compare_lanes("==", y, y.like(0))
-    divisor = y.replace(is_zero, 1)  # The CPU would trap.
+    divisor = y.replace(is_zero, 1)  # Select 1 in the lanes where y is 0, because the CPU would trap.
     quotient = Value(x.builder, x.builder.sdiv(x.ir, divisor.ir))
     remainder = x - quotient * divisor
     # `sdiv` rounds toward zero, which is up if the remainder and the divisor have opposite signs.
-    was_rounded_up = _comparison("<")(remainder * divisor, x.like(0))  # 1 or 0
-    return quotient - was_rounded_up
+    was_rounded_up = _compare_lanes("<", remainder * divisor, x.like(0))
+    return quotient - was_rounded_up.convert("zext", LONG)  # Subtract 1 in the lanes that were rounded up.
 
 
 def _sort_key(x: Value) -> Value:

@@ -60,8 +60,10 @@ class Schedule:
         if isinstance(value, View):
             return value
         if id(value) not in self._evaluated:
-            self._evaluated[id(value)] = value, self.copy(value)
-        return self._evaluated[id(value)][1]
+            result = self.store(value, target=View.allocate(value.shape, value.dtype))
+            self._evaluated[id(value)] = value, result  # Keep `value` alive, so that no other object gets its `id`.
+        _expression, result = self._evaluated[id(value)]
+        return result
 
     def contiguous(self, value: Value, *, only_rows: bool = False) -> View:
         """Return a contiguous view, copying if necessary. With `only_rows`, just the last axis must be contiguous."""
@@ -73,13 +75,12 @@ class Schedule:
 
         If the expression would have too many functions or inputs for one kernel, its operands are evaluated first.
         """
-        size = 1 + sum(operand.size for operand in operands if isinstance(operand, Expression))
-        is_too_large = size > _MAX_EXPRESSION_SIZE
-        max_inputs = 2 * size + 1  # A function has up to three operands. This bound spares small expressions the count.
-        if is_too_large or (max_inputs >= MAX_ARRAYS and len(list_views(operands)) >= MAX_ARRAYS):
-            size = 1
+        # An expression's `size` is the number of functions in it, not of elements.
+        n_functions = 1 + sum(operand.size for operand in operands if isinstance(operand, Expression))
+        if n_functions > _MAX_EXPRESSION_SIZE or _has_too_many_inputs(operands, n_functions):
             operands = tuple(map(self.evaluate, operands))
-        return Expression(name, dtype, operands[0].shape, operands, size)
+            n_functions = 1
+        return Expression(name, dtype, operands[0].shape, operands, size=n_functions)
 
     def rearrange(self, value: Value, shape: Shape, function: Callable[[View], View]) -> Value:
         """Apply a layout change to each view that a value reads, or if that fails, to a contiguous copy."""
@@ -94,11 +95,13 @@ class Schedule:
         return self.rearrange(value, shape, lambda view: view.reshape(shape))
 
     def broadcast(self, value: Value, shape: Shape) -> Value:
-        """Broadcast a value. If it grows, any expression but a literal or cast is evaluated first, to run only once."""
+        """Broadcast a value to `shape`."""
+        # An unevaluated expression would be computed again for each copy of an element. Evaluate a costly one first.
         if isinstance(value, Expression) and math.prod(shape) > math.prod(value.shape):
-            n_functions = value.size  # A literal has none.
-            is_cheap = n_functions == 0 or (n_functions == 1 and value.name == "AsType")
-            if not is_cheap:
+            n_functions = value.size  # `size` counts the functions in the expression, not its elements.
+            is_literal = n_functions == 0
+            is_only_cast = n_functions == 1 and value.name == "AsType"
+            if not is_literal and not is_only_cast:
                 value = self.evaluate(value)
         return map_views(value, shape, lambda view: view.broadcast(shape))
 
@@ -157,3 +160,13 @@ class Schedule:
         source = self.evaluate(value)
         displacements = self.evaluate(self.displacement(source, axis, indices))
         return self.take(source.narrow(axis, 0, 1).broadcast(indices.shape), displacements)
+
+
+def _has_too_many_inputs(operands: Sequence[Value], n_functions: int) -> bool:
+    """Return whether an expression with these operands and `n_functions` in all reads too many arrays for a kernel."""
+    max_kernel_inputs = MAX_ARRAYS - 1  # The kernel's other array is its output.
+    # A function has up to three operands. Each further function replaces one input with up to three, adding two.
+    max_expression_inputs = 3 + 2 * (n_functions - 1)
+    if max_expression_inputs <= max_kernel_inputs:  # There is no need to walk the expression.
+        return False
+    return len(list_views(operands)) > max_kernel_inputs

@@ -54,11 +54,7 @@ class CacheBinding(NamedTuple):
 
 
 class TracedKVCache:
-    """Stands in for the KV cache at `index`. `offset` is an input of the trace.
-
-    `fetched` is what `update_and_fetch` returned, if it was called. `is_bound` tells whether a recorded operation
-    advances this cache. `deferred` holds the functions to call on the real cache before each replay.
-    """
+    """Stands in for the KV cache at `index`. `offset` is an input of the trace."""
 
     is_trimmable = None  # Marks a cache among a layer's arguments.
 
@@ -66,12 +62,12 @@ class TracedKVCache:
         self.cache_type = type(get_plain_cache(real))
         self.index = index
         self.offset = offset
-        self.level_bits = getattr(real, "level_bits", 0)
+        self.level_bits = getattr(real, "level_bits", 0)  # The bits per value of a quantized cache, or 0 for any other.
         if self.cache_type.__name__ not in KV_CACHE_TYPES:
             raise CaptureError(f"{self.cache_type.__name__} is not supported")
-        self.deferred: list[CacheBinding] = []
-        self.fetched: tuple[CachedArray, CachedArray] | None = None
-        self.is_bound = False
+        self.deferred: list[CacheBinding] = []  # Functions to call on the real cache before each replay of the trace.
+        self.fetched: tuple[CachedArray, CachedArray] | None = None  # What `update_and_fetch` returned, once called.
+        self.is_bound = False  # Whether a traced operation, such as attention, appends to this cache.
 
     def make_mask(self, _length: int, window_size: int | None = None, **_options: Any) -> CausalMask:
         return CausalMask(window_size)

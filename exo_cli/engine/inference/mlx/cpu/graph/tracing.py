@@ -99,11 +99,15 @@ def _export(run: Callable[..., Any], specs: Sequence[StateSpec], recorder: "_Rec
 
 
 def _build_graph(events: list[dict[str, Any]], recorder: "_Recorder", old_state_specs: Sequence[StateSpec]) -> Graph:
-    # Besides an event per primitive, the export has one each for the constants, the inputs and the outputs.
-    non_primitives = {event["type"]: event.get(event["type"], ()) for event in events if event["type"] != "primitive"}
-    constants = dict(non_primitives["constants"])
-    inputs = non_primitives["inputs"]
-    output, *state_outputs = non_primitives["outputs"]
+    """Build a `Graph` from MLX's export events. Raises CaptureError if a recurrent state changes its shape or type.
+
+    `old_state_specs` has the shape and type of each recurrent state before the pass, or None for an absent state.
+    """
+    # Besides an event per primitive, there are single events such as {"type": "inputs", "inputs": [...]}.
+    events_by_type = {event["type"]: event for event in events if event["type"] != "primitive"}
+    constants = dict(events_by_type["constants"]["constants"])
+    inputs = events_by_type["inputs"]["inputs"]
+    output, *state_outputs = events_by_type["outputs"]["outputs"]
     nodes = [recorder.parse(event, constants) for event in events if event["type"] == "primitive"]
 
     for old_spec, new_spec in zip(old_state_specs, recorder.state_specs, strict=True):
@@ -111,9 +115,16 @@ def _build_graph(events: list[dict[str, Any]], recorder: "_Recorder", old_state_
             raise CaptureError("a recurrent state changes its shape or type")
     n_state_inputs = sum(spec is not None for spec in old_state_specs)
     states_start = len(inputs) - n_state_inputs  # The recurrent states are the last inputs.
-    old_states = _restore_nones(old_state_specs, inputs[states_start:])
-    new_states = _restore_nones(recorder.state_specs, state_outputs)
-    return Graph(nodes, constants, inputs[:states_start], output, old_states, new_states, recorder.deferred)
+    return Graph(
+        nodes=nodes,
+        constants=constants,
+        inputs=inputs[:states_start],
+        output=output,
+        # The export leaves out the absent states, so put None back in their places.
+        old_states=_restore_nones(old_state_specs, inputs[states_start:]),
+        new_states=_restore_nones(recorder.state_specs, state_outputs),
+        deferred=recorder.deferred,  # Functions to call on the real caches before each replay.
+    )
 
 
 def _restore_nones(specs: Sequence[StateSpec], items: Sequence[Any]) -> list[Any]:
@@ -122,76 +133,99 @@ def _restore_nones(specs: Sequence[StateSpec], items: Sequence[Any]) -> list[Any
     return [None if spec is None else next(remaining) for spec in specs]
 
 
+class _RecordedOperation(NamedTuple):
+    operation: Operation
+    n_inputs: int
+    cache_index: int | None
+
+
 class _Recorder:
     """Runs the model on stand-in caches, and numbers the native operations that it applies."""
 
     def __init__(self) -> None:
-        self._operations: list[tuple[Operation, int, int | None]] = []
-        self._last_effect: list[mx.array] = []
-        self._stored_states: list[mx.array] = []
-        self.state_specs: tuple[StateSpec, ...] = ()
-        self.deferred: list[CacheBinding] = []
+        self._operations: list[_RecordedOperation] = []
+        self._last_side_effect: list[mx.array] = []
+        """A list with one output of the latest cache update or all-reduce. It is empty until the first of those."""
+        self._pending_states: list[mx.array] = []
+        """The recurrent states that the model has stored in its caches since the last native operation."""
+        self.state_specs: tuple[StateSpec, ...] = ()  # The shape and type of each recurrent state after the pass.
+        self.deferred: list[CacheBinding] = []  # Functions to call on the real caches before each replay.
 
     def run(
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, offset: mx.array, states: Sequence[Any]
     ) -> list[mx.array]:
-        """Run the forward pass on stand-ins for the caches.
+        """Run the forward pass on stand-ins for the caches, and fill in `self.state_specs` and `self.deferred`.
 
-        Return the output, the new recurrent states, and the last operation that must run even if it is unused.
+        Return the arrays to export: the output, the new recurrent states, and an output of the last operation that has
+        a side effect. Without that last array, MLX would drop cache updates whose results are unused.
+
+        Raises CaptureError if the model updates a KV cache without attending to it.
         """
         unassigned_states = iter(states)
         stand_ins: list[Any] = []
         for index, leaf in enumerate(iter_leaf_caches(caches)):
             if is_recurrent(leaf):
                 leaf_states = [next(unassigned_states) for _ in get_states(leaf)]
-                stand_ins.append(create_recurrent_stand_in(leaf, leaf_states, self._stored_states.append))
+                # `record` needs to know which states the model has stored, so collect them in `_pending_states`.
+                stand_ins.append(create_recurrent_stand_in(leaf, leaf_states, on_store=self._pending_states.append))
             else:
                 stand_ins.append(TracedKVCache(leaf, index, offset))
         output = forward(arrays, replace_leaves(caches, iter(stand_ins)))
 
         for kv_cache in itertools.filterfalse(is_recurrent, stand_ins):
-            was_updated = kv_cache.fetched is not None
-            if was_updated and not kv_cache.is_bound:  # No recorded operation would store the new keys.
+            called_update_and_fetch = kv_cache.fetched is not None
+            recorded_attention_stores_keys = kv_cache.is_bound
+            if called_update_and_fetch and not recorded_attention_stores_keys:
                 raise CaptureError("a cache is updated outside attention")
-            self.deferred += kv_cache.deferred
+            self.deferred += kv_cache.deferred  # Functions to call on the real cache before each replay.
         new_states = [state for leaf in stand_ins if is_recurrent(leaf) for state in get_states(leaf)]
         self.state_specs = describe(new_states)
-        return [output, *(state for state in new_states if state is not None), *self._last_effect]
+        return [output, *(state for state in new_states if state is not None), *self._last_side_effect]
 
     def record(
         self, operation: Operation, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], cache: Any
     ) -> list[mx.array]:
-        """Add a native operation to the graph as a `Depends` primitive, and return placeholders for its outputs."""
-        has_effects = cache is not None or operation.is_collective
-        # Compute the recurrent states stored since the last operation early: each may be a slice of a large array.
-        dependencies = self._stored_states
-        if has_effects:  # Side effects keep their order, because each depends on the previous one.
-            dependencies = self._last_effect + dependencies
+        """Add a native operation to the graph as a `Depends` primitive, and return placeholders for its outputs.
+
+        `cache` is the KV cache that the operation appends to, or None.
+        """
+        has_side_effect = cache is not None or operation.is_collective
         placeholders = [mx.broadcast_to(_zero(dtype), shape) for shape, dtype in outputs]
-        number = _encode_index(len(self._operations))
-        results: list[mx.array] = mx.depends(placeholders, [number, *inputs, *dependencies])
+        # The first dependency is a constant with the operation's index, from which `parse` later finds the operation.
+        dependencies = [_encode_index(len(self._operations)), *inputs]
+        if has_side_effect:  # Side effects keep their order, because each depends on the previous one.
+            dependencies += self._last_side_effect
+        # A recurrent state that the model has just stored may be a slice of a large array. Depending on the state makes
+        # the program copy it out now, so that the large array's memory can be reused.
+        dependencies += self._pending_states
+        results: list[mx.array] = mx.depends(placeholders, dependencies)
 
         cache_index = None if cache is None else cache.index
-        self._operations.append((operation, len(inputs), cache_index))
-        self._stored_states.clear()
-        if has_effects:
-            self._last_effect = results[:1]
+        self._operations.append(_RecordedOperation(operation, len(inputs), cache_index))
+        self._pending_states.clear()
+        if has_side_effect:
+            self._last_side_effect = results[:1]
         if cache is not None:
-            cache.is_bound = True
+            cache.is_bound = True  # Note that a recorded operation appends to this cache.
         return results
 
     def parse(self, event: dict[str, Any], constants: dict[str, mx.array]) -> Node:
-        """Convert an exported primitive to a node. A `Depends` that `record` added becomes its native operation."""
+        """Convert an exported primitive to a node. A `Depends` that `record` added becomes its native operation.
+
+        The inputs of such a `Depends` are, in order: a placeholder for each output, a uint64 constant with an index
+        into `self._operations`, the operation's real inputs, and arrays that only have to be computed first.
+        """
         inputs = event["inputs"]
         outputs = event["outputs"]
         if event["name"] == "Depends":
-            # The inputs start with one placeholder per output. In a native operation, its number comes next.
-            number_index = len(outputs)
-            number_name, _, number_dtype = inputs[number_index]
-            if number_dtype == mx.uint64:  # Otherwise the `Depends` is the model's own.
-                operation, n_operands, cache_index = self._operations[int(constants[number_name])]
-                operands = inputs[number_index + 1 :][:n_operands]  # The rest are only dependencies.
-                return Node("Operation", (), operands, outputs, operation, cache_index)
+            n_placeholders = len(outputs)
+            index_name, _shape, index_dtype = inputs[n_placeholders]
+            if index_dtype == mx.uint64:  # Otherwise the model itself has called `mx.depends`.
+                operation, n_inputs, cache_index = self._operations[int(constants[index_name])]
+                first_input = n_placeholders + 1
+                real_inputs = inputs[first_input : first_input + n_inputs]
+                no_arguments = ()  # Only MLX's primitives have arguments, such as an axis.
+                return Node("Operation", no_arguments, real_inputs, outputs, operation, cache_index)
         return Node(event["name"], event["arguments"], inputs, outputs)
 
 
@@ -207,13 +241,16 @@ def _encode_index(index: int) -> mx.array:
 def _list_hooks() -> list[tuple[object, str, Callable[..., Any]]]:
     """Return the owner, name and replacement of each function that is patched during a trace."""
     switch_layers = import_model_module("switch_layers")
+    rope_cache: dict[object, Any] = {}  # The cosines and sines that all layers of this trace share.
     return [
         (mx, "contiguous", lambda x, **_options: x),  # The export rejects it, and programs choose their own layouts.
+        # `sum_gradients(group)` returns a function that affects only gradients, so return the identity instead.
         (distributed, "sum_gradients", lambda _group: lambda x: x),
+        # exo's CPU versions of sigmoid and SwiGLU read array values, which a trace lacks. Use MLX's primitives instead.
         (mx, "sigmoid", patches.get_original(mx, "sigmoid")),
         (import_model_module("activations"), "swiglu", lambda gate, x: gate * mx.sigmoid(gate) * x),
         (mx.fast, "rms_norm", _rms_norm),
-        (mx.fast, "rope", partial(_rope, {})),
+        (mx.fast, "rope", partial(_rope, rope_cache)),
         (mx.fast, "scaled_dot_product_attention", _attention),
         (ModuleMatmul, "__call__", record_matmul),
         (ModuleMatmul, "gather_matmul", record_matmul),
@@ -272,10 +309,17 @@ def _compute_rotations(
 def _attention(
     queries: mx.array, keys: Any, values: Any, *, scale: float, mask: Any = None, sinks: mx.array | None = None
 ) -> mx.array:
-    """Record attention to a stand-in cache as one `cached_attention`, which also appends the new positions."""
+    """Replace MLX's attention in a trace: record one operation that appends to a KV cache and then attends to it.
+
+    In a trace, a cache's `update_and_fetch` returns two `CachedArray`s and remembers that pair as `fetched`. A
+    `CachedArray` holds only this pass's positions, in `new`. Raises CaptureError unless `keys` and `values` are that
+    pair and the mask is causal.
+    """
     is_from_cache = isinstance(keys, CachedArray) and keys.cache.fetched == (keys, values)
     if not is_from_cache or not isinstance(mask, CausalMask):
         raise CaptureError("attention does not take its keys, values and mask straight from a cache")
+    # Several layers may share one cache. `is_bound` is set once the first of them has appended the new positions.
+    is_already_appended = keys.cache.is_bound
     return cached_attention(
         queries,
         keys.new,
@@ -284,6 +328,6 @@ def _attention(
         scale=scale,
         window=mask.window,
         sinks=sinks,
-        is_shared=keys.cache.is_bound,  # An earlier layer has already appended the new positions.
+        is_shared=is_already_appended,  # With `is_shared`, the operation only reads the cache.
         is_chunked=mask.is_chunked,
     )
