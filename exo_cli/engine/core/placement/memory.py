@@ -1,19 +1,31 @@
-"""The memory that a shard costs, in bytes. `gguf_memory` has the costs on llama.cpp, and `ledger` the budgets."""
+"""The memory that a shard costs, in bytes. `gguf_memory` has the costs on llama.cpp, and `ledger` the budgets.
+
+A card is a model's metadata. Its layout lists the distinct layer types (`specs`), and each layer's index into them
+(`pattern`). A `TensorSlice` has the fractions of the attention, recurrent and MLP weights that a rank holds, and is
+`WHOLE` without tensor parallelism. A runner is the process that runs a shard. An engine's profile has its overheads.
+"""
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from operator import sub
+from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.instance import Instance, Precision, Shard
 from exo_cli.engine.core.models.diffusion import diffusion_workspace_bytes
+from exo_cli.engine.core.models.layout import LayerSpec
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
 from exo_cli.engine.core.models.vision import LIBRARY_BYTES, VISION_FAMILIES
 from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, EngineProfile, engine_profile
-from exo_cli.engine.core.placement.runtime_memory import MIN_CPU_WORKSPACE_TOKENS, RuntimeMemory
+from exo_cli.engine.core.placement.runtime_memory import (
+    FLOAT16_BYTES,
+    FLOAT32_BYTES,
+    RuntimeMemory,
+    count_cpu_workspace_tokens,
+)
 from exo_cli.engine.core.placement_options import EngineOptions
 
 RUNNER_MARGIN_BYTES = 64 << 20
@@ -73,7 +85,11 @@ def estimate_memory(
     fast_kernels: bool = False,
     gguf_kernels: bool = False,
 ) -> MemoryCost:
-    """Estimate a model's memory cost on a rank that holds `tensor_slice` of its layers."""
+    """Estimate a model's memory cost on a rank that holds `tensor_slice` of its layers.
+
+    `fast_kernels` means that the rank has exo's JIT kernels for CPUs. `gguf_kernels` means that those kernels also read
+    GGUF's quantized blocks, so that a GGUF file needs no conversion unless tensor parallelism slices its weights.
+    """
     if engine == "mlx" and card.layout is not None:
         runtime = RuntimeMemory(
             card,
@@ -84,15 +100,17 @@ def estimate_memory(
             fast_kernels=fast_kernels,
         )
         keeps_gguf_blocks = gguf_kernels and on_cpu and tensor_slice == WHOLE
-        return _estimate_from_layout(card, runtime, on_cpu=on_cpu, precision=precision, is_native=keeps_gguf_blocks)
+        return _estimate_from_layout(
+            card, runtime, on_cpu=on_cpu, precision=precision, keeps_gguf_blocks=keeps_gguf_blocks
+        )
     if engine == "mlx-embedding":
         return _estimate_embedding(card, context_tokens, on_cpu=on_cpu)
     if engine == "mlx-diffusion" and card.supports("image"):
         return _estimate_diffusion(card, context_tokens, on_cpu=on_cpu)
-    return _estimate_uniform(card, engine, context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
+    return _estimate_identical_layers(card, engine, context_tokens, tensor_slice, on_cpu=on_cpu, precision=precision)
 
 
-def _estimate_uniform(
+def _estimate_identical_layers(
     card: ModelCard,
     engine: str,
     context_tokens: int,
@@ -101,41 +119,63 @@ def _estimate_uniform(
     on_cpu: bool,
     precision: Precision | None,
 ) -> MemoryCost:
-    """Estimate the cost of equal layers with full attention, for a plugin engine or a card that has no layout."""
+    """Estimate the cost for a plugin engine or a card without a layout, assuming identical full-attention layers."""
     profile = engine_profile(engine)
-    embedding_bytes = card.embedding_bytes
     all_layers_bytes = card.storage_bytes - card.embedding_bytes
     dequantize_bytes = 0
-    if precision == "float32":  # Every weight is expanded to 4 bytes. Dequantizing needs a buffer of one layer.
-        embedding_bytes = 4 * _embedding_elements(card)
+    if precision == "float32":
         n_layer_weights = int(all_layers_bytes * 8 / bits_per_weight(card))
-        all_layers_bytes = 4 * n_layer_weights
-        dequantize_bytes = all_layers_bytes // card.n_layers if _is_quantized(card) else 0
-    is_tied = _embedding_elements(card) == card.vocab_size * card.hidden_size
-    if engine == "llamacpp" and is_tied:
-        # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
-        embedding_bytes *= 2
-    embedding_bytes += profile.vocab_token_bytes * card.vocab_size
+        all_layers_bytes = FLOAT32_BYTES * n_layer_weights
+        if _is_quantized(card):  # Dequantizing needs a buffer of one layer.
+            dequantize_bytes = all_layers_bytes // card.n_layers
 
-    # The runner's process and workspace.
     cache_tokens = profile.n_contexts * context_tokens
-    runner_bytes = profile.runner_bytes
-    if on_cpu:
-        step_tokens = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
-        step_bytes = int(profile.step_bytes * card.n_heads * step_tokens * tensor_slice.attention)
-        # The dequantization buffer is freed before the first step, so the two peaks do not add up.
-        runner_bytes += profile.cpu_overhead_bytes + max(step_bytes, dequantize_bytes)
+    if on_cpu:  # The dequantization buffer is freed before the first step, so the two peaks do not add up.
+        workspace_bytes = max(_cpu_workspace_bytes(card, profile, context_tokens, tensor_slice), dequantize_bytes)
     else:
-        # Per token of a prefill batch, in float32: logits, three MLP activations and the attention mask.
-        activations = card.vocab_size + 3 * (card.inner_size or 4 * card.hidden_size) + cache_tokens
-        runner_bytes += dequantize_bytes + 4 * profile.gpu_batch_tokens * activations
+        workspace_bytes = _gpu_workspace_bytes(card, profile, cache_tokens) + dequantize_bytes
 
-    # One layer's weights and KV cache.
-    element_bytes = profile.cpu_kv_element_bytes if on_cpu else 2
-    cache_bytes = card.kv_bytes(cache_tokens, 1, element_bytes)
-    weight_bytes = -(-all_layers_bytes // card.n_layers)  # Rounded up.
-    layer_bytes = math.ceil(weight_bytes * tensor_slice.mlp + cache_bytes * tensor_slice.attention)
-    return MemoryCost(runner_bytes, embedding_bytes, layer_bytes)
+    kv_element_bytes = profile.cpu_kv_element_bytes if on_cpu else FLOAT16_BYTES
+    layer_cache_bytes = card.kv_bytes(cache_tokens, n_layers=1, bytes_per_number=kv_element_bytes)
+    layer_weight_bytes = -(-all_layers_bytes // card.n_layers)  # Rounded up.
+    return MemoryCost(
+        runner_bytes=_process_bytes(profile, on_cpu=on_cpu) + workspace_bytes,
+        embedding_bytes=_embedding_weight_bytes(card, engine, precision) + _vocabulary_bytes(card, profile),
+        layer_bytes=math.ceil(layer_weight_bytes * tensor_slice.mlp + layer_cache_bytes * tensor_slice.attention),
+    )
+
+
+def _cpu_workspace_bytes(card: ModelCard, profile: EngineProfile, n_tokens: int, tensor_slice: TensorSlice) -> int:
+    """Return the temporary memory of a forward pass on a CPU, with a context of `n_tokens`."""
+    bytes_per_head_and_position = profile.step_bytes
+    n_positions = count_cpu_workspace_tokens(card, n_tokens)
+    return int(bytes_per_head_and_position * card.n_heads * n_positions * tensor_slice.attention)
+
+
+def _gpu_workspace_bytes(card: ModelCard, profile: EngineProfile, cache_tokens: int) -> int:
+    """Return the temporary memory of a prefill batch on a GPU."""
+    # Each token has its logits, three MLP activations and one row of the attention mask.
+    values_per_token = card.vocab_size + 3 * _mlp_width(card) + cache_tokens
+    return FLOAT32_BYTES * profile.gpu_batch_tokens * values_per_token
+
+
+def _embedding_weight_bytes(card: ModelCard, engine: str, precision: Precision | None) -> int:
+    """Return the loaded size of the embedding and the output head."""
+    size_bytes = FLOAT32_BYTES * _embedding_elements(card) if precision == "float32" else card.embedding_bytes
+    if engine == "llamacpp" and _has_tied_embedding(card):
+        # A tied embedding may be held twice: as stored for lookups, and repacked or on the GPU as the output head.
+        return 2 * size_bytes
+    return size_bytes
+
+
+def _mlp_width(card: ModelCard) -> int:
+    """Return the MLP's intermediate size. If the card lacks that size, assume the usual four times the hidden size."""
+    return card.inner_size or 4 * card.hidden_size
+
+
+def _vocabulary_bytes(card: ModelCard, profile: EngineProfile) -> int:
+    """Return the overhead on rank 0 that grows with the vocabulary, such as the tokenizer."""
+    return profile.vocab_token_bytes * card.vocab_size
 
 
 def estimate_draft_bytes(
@@ -161,11 +201,10 @@ def _estimate_embedding(card: ModelCard, context_tokens: int, *, on_cpu: bool) -
     """Estimate an embedding model's cost: its weights, and one layer's float32 activations. It has no KV cache."""
     profile = engine_profile("mlx-embedding")
     batch_tokens = max(context_tokens, EMBEDDING_CPU_BATCH_TOKENS if on_cpu else profile.gpu_batch_tokens)
-    # Per token: hidden states, MLP activations and attention masks, with their temporary copies.
-    activations = 12 * card.hidden_size + 6 * (card.inner_size or 4 * card.hidden_size) + 4 * context_tokens
-    runner_bytes = _process_bytes(profile, on_cpu=on_cpu) + 4 * batch_tokens * activations
-    embedding_bytes = card.embedding_bytes + profile.vocab_token_bytes * card.vocab_size
-    return MemoryCost(runner_bytes, embedding_bytes, card.layer_bytes)
+    # With temporary copies, allow each token 12 hidden states, 6 MLP activations and 4 rows of the attention mask.
+    values_per_token = 12 * card.hidden_size + 6 * _mlp_width(card) + 4 * context_tokens
+    runner_bytes = _process_bytes(profile, on_cpu=on_cpu) + FLOAT32_BYTES * batch_tokens * values_per_token
+    return MemoryCost(runner_bytes, card.embedding_bytes + _vocabulary_bytes(card, profile), card.layer_bytes)
 
 
 def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> MemoryCost:
@@ -175,50 +214,68 @@ def _estimate_diffusion(card: ModelCard, image_tokens: int, *, on_cpu: bool) -> 
     return MemoryCost(runner_bytes, profile.vocab_token_bytes * card.vocab_size, card.layer_bytes)
 
 
+class _Weights(NamedTuple):
+    """The size of a rank's weights. Layer i has the type `specs[pattern[i]]`, and takes `bytes_by_spec[pattern[i]]`."""
+
+    specs: Sequence[LayerSpec]
+    pattern: Sequence[int]
+    bytes_by_spec: Sequence[int]
+    non_layer_bytes: int
+
+
 def _estimate_from_layout(
-    card: ModelCard, runtime: RuntimeMemory, *, on_cpu: bool, precision: Precision | None, is_native: bool
+    card: ModelCard, runtime: RuntimeMemory, *, on_cpu: bool, precision: Precision | None, keeps_gguf_blocks: bool
 ) -> MemoryCost:
-    """Estimate the cost on MLX from the card's distinct layer types (`specs`) and their order (`pattern`).
-
-    With `is_native`, a GGUF file's quantized blocks are used without conversion, and have the card's `native_bytes`.
-    """
+    """Estimate the cost on MLX of a model whose card describes each layer."""
     profile = engine_profile("mlx")
-    # `weight_bytes` has a size for each layer type, and `outer_bytes` covers all weights outside the layers.
-    if is_native and card.native_bytes:  # These sizes are per layer, so each layer becomes a type of its own.
-        specs = tuple(runtime.layout.layers)
-        pattern = tuple(range(card.n_layers))
-        *weight_bytes, outer_bytes = card.native_bytes
-    else:
-        specs = runtime.layout.specs
-        pattern = runtime.layout.pattern
-        weight_bytes = [spec.sliced_bytes(runtime.tensor_slice) for spec in specs]
-        outer_bytes = max(0, card.weight_bytes - sum(specs[index].weight_bytes for index in pattern))
-
-    # Slicing and converting each hold a copy of one whole layer while loading. It is freed before the first step.
-    is_sliced = runtime.tensor_slice != WHOLE
-    is_converted = bool(card.loaded_bytes)
-    n_layer_copies = int(is_sliced) + int(is_converted)
-    load_peak_bytes = n_layer_copies * max(spec.weight_bytes for spec in specs)
-
     vision = VISION_FAMILIES.get(card.family) if card.supports("vision") else None
-    if precision == "float32":  # Expand all weights but a vision encoder's. That adds another layer to the peak.
-        encoder_bytes = max(0, outer_bytes - card.embedding_bytes) if vision else 0
-        outer_bytes = 4 * _embedding_elements(card) + encoder_bytes
-        weight_bytes = [int(size * 32 / bits_per_weight(card)) for size in weight_bytes]
-        load_peak_bytes += max(weight_bytes)
-    if vision:  # Images are encoded between forward passes, so they can use the same workspace.
-        outer_bytes += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
+    weights = _size_weights(card, runtime, keeps_gguf_blocks=keeps_gguf_blocks)
 
-    process_bytes = _process_bytes(profile, on_cpu=on_cpu) + RUNNER_MARGIN_BYTES
-    spec_costs = [size + runtime.reserved_cache_bytes(spec) for size, spec in zip(weight_bytes, specs, strict=True)]
+    # Slicing, converting and upcasting each need a temporary copy of one layer, which is freed once the model loads.
+    is_sliced = runtime.tensor_slice != WHOLE
+    is_converted = bool(card.loaded_bytes)  # The card has this size if loading converts another library's quantization.
+    load_peak_bytes = (int(is_sliced) + int(is_converted)) * max(spec.weight_bytes for spec in weights.specs)
+    if precision == "float32":
+        weights = _upcast_to_float32(card, weights, has_image_encoder=bool(vision))
+        load_peak_bytes += max(weights.bytes_by_spec)
+
+    rank0_bytes = weights.non_layer_bytes + _vocabulary_bytes(card, profile)
+    if vision:  # Images are encoded between forward passes, so they can use the same workspace.
+        rank0_bytes += LIBRARY_BYTES + max(0, vision.workspace_bytes - runtime.workspace_bytes)
+
+    sizes_and_specs = zip(weights.bytes_by_spec, weights.specs, strict=True)
+    cost_by_spec = [size + runtime.reserved_cache_bytes(spec) for size, spec in sizes_and_specs]
     cumulative_bytes: tuple[int, ...] = ()
-    if len(spec_costs) > 1:
-        cumulative_bytes = tuple(accumulate((spec_costs[index] for index in pattern), initial=0))
+    if len(cost_by_spec) > 1:  # `MemoryCost` needs the running total only if the layers differ.
+        cumulative_bytes = tuple(accumulate((cost_by_spec[index] for index in weights.pattern), initial=0))
+    process_bytes = _process_bytes(profile, on_cpu=on_cpu) + RUNNER_MARGIN_BYTES
     return MemoryCost(
         runner_bytes=process_bytes + max(runtime.workspace_bytes, load_peak_bytes),
-        embedding_bytes=outer_bytes + profile.vocab_token_bytes * card.vocab_size,
-        layer_bytes=max(spec_costs),
+        embedding_bytes=rank0_bytes,  # This field covers everything that only rank 0 holds.
+        layer_bytes=max(cost_by_spec),
         cumulative_bytes=cumulative_bytes,
+    )
+
+
+def _size_weights(card: ModelCard, runtime: RuntimeMemory, *, keeps_gguf_blocks: bool) -> _Weights:
+    """Return the size of a rank's weights, in MLX's format or with `keeps_gguf_blocks` in the GGUF file's format."""
+    layout = runtime.layout
+    if keeps_gguf_blocks and card.native_bytes:
+        # `native_bytes` has the GGUF size of each single layer, so treat each layer as a separate type.
+        *bytes_by_layer, non_layer_bytes = card.native_bytes
+        return _Weights(layout.layers, range(card.n_layers), bytes_by_layer, non_layer_bytes)
+    bytes_by_spec = [spec.sliced_bytes(runtime.tensor_slice) for spec in layout.specs]
+    all_layers_bytes = sum(layout.specs[index].weight_bytes for index in layout.pattern)
+    non_layer_bytes = max(0, card.weight_bytes - all_layers_bytes)
+    return _Weights(layout.specs, layout.pattern, bytes_by_spec, non_layer_bytes)
+
+
+def _upcast_to_float32(card: ModelCard, weights: _Weights, *, has_image_encoder: bool) -> _Weights:
+    """Return the sizes after upcasting the layers and embeddings to float32. An image encoder keeps its size."""
+    encoder_bytes = max(0, weights.non_layer_bytes - card.embedding_bytes) if has_image_encoder else 0
+    return weights._replace(
+        non_layer_bytes=FLOAT32_BYTES * _embedding_elements(card) + encoder_bytes,
+        bytes_by_spec=[int(size * 32 / bits_per_weight(card)) for size in weights.bytes_by_spec],
     )
 
 
@@ -237,17 +294,23 @@ def bits_per_weight(card: ModelCard) -> float:
 
 
 def _embedding_elements(card: ModelCard) -> int:
-    """Return the element count of the embedding and output head. Their size shows if they are tied (one matrix)."""
-    matrix_elements = card.vocab_size * card.hidden_size
+    """Return the combined element count of the embedding and the output head."""
+    n_matrices = 1 if _has_tied_embedding(card) else 2
+    return n_matrices * card.vocab_size * card.hidden_size
+
+
+def _has_tied_embedding(card: ModelCard) -> bool:
+    """Guess whether the embedding is also the output head: it is if `embedding_bytes` is too small for two matrices."""
     if card.source == "gguf" and _is_quantized(card):
-        # GGUF quantizes embeddings less than layers: in a 4-bit model, one matrix takes up to 8.5 bits per element.
-        min_untied_bits = 9
-    elif card.loaded_bytes:  # A model that is converted from another library's quantization has 16-bit embeddings.
-        min_untied_bits = 2 * 16
+        # GGUF quantizes embeddings less than layers. In a 4-bit model, one matrix takes up to 8.5 bits per element.
+        # So take 9 bits or more to mean two matrices.
+        two_matrices_bits = 9
+    elif card.loaded_bytes:  # This is set for another library's quantization, whose embeddings have 16 bits.
+        two_matrices_bits = 2 * 16
     else:
-        min_untied_bits = 2 * (card.bits or 16)
-    is_untied = card.embedding_bytes * 8 >= min_untied_bits * matrix_elements
-    return 2 * matrix_elements if is_untied else matrix_elements
+        two_matrices_bits = 2 * (card.bits or 16)
+    matrix_elements = card.vocab_size * card.hidden_size
+    return card.embedding_bytes * 8 < two_matrices_bits * matrix_elements
 
 
 def shard_bytes(instance: Instance, shard: Shard) -> int:

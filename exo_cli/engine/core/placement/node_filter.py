@@ -56,15 +56,17 @@ def _find_untrusting(state: State, command: PlaceInstance, node_ids: NodeSet) ->
 
 
 def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
+    """Return the nodes that cannot run the command's engine and a rejection that says why, or None if all can."""
     lacking = [node_id for node_id in node_ids if not runs_on(command.engine, state.nodes[node_id].facts)]
     if not lacking:
         return None
     who_lacks = "no node has" if len(lacking) == len(node_ids) else f"node {lacking[0]} does not have"
-    name = engine_name(command.engine)
+    name = engine_name(command.engine)  # `command.engine` has the form "name" or "name:argument".
     if name not in ENGINES:
         return lacking, reject_infeasible(f"unknown engine {name!a}: {who_lacks} it", "exo place --help")
-    if extra := engine_profile(name).extra:
-        return lacking, reject_infeasible(f"{who_lacks} the {name} engine", install_hint(extra))
+    if pip_extra := engine_profile(name).extra:
+        return lacking, reject_infeasible(f"{who_lacks} the {name} engine", install_hint(pip_extra))
+    # An engine without a pip extra is always installed, so the nodes lack an MLX backend. The "cpu" extra provides one.
     return lacking, reject_infeasible(f"{who_lacks} a backend for the {command.engine} engine", install_hint("cpu"))
 
 

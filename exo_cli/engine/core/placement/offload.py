@@ -98,6 +98,7 @@ SETTINGS = (
     Settings(1, 1, has_prompt_cache=False, n_checkpoints=1),
 )
 """From the most useful to the smallest. One request may fill a context, so concurrency needs two."""
+_MIN_SLOTS_FOR_FULL_IMAGES = 3
 _CONCURRENCY_RAM_FRACTION = 0.75
 """Concurrency is not worth the last of the RAM, which other models and programs need too."""
 
@@ -155,12 +156,21 @@ class _Assignment(NamedTuple):
     devices: tuple[_GpuPart, ...] = ()
     expert_cache_bytes: int = 0
 
+    @property
+    def has_all_layers_on_gpus(self) -> bool:
+        return self.first_layer == 0
+
 
 class _Planner:
-    """Fits a stage to one machine with one choice of settings.
+    """Fits a whole model, or one rank's stage of a model that is split across machines, to one machine.
 
-    Layers count from the stage's first, and an output head on a GPU is one more layer, so `_end` is after the head.
-    Each `_*_sums[n]` is the size of the first n layers.
+    An assignment puts the layers from `first_layer` on onto GPUs, and the experts from `first_expert_layer` on. The
+    rest stays in RAM. Layers are numbered from the start of the stage. Each `_*_bytes_before[n]` is the total size of
+    the layers before layer n. A GPU budget is a pair of a GPU and its usable bytes.
+
+    Rank 0 runs llama.cpp's server, and is the only rank of an unsplit model. A card is a model's metadata. A slot
+    serves one request at a time. "The head" is the output head. For speculative decoding, `_draft_card` is a separate
+    file that drafts tokens, and `_draft_head` is a drafter that reads the model's hidden states, such as an MTP head.
     """
 
     def __init__(
@@ -176,41 +186,48 @@ class _Planner:
         self._settings = settings
         self._budget = budget
         self._card = card = command.model_card
-        self._stage = stage
-        self._is_first = stage is None or stage.is_first
-        # The draft model of an instance from before format 5 has no layout.
-        draft = command.draft
-        self._draft = draft if isinstance(draft, ModelCard) and draft.gguf_layout else None
-        self._draft_head = find_draft_head(card, command.draft)
-
+        self._is_split = stage is not None
+        self._is_rank0 = stage is None or stage.is_first
+        self._split_has_gpu = stage is not None and stage.group_has_gpu
+        draft = command.draft  # Either a card or the name of a drafting method. Only a card with a layout can be sized.
+        self._draft_card = draft if isinstance(draft, ModelCard) and draft.gguf_layout else None
+        self._draft_head = find_draft_head(card, draft)
         self._gpu_memory = self._size_model(card, on_gpu=True)
         self._layout = layout = self._gpu_memory.layout
-        # In a split, the head is moved to rank 0 by its name, which a tied head shares with the embeddings.
-        self._has_gpu_head = stage is None or (stage.is_first and not layout.is_tied)
+
+        # `layout.specs` has the distinct layer types, and the pattern has each layer's index into them.
         pattern = layout.pattern[stage.layers.start : stage.layers.stop] if stage else layout.pattern
         self._n_layers = len(pattern)
-        self._end = self._n_layers + 1 if self._has_gpu_head else self._n_layers
-        self._cpu_only = _Assignment(first_layer=self._end, first_expert_layer=self._end)
+        # A head that may go on a GPU counts as one more layer, after the last. In a split, llama.cpp is told by tensor
+        # name where rank 0 keeps the head. A tied head has the name of the embeddings, so it stays in RAM with them.
+        self._counts_head_as_layer = not self._is_split or (self._is_rank0 and not layout.is_tied)
+        self._end_layer = self._n_layers + 1 if self._counts_head_as_layer else self._n_layers
+        self._cpu_only = _Assignment(first_layer=self._end_layer, first_expert_layer=self._end_layer)
 
         dense_bytes = [spec.dense_bytes for spec in layout.specs]
         dense_and_cache_bytes = [spec.dense_bytes + self._gpu_memory.cache_bytes(spec) for spec in layout.specs]
-        self._dense_sums = _prefix_sums(pattern, dense_bytes, head_bytes=layout.output_bytes)
-        self._dense_and_cache_sums = _prefix_sums(pattern, dense_and_cache_bytes, head_bytes=layout.output_bytes)
-        self._expert_sums = _prefix_sums(pattern, [spec.expert_bytes for spec in layout.specs])
+        self._dense_bytes_before = _prefix_sums(pattern, dense_bytes, head_bytes=layout.output_bytes)
+        self._dense_and_cache_bytes_before = _prefix_sums(pattern, dense_and_cache_bytes, layout.output_bytes)
+        self._expert_bytes_before = _prefix_sums(pattern, [spec.expert_bytes for spec in layout.specs])
         self._rpc_graph_bytes = 0
-        if not self._is_first:  # Later ranks get their compute graphs over RPC.
+        if not self._is_rank0:  # Later ranks get their compute graphs over RPC.
             graph_bytes = [count_rpc_graph_bytes(spec) for spec in layout.specs]
             self._rpc_graph_bytes = sum(graph_bytes[index] for index in pattern)
 
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
-        """Return the memory of `card`, which is the model or its draft model, with these settings."""
-        batch_tokens = self._choose_batch_tokens(card.gguf_layout, on_gpu=on_gpu)
-        cache_tokens = self._settings.n_contexts * self._context_tokens
-        kv_bits = self._command.kv_bits if card is self._card else None  # A draft model's cache is not quantized.
-        n_snapshots = count_draft_tokens(self._draft_head) if self._draft_head else 0
-        return GgufMemory(card, cache_tokens, self._settings.n_slots, batch_tokens, kv_bits, n_snapshots)
+        """Return a calculator of llama.cpp's buffer sizes for the model or its draft model, with these settings."""
+        return GgufMemory(
+            card,
+            batch_tokens=self._choose_batch_tokens(card.gguf_layout, on_gpu=on_gpu),
+            cache_tokens=self._settings.n_contexts * self._context_tokens,
+            n_slots=self._settings.n_slots,
+            kv_bits=self._command.kv_bits if card is self._card else None,  # A draft model's cache is not quantized.
+            # Any token from a draft head may be rejected, so a recurrent state is saved for each token of a draft.
+            n_snapshots=count_draft_tokens(self._draft_head) if self._draft_head else 0,
+        )
 
     def _choose_batch_tokens(self, layout: GgufLayout | None, *, on_gpu: bool) -> int:
+        """Return the prefill batch size: the whole context if the model needs that, else the user's or a default."""
         if layout and layout.pooling:  # An embedding or reranking model may need its whole input in one batch.
             can_split_input = layout.pooling == "last" and layout.has_cache
             if not can_split_input:
@@ -218,42 +235,44 @@ class _Planner:
         if self._command.batch_tokens:
             return self._command.batch_tokens
 
-        # The tokens of an image may attend to each other, so they must fit in one batch.
-        reads_images = bool(self._card.projector_bytes)
-        needs_large_batch = on_gpu or reads_images or (self._stage and self._stage.group_has_gpu)
-        batch_tokens = self._settings.gpu_batch_tokens if needs_large_batch else self._settings.cpu_batch_tokens
+        settings = self._settings
+        uses_gpu = on_gpu or self._split_has_gpu  # All ranks of a split share one batch size.
+        reads_images = bool(self._card.projector_bytes)  # All tokens of an image must fit in one batch.
+        batch_tokens = settings.gpu_batch_tokens if uses_gpu or reads_images else settings.cpu_batch_tokens
         count_image_tokens = find_family(self._card.family).count_image_batch_tokens
-        # Only the roomy settings (over two slots) fit a full-size image. Otherwise llama.cpp scales it down to the
-        # batch, which is better than losing a layer, a cache or a second slot.
-        if reads_images and count_image_tokens and self._settings.n_slots > 2:
+        # llama.cpp scales an image down to fit the batch. A batch for full-size images takes more memory, so it comes
+        # only with the settings that have many slots, which are chosen when memory is plentiful.
+        if reads_images and count_image_tokens and settings.n_slots >= _MIN_SLOTS_FOR_FULL_IMAGES:
             return max(batch_tokens, count_image_tokens(self._card.hidden_size))
         return batch_tokens
 
     def plan(self) -> Offload:
-        """Return the plan that puts the most on the GPUs, or else the alternative that exceeds the budget least."""
-        devices = self._select_devices()
-        has_metal = any(device.backend == "metal" for device, _ in devices)
+        """Return the offload that puts the most on the GPUs if it fits, or else the one that is least over budget."""
+        gpu_budgets = self._select_devices()
+        has_metal = any(device.backend == "metal" for device, _ in gpu_budgets)
 
-        def is_usable(option: Offload) -> bool:
-            # Metal would wire the whole span of a mapped file in which it has tensors, including the experts between.
-            maps_experts_on_metal = has_metal and option.devices and option.plan.mapped_bytes
-            return not maps_experts_on_metal
+        def is_usable(offload: Offload) -> bool:
+            # Metal locks the mapped file in RAM, so experts cannot be paged in from disk while a Metal GPU is in use.
+            pages_experts_with_metal = has_metal and offload.devices and offload.plan.mapped_bytes
+            return not pages_experts_with_metal
 
-        most_on_gpus = self._reserve(self._use_expert_cache(self._assign(devices)))
+        assignment = self._use_expert_cache(self._assign_layers(gpu_budgets))
+        most_on_gpus = self._to_offload(assignment)
         if most_on_gpus.excess_bytes == 0 and is_usable(most_on_gpus):
             return most_on_gpus
-        # Using a GPU less can save memory if it shares the RAM or a limit: it has larger buffers, and cannot page.
-        experts_in_ram = self._reserve(self._assign(devices, with_experts=False))
-        all_in_ram = self._reserve(self._cpu_only)
-        options = [option for option in (most_on_gpus, experts_in_ram, all_in_ram) if is_usable(option)]
-        return min(options, key=lambda option: option.excess_bytes)
+        # GPU memory may count against the RAM, or against the node's total budget. Putting less on the GPUs can then
+        # help, because a CPU needs smaller buffers and can page experts in from disk.
+        experts_in_ram = self._to_offload(self._assign_layers(gpu_budgets, with_experts=False))
+        all_in_ram = self._to_offload(self._cpu_only)
+        usable = [offload for offload in (most_on_gpus, experts_in_ram, all_in_ram) if is_usable(offload)]
+        return min(usable, key=lambda offload: offload.excess_bytes)
 
     def _select_devices(self) -> list[tuple[Device, int]]:
         """Return the GPUs to use with their budgets, largest first. An integrated GPU would slow a discrete one."""
         discrete = [(device, size) for device, size in self._budget.devices if not device.shares_ram]
         return sorted(discrete or self._budget.devices, key=lambda entry: -entry[1])
 
-    def _assign(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool = True) -> _Assignment:
+    def _assign_layers(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool = True) -> _Assignment:
         """Return the assignment with the most weights on GPUs. Try the largest device, the largest two, and so on."""
         options = [self._cpu_only]
         for count in range(1, len(devices) + 1):
@@ -265,53 +284,66 @@ class _Planner:
 
     def _use_expert_cache(self, assignment: _Assignment) -> _Assignment:
         """If an expert cache is requested and possible, move all experts to RAM and cache them in the freed VRAM."""
-        if not self._command.expert_cache or self._stage is not None:
+        if not self._command.expert_cache or self._is_split:  # A split across machines has no expert cache.
             return assignment
         if not can_cache_experts(self._layout, len(assignment.devices), assignment.first_expert_layer):
             return assignment
         _, gpu_expert_bytes = self._count_gpu_dense_and_expert_bytes(assignment)
         return assignment._replace(first_expert_layer=self._n_layers, expert_cache_bytes=gpu_expert_bytes)
 
-    def _list_assignments(self, devices: Sequence[tuple[Device, int]], *, with_experts: bool) -> Iterator[_Assignment]:
-        """Yield the assignments that use all of `devices`: without experts, and with as many as fit."""
+    def _list_assignments(
+        self, gpu_budgets: Sequence[tuple[Device, int]], *, with_experts: bool
+    ) -> Iterator[_Assignment]:
+        """Yield the candidate assignments that give layers to each of these GPUs.
 
-        def holds_all_layers(first_expert_layer: int) -> bool:
-            return self._fill(devices, first_expert_layer).first_layer == 0
+        Rank 0 has a candidate with all experts in RAM. If all its layers then fit and `with_experts` is set, a second
+        candidate also puts as many experts on the GPUs as fit. A later rank always keeps experts with their layer.
+        """
 
-        # Rank 0 starts with no experts on the GPUs. A later rank keeps each layer on one device, with its experts.
-        base = self._fill(devices, first_expert_layer=self._n_layers if self._is_first else 0)
-        options = [base]
-        has_room_for_experts = self._is_first and base.first_layer == 0
-        if with_experts and has_room_for_experts:
-            # Binary search for the lowest first expert layer (the most experts) with which all layers still fit.
-            first_expert_layer = bisect_left(range(self._n_layers), True, key=holds_all_layers)
-            options.append(self._fill(devices, first_expert_layer))
-        yield from (option for option in options if len(option.devices) == len(devices))
+        def fits_all_layers(first_expert_layer: int) -> bool:
+            return self._fill_gpus(gpu_budgets, first_expert_layer).has_all_layers_on_gpus
 
-    def _fill(self, devices: Sequence[tuple[Device, int]], first_expert_layer: int) -> _Assignment:
+        if self._is_rank0:
+            experts_in_ram = self._fill_gpus(gpu_budgets, first_expert_layer=self._n_layers)
+            candidates = [experts_in_ram]
+            if with_experts and experts_in_ram.has_all_layers_on_gpus:
+                # Binary search for the lowest first expert layer (the most experts) with which all layers still fit.
+                first_expert_layer = bisect_left(range(self._n_layers), True, key=fits_all_layers)
+                candidates.append(self._fill_gpus(gpu_budgets, first_expert_layer))
+        else:
+            candidates = [self._fill_gpus(gpu_budgets, first_expert_layer=0)]
+        yield from (candidate for candidate in candidates if len(candidate.devices) == len(gpu_budgets))
+
+    def _fill_gpus(self, gpu_budgets: Sequence[tuple[Device, int]], first_expert_layer: int) -> _Assignment:
         """Assign as many of the last layers to the GPUs as fit, with their experts from `first_expert_layer` on.
 
         If any weights stay in RAM, rank 0 also needs a staging buffer, through which prefill copies them to a GPU.
         """
-        without_staging = self._fill_with_staging(devices, first_expert_layer, staging_bytes=0)
-        holds_all_weights = without_staging.first_layer == 0 and self._expert_sums[first_expert_layer] == 0
-        if self._is_first and not holds_all_weights:
-            return self._fill_with_staging(devices, first_expert_layer, self._layout.largest_tensor_bytes)
-        return without_staging
+        assignment = self._fill_backwards(gpu_budgets, first_expert_layer, staging_bytes=0)
+        has_experts_in_ram = self._expert_bytes_before[first_expert_layer] > 0
+        has_weights_in_ram = has_experts_in_ram or not assignment.has_all_layers_on_gpus
+        if self._is_rank0 and has_weights_in_ram:  # Start over, leaving room for the staging buffer.
+            return self._fill_backwards(gpu_budgets, first_expert_layer, self._layout.largest_tensor_bytes)
+        return assignment
 
-    def _fill_with_staging(
-        self, devices: Sequence[tuple[Device, int]], first_expert_layer: int, staging_bytes: int
+    def _fill_backwards(
+        self, gpu_budgets: Sequence[tuple[Device, int]], first_expert_layer: int, staging_bytes: int
     ) -> _Assignment:
-        """Fill the GPUs backwards, from the last layer on the last GPU, leaving `staging_bytes` free on the first."""
-        end = self._end  # The layers before `end` are still unassigned.
+        """Give the last GPU as many of the last layers as fit, then the GPU before it the preceding layers, and so on.
+
+        The experts of the layers before `first_expert_layer` stay in RAM. On rank 0, the first GPU also holds any draft
+        model and image encoder, and a buffer of `staging_bytes` for weights that prefill copies from RAM.
+        """
+        end = self._end_layer  # The layers before `end` are still unassigned.
         parts = list[_GpuPart]()
-        for position, (device, usable_bytes) in reversed(list(enumerate(devices))):
+        for gpu_index in reversed(range(len(gpu_budgets))):
+            device, usable_bytes = gpu_budgets[gpu_index]
             is_last_gpu = not parts  # No later GPU got a layer.
             buffer_bytes = self._count_gpu_buffer_bytes(device, is_last_gpu=is_last_gpu)
-            if position == 0 and self._is_first:  # The first GPU of rank 0.
+            if gpu_index == 0 and self._is_rank0:
                 buffer_bytes += staging_bytes + self._count_draft_and_projector_bytes(on_gpu=True)
-            # Binary search for the largest number of layers that fits beside the buffers.
             bytes_of_n_layers = partial(self._count_gpu_bytes, end, first_expert_layer)
+            # Binary search for how many of the counts 1, 2, ..., `end` fit. If 1 to 3 fit, the GPU gets 3 layers.
             n_layers = bisect_right(range(1, end + 1), usable_bytes - buffer_bytes, key=bytes_of_n_layers)
             if n_layers:
                 parts.insert(0, _GpuPart(device, buffer_bytes + bytes_of_n_layers(n_layers), n_layers))
@@ -319,7 +351,7 @@ class _Planner:
         return _Assignment(first_layer=end, first_expert_layer=max(end, first_expert_layer), devices=tuple(parts))
 
     def _count_gpu_buffer_bytes(self, device: Device, *, is_last_gpu: bool) -> int:
-        compute_bytes = self._gpu_memory.compute_bytes(has_head=self._has_gpu_head and is_last_gpu)
+        compute_bytes = self._gpu_memory.compute_bytes(has_head=self._counts_head_as_layer and is_last_gpu)
         margin_bytes = 0 if device.shares_ram else DEVICE_MARGIN_BYTES
         mtp_bytes = self._count_builtin_mtp_bytes(on_gpu=True) if is_last_gpu else 0
         return compute_bytes + margin_bytes + mtp_bytes
@@ -327,21 +359,23 @@ class _Planner:
     def _count_gpu_bytes(self, end: int, first_expert_layer: int, n_layers: int) -> int:
         """Return the weights and caches of the `n_layers` before `end`, without experts before `first_expert_layer`."""
         start = end - n_layers
-        dense_and_cache_bytes = self._dense_and_cache_sums[end] - self._dense_and_cache_sums[start]
+        dense_and_cache_bytes = self._dense_and_cache_bytes_before[end] - self._dense_and_cache_bytes_before[start]
         if first_expert_layer >= end:  # All their experts stay in RAM.
             return dense_and_cache_bytes
         expert_start = max(start, first_expert_layer)
-        return dense_and_cache_bytes + self._expert_sums[end] - self._expert_sums[expert_start]
+        return dense_and_cache_bytes + self._expert_bytes_before[end] - self._expert_bytes_before[expert_start]
 
     def _count_gpu_dense_and_expert_bytes(self, assignment: _Assignment) -> tuple[int, int]:
-        dense_bytes = self._dense_sums[self._end] - self._dense_sums[assignment.first_layer]
-        return dense_bytes, self._expert_sums[self._end] - self._expert_sums[assignment.first_expert_layer]
+        dense_bytes = self._dense_bytes_before[self._end_layer] - self._dense_bytes_before[assignment.first_layer]
+        ram_expert_bytes = self._expert_bytes_before[assignment.first_expert_layer]
+        return dense_bytes, self._expert_bytes_before[self._end_layer] - ram_expert_bytes
 
     def _count_draft_and_projector_bytes(self, *, on_gpu: bool) -> int:
-        """Return the size of any draft model and image encoder. They go on the first GPU, or else in RAM."""
-        size = self._card.projector_bytes + PROJECTOR_WORKSPACE_BYTES if self._card.projector_bytes else 0
-        if self._draft is not None:
-            size += self._size_model(self._draft, on_gpu=on_gpu).resident_bytes()
+        """Return the memory of any image encoder and separate draft file. They go on the first GPU, or else in RAM."""
+        size = (self._card.projector_bytes + PROJECTOR_WORKSPACE_BYTES) if self._card.projector_bytes else 0
+        if self._draft_card is not None:
+            size += self._size_model(self._draft_card, on_gpu=on_gpu).resident_bytes()
+        # If the draft file is a draft head, add its buffers. `_count_builtin_mtp_bytes` covers a head inside the model.
         if self._draft_head is not None and self._draft_head.is_whole_file:
             size += count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
         return size
@@ -353,66 +387,75 @@ class _Planner:
         return count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
 
     def _defaults_to_lookup(self, assignment: _Assignment) -> bool:
-        """Return whether the instance speculates with prompt lookup by default. Only the first rank decides."""
-        if self._command.draft is not None or not self._is_first:
+        """Return whether the instance speculates with prompt lookup by default. Only rank 0 decides."""
+        if self._command.draft is not None or not self._is_rank0:
             return False
-        if self._stage:  # The first rank of a split does not know where the others keep experts.
+        # Experts in RAM make speculation costly, because verifying a draft reads experts for each of its tokens.
+        if self._is_split:  # Rank 0 does not know where the other ranks keep their experts, so assume the worst.
             has_experts_in_ram = self._layout.has_experts
         else:
-            has_experts_in_ram = self._expert_sums[assignment.first_expert_layer] > 0
+            has_experts_in_ram = self._expert_bytes_before[assignment.first_expert_layer] > 0
         return is_lookup_cheap(self._card, has_experts_in_ram=has_experts_in_ram)
 
     def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
-        """Return the RAM for drafting and verifying, except for a draft model's layers, or 0 without speculation."""
+        """Return the RAM for the buffers of speculative decoding. The layers of a draft model are counted elsewhere."""
         is_requested = self._command.draft not in (None, "none")  # None is unset, and "none" turns speculation off.
-        if not (is_requested or plan.defaults_to_lookup):
+        if not (is_requested or plan.defaults_to_lookup):  # Without a request, a plan may still use prompt lookup.
             return 0
         memory = self._size_model(self._card, on_gpu=on_gpu)
-        verification_bytes = count_verification_bytes(memory, self._draft_head)
-        draft_embedding_bytes = self._draft.embedding_bytes if self._draft else 0
-        mtp_bytes = 0 if on_gpu else self._count_builtin_mtp_bytes(on_gpu=False)
-        return verification_bytes + draft_embedding_bytes + mtp_bytes
+        ram_bytes = count_verification_bytes(memory, self._draft_head)
+        if self._draft_card:  # Embeddings always stay in RAM.
+            ram_bytes += self._draft_card.embedding_bytes
+        if not on_gpu:  # With a GPU, the buffers of the model's own MTP head are on the GPU instead.
+            ram_bytes += self._count_builtin_mtp_bytes(on_gpu=False)
+        return ram_bytes
 
     def _count_ram(self, assignment: _Assignment, plan: OffloadPlan, checkpoint_bytes: int) -> int:
-        """Return the RAM that a stage needs besides its GPUs' memory: the process, the CPU's weights, and buffers."""
+        """Return the RAM that a rank needs besides its GPUs' memory: the process, the CPU's weights, and buffers."""
         on_gpu = bool(assignment.devices)
+        n_cpu_layers = assignment.first_layer  # The GPUs hold the remaining layers.
         ram_bytes = engine_profile("llamacpp").runner_bytes + HOST_MARGIN_BYTES + (GPU_LIBRARY_BYTES if on_gpu else 0)
-        ram_bytes += self._dense_and_cache_sums[assignment.first_layer]  # The layers that no GPU holds.
-        ram_bytes += self._expert_sums[assignment.first_expert_layer]
-        if self._stage:  # Rank 0 holds a tensor twice while it sends it, and a receiver once more than it keeps.
-            n_copies = 2 if self._is_first else 1
+        ram_bytes += self._dense_and_cache_bytes_before[n_cpu_layers]
+        ram_bytes += self._expert_bytes_before[assignment.first_expert_layer]
+        if self._is_split:  # Rank 0 sends the weights to the other ranks, which takes temporary copies of a tensor.
+            n_copies = 2 if self._is_rank0 else 1  # The sender has two copies, and a receiver has one.
             ram_bytes += TUNNEL_BYTES + n_copies * self._layout.largest_tensor_bytes
-        if self._is_first:
+        if self._is_rank0:
             return ram_bytes + self._count_server_ram(plan, checkpoint_bytes, on_gpu=on_gpu)
-        has_cpu_layers = assignment.first_layer > 0
-        if has_cpu_layers:
+        if n_cpu_layers > 0:  # The CPU then needs a compute buffer.
             ram_bytes += self._size_model(self._card, on_gpu=on_gpu).compute_bytes(has_head=False)
         return ram_bytes + self._rpc_graph_bytes
 
     def _count_server_ram(self, plan: OffloadPlan, checkpoint_bytes: int, *, on_gpu: bool) -> int:
-        """Return the RAM that only rank 0 needs, for the server's tokenizer, logits, saved states and embeddings."""
+        """Return the RAM that only rank 0 needs: the server's buffers, and the weights outside the model's layers."""
         memory = self._size_model(self._card, on_gpu=on_gpu)
         tokenizer_bytes = engine_profile("llamacpp").vocab_token_bytes * self._card.vocab_size
         logit_bytes = 4 * plan.n_slots * self._card.vocab_size  # float32
         saved_state_bytes = plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
-        ram_bytes = tokenizer_bytes + logit_bytes + saved_state_bytes + self._layout.input_bytes
-        ram_bytes += self._count_speculation_ram(plan, on_gpu=on_gpu) + memory.pooling_bytes()
-        is_head_on_gpu = on_gpu and self._has_gpu_head
+        speculation_bytes = self._count_speculation_ram(plan, on_gpu=on_gpu)
+        ram_bytes = tokenizer_bytes + logit_bytes + saved_state_bytes + speculation_bytes + memory.pooling_bytes()
+
+        # The CPU's compute buffer covers the output head too, unless a GPU holds the head as its last layer.
+        is_head_on_gpu = on_gpu and self._counts_head_as_layer
         ram_bytes += memory.compute_bytes(has_head=not is_head_on_gpu)
+
+        ram_bytes += self._layout.input_bytes  # The embeddings.
         if not on_gpu:
             ram_bytes += self._count_draft_and_projector_bytes(on_gpu=False)
-        if not self._has_gpu_head:  # Otherwise the head is counted as a layer.
+        if not self._counts_head_as_layer:  # The layers' sizes then leave out the head's weights.
             ram_bytes += self._layout.output_bytes
         return ram_bytes
 
     def _build_plan(self, assignment: _Assignment, memory: GgufMemory, checkpoint_bytes: int) -> OffloadPlan:
+        """Return the llama.cpp configuration that carries out an assignment."""
         settings = self._settings
+        generates_text = not self._layout.pooling  # Only embedding and reranking models have pooling.
         prompt_cache_bytes = 0
-        if settings.has_prompt_cache and not self._layout.pooling:
+        if settings.has_prompt_cache and generates_text:
             prompt_cache_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
-        # The experts of these GPU layers stay in RAM. A layer has experts if the running sum grows at it.
-        layers = range(assignment.first_layer, assignment.first_expert_layer)
-        cpu_expert_layers = tuple(i for i in layers if self._expert_sums[i + 1] > self._expert_sums[i])
+        # These layers are on GPUs, but any experts that they have stay in RAM.
+        gpu_layers_without_experts = range(assignment.first_layer, assignment.first_expert_layer)
+        cpu_expert_layers = tuple(filter(self._has_experts, gpu_layers_without_experts))
         return OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,
@@ -421,29 +464,36 @@ class _Planner:
             n_checkpoints=settings.n_checkpoints,
             cpu_expert_layers=cpu_expert_layers,
             expert_cache_bytes=assignment.expert_cache_bytes,
-            has_gpu_head=self._has_gpu_head,
-            defaults_to_lookup=self._defaults_to_lookup(assignment),
+            has_gpu_head=self._counts_head_as_layer,
+            defaults_to_lookup=self._defaults_to_lookup(assignment),  # Speculation with prompt lookup.
         )
 
-    def _reserve(self, assignment: _Assignment) -> Offload:
-        """Turn an assignment into a plan with its memory. With `--mmap-experts`, experts over budget stay on disk."""
+    def _has_experts(self, layer: int) -> bool:
+        return self._expert_bytes_before[layer + 1] > self._expert_bytes_before[layer]
+
+    def _to_offload(self, assignment: _Assignment) -> Offload:
+        """Return an assignment's configuration and memory. With `--mmap-experts`, experts over budget stay on disk."""
         memory = self._size_model(self._card, on_gpu=bool(assignment.devices))
         checkpoint_bytes = memory.checkpoint_bytes(self._context_tokens)
         plan = self._build_plan(assignment, memory, checkpoint_bytes)
-
-        # The GPUs were filled within their budgets, so only the RAM or the node's total can be exceeded.
         gpu_bytes = sum(part.memory_bytes for part in assignment.devices)
-        discrete_gpu_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
         total_bytes = self._count_ram(assignment, plan, checkpoint_bytes) + gpu_bytes
-        ram_bytes = total_bytes - discrete_gpu_bytes
-        excess_bytes = max(0, ram_bytes - self._budget.ram_bytes)
-        if self._budget.total_bytes is not None:
-            excess_bytes = max(excess_bytes, total_bytes - self._budget.total_bytes)
+        excess_bytes = self._count_excess_bytes(assignment, total_bytes)
 
         mapped_bytes = 0
-        if self._command.mmap_experts and self._stage is None:
-            cpu_expert_bytes = self._expert_sums[assignment.first_expert_layer]
+        if self._command.mmap_experts and not self._is_split:  # A split across machines ignores the option.
+            cpu_expert_bytes = self._expert_bytes_before[assignment.first_expert_layer]
             mapped_bytes = min(excess_bytes, cpu_expert_bytes)
             plan = plan.model_copy(update={"mapped_bytes": mapped_bytes})
         devices = tuple(part.to_reservation() for part in assignment.devices)
         return Offload(plan, devices, memory_bytes=total_bytes - mapped_bytes, excess_bytes=excess_bytes - mapped_bytes)
+
+    def _count_excess_bytes(self, assignment: _Assignment, total_bytes: int) -> int:
+        """Return by how much an assignment that needs `total_bytes` of RAM and GPU memory is over budget, or 0."""
+        # The GPUs were filled within their budgets, so only the RAM or the node's total can be exceeded.
+        discrete_gpu_bytes = sum(part.memory_bytes for part in assignment.devices if not part.device.shares_ram)
+        ram_bytes = total_bytes - discrete_gpu_bytes  # An integrated GPU takes its memory from the RAM.
+        excess_bytes = max(0, ram_bytes - self._budget.ram_bytes)
+        if self._budget.total_bytes is None:
+            return excess_bytes
+        return max(excess_bytes, total_bytes - self._budget.total_bytes)

@@ -40,14 +40,15 @@ def finish_plan(plan: Plan) -> Plan:
 
 
 def can_fit(state: State, command: PlaceInstance, scope: Scope) -> bool:
-    """Return whether `choose_plan` would find a plan that fits, which is quicker than finding the best."""
+    """Return whether `choose_plan` would find a plan that fits. This is quicker than finding the best plan."""
     searches = _start_searches(state, command, scope)
     if isinstance(searches, Rejection):
         return False
     shortest_context = list_context_lengths(command)[0]
     if any(_list_fitting(searches, shortest_context)):
         return True
-    # The fallback candidates divide the layers differently, so one of them may fit after all.
+    # When the search finds no fit, `choose_plan` takes its plans from `list_overcommitted`. Those are expected not to
+    # fit, but they divide the layers differently from the search, so one may fit after all.
     return any(not plan.missing_bytes for search in searches for plan in search.list_overcommitted(shortest_context))
 
 
@@ -81,32 +82,39 @@ def _list_fitting(searches: Sequence[Search], context_tokens: int) -> Iterator[P
 
 
 def _list_plans(searches: Sequence[Search], lengths: Sequence[int]) -> list[Plan]:
-    """Return the plans to compare: those that fit at the longest of the ascending context `lengths` that has any.
+    """Return the plans to compare, with the longest context that fits. `lengths` are context lengths, ascending.
 
-    If nothing fits, return the nearest misses at the shortest length. If the plans leave every GPU unused, add those at
-    the longest shorter length that lets the model rely on a GPU.
+    If nothing fits, return the plans that come closest to fitting with the shortest context.
     """
-    plans = list(_list_fitting(searches, lengths[-1]))
+    plans = list(_list_fitting(searches, lengths[-1]))  # If the longest context fits, no bisection is needed.
     if not plans:
-        plans = _list_longest(searches, lengths[:-1], accepts=lambda _plan: True)
+        plans = _list_plans_at_longest_context(searches, lengths[:-1], is_acceptable=lambda _plan: True)
     if not plans:
         return [plan for search in searches for plan in search.list_overcommitted(lengths[0])]
+
     pools_by_node = searches[0].problem.pools  # All searches have the same nodes.
     has_gpus = any(pool != RAM for pools in pools_by_node.values() for pool in pools)
     if has_gpus and not any(plan.uses_gpu for plan in plans):
+        # A shorter context may leave room on a GPU. Add such plans if GPUs hold enough weights to be clearly faster.
         shorter = [length for length in lengths if length < plans[0].context_tokens]
-        plans += _list_longest(searches, shorter, accepts=lambda plan: plan.relies_on_gpus)
+        plans += _list_plans_at_longest_context(searches, shorter, is_acceptable=lambda plan: plan.relies_on_gpus)
     return plans
 
 
-def _list_longest(searches: Sequence[Search], lengths: Sequence[int], accepts: Callable[[Plan], bool]) -> list[Plan]:
-    """Bisect the ascending `lengths` for the longest with fitting plans that `accepts` allows, and return those."""
+def _list_plans_at_longest_context(
+    searches: Sequence[Search], lengths: Sequence[int], is_acceptable: Callable[[Plan], bool]
+) -> list[Plan]:
+    """Find the longest of the ascending context `lengths` at which an acceptable plan fits, and return all such plans.
+
+    Return an empty list if no acceptable plan fits even at the shortest length.
+    """
 
     def is_too_long(context_tokens: int) -> bool:
-        return not any(map(accepts, _list_fitting(searches, context_tokens)))
+        return not any(map(is_acceptable, _list_fitting(searches, context_tokens)))
 
     if not lengths or is_too_long(lengths[0]):
         return []
-    first_too_long = bisect_left(lengths, True, lo=1, key=is_too_long)
-    longest = lengths[first_too_long - 1]
-    return list(filter(accepts, _list_fitting(searches, longest)))
+    # Binary search for the first length at which `is_too_long` is True. Index 0 has just been ruled out.
+    first_too_long_index = bisect_left(lengths, True, lo=1, key=is_too_long)
+    longest_context = lengths[first_too_long_index - 1]
+    return list(filter(is_acceptable, _list_fitting(searches, longest_context)))

@@ -5,7 +5,7 @@ over several pools. Ranks are sliced if each holds a part of every layer (tensor
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -121,7 +121,11 @@ class PlannedShard(NamedTuple):
 
 @dataclass(frozen=True)
 class Plan:
-    """A candidate for a placement, with its shards in rank order. An engine proposes it, and the ledger judges it."""
+    """A candidate for a placement, with its shards in rank order. An engine proposes it, and the ledger judges it.
+
+    A plan may replace earlier instances of its model, for example after a node was lost. The files that those instances
+    downloaded are called leftover files. `file_shards` says which layers each node needs to have on disk.
+    """
 
     problem: PlacementProblem
     context_tokens: int
@@ -197,45 +201,52 @@ class Plan:
             return [self.shards[0]._replace(layers=range(self.problem.card.n_layers))]
         return self.shards
 
-    def _list_former_file_layers(self, node_id: str) -> list[range]:
-        """Return the layers whose files a node should still have from the instances that this plan replaces.
+    def _list_replaced_shards(self, node_id: str) -> list[Shard]:
+        """Return a node's shards in the instances that this plan replaces."""
+        replaced_instances = self.problem.scope.former
+        return [shard for shards in replaced_instances for shard in shards if shard.node_id == node_id]
 
-        The state cannot tell, because it forgets the files of a lost node.
+    def _list_leftover_file_ranges(self, node_id: str) -> list[range]:
+        """Return the layer ranges whose files a node should still have from the instances that this plan replaces.
+
+        The download records in the cluster state are not enough, because they are dropped when a node is lost.
         """
-        former = [shard for shards in self.problem.scope.former for shard in shards if shard.node_id == node_id]
+        replaced_shards = self._list_replaced_shards(node_id)
         if self.problem.is_offloaded:  # With llama.cpp, rank 0 had the whole file, and the other ranks had none.
-            return [range(shard.n_layers) for shard in former if shard.rank == 0]
-        return [shard.layers for shard in former]
+            return [range(shard.n_layers) for shard in replaced_shards if shard.rank == 0]
+        return [shard.layers for shard in replaced_shards]
 
-    def _list_former_cached_layers(self, node_id: str) -> list[range]:
+    def _list_leftover_cached_ranges(self, node_id: str) -> list[range]:
         """Return the layers that llama.cpp's rank 0 sent to a node for the instances that this plan replaces."""
-        former = [shard for shards in self.problem.scope.former for shard in shards if shard.node_id == node_id]
-        return [shard.layers for shard in former if shard.rank > 0]
+        return [shard.layers for shard in self._list_replaced_shards(node_id) if shard.rank > 0]
 
     @cached_property
     def shards_without_disk(self) -> list[PlannedShard]:
-        """The shards whose files are not known to be on their nodes, and would not fit there."""
+        """The shards whose nodes lack the disk space for the files that they must still download."""
         state = self.problem.state
         card = self.problem.card
         without_disk = list[PlannedShard]()
         for shard in self.file_shards:
-            if len(shard.layers) <= storable_layers(state, shard.node_id, card):
+            fits_on_disk = len(shard.layers) <= storable_layers(state, shard.node_id, card)
+            if fits_on_disk:
                 continue
-            had_files = shard.layers in self._list_former_file_layers(shard.node_id)
-            if had_files and not has_full_disk(state, shard.node_id, card):
-                continue  # Assume that it still has them, since no download has failed for lack of space.
-            without_disk.append(shard)
+            # A node that had exactly this layer range is assumed to need no download, unless one has failed for space.
+            had_same_range = shard.layers in self._list_leftover_file_ranges(shard.node_id)
+            if not had_same_range or has_full_disk(state, shard.node_id, card):
+                without_disk.append(shard)
         return without_disk
 
     @cached_property
     def download_fraction(self) -> float:
-        """How much the nodes must fetch from the hub or from each other, in copies of the model."""
-        n_layers = sum(map(self._count_missing_layers, self.file_shards))
-        if self.problem.is_offloaded:  # The other ranks cache what rank 0 has sent them.
+        """How much all nodes together must fetch from the hub or from each other: 2.0 is twice the model's size."""
+        n_missing_layers = sum(map(self._count_missing_layers, self.file_shards))
+        if self.problem.is_offloaded:
+            # With llama.cpp, only rank 0 downloads files. It sends each other rank the layers that the rank has not
+            # cached from a replaced instance.
             for shard in self.shards[1:]:
-                cached = self._list_former_cached_layers(shard.node_id)
-                n_layers += len(set(shard.layers).difference(*cached))
-        return n_layers / self.problem.card.n_layers
+                cached_ranges = self._list_leftover_cached_ranges(shard.node_id)
+                n_missing_layers += len(_exclude_ranges(shard.layers, cached_ranges))
+        return n_missing_layers / self.problem.card.n_layers
 
     @property
     def download_bytes(self) -> int:
@@ -245,12 +256,12 @@ class Plan:
         """Return how many of a shard's layers its node must fetch, prorated if only the downloaded bytes are known."""
         state = self.problem.state
         card = self.problem.card
-        former_layers = self._list_former_file_layers(shard.node_id)
-        missing = set(shard.layers).difference(*former_layers)
+        leftover_ranges = self._list_leftover_file_ranges(shard.node_id)  # Still on disk from replaced instances.
+        missing = _exclude_ranges(shard.layers, leftover_ranges)
         progress = state.downloads.get(shard.node_id, {}).get(card.model_id)
         if progress is not None and progress.layers is not None:
-            downloaded = [range(start, end) for start, end in progress.layers]
-            return len(missing.difference(*downloaded))
+            downloaded_ranges = [range(start, end) for start, end in progress.layers]
+            return len(_exclude_ranges(missing, downloaded_ranges))
         return len(missing) * (1 - downloaded_fraction(state, shard.node_id, card))
 
     # The instance
@@ -299,11 +310,19 @@ class Plan:
         return threads if has_enough_cores else None
 
     def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
-        """Return whether this is a tensor split on MLX that is encrypted although the command names no transport."""
+        """Return whether to encrypt by default. This applies only to MLX tensor splits without `--transport`.
+
+        `predecessor` is the instance that this plan replaces, if any.
+        """
         command = self.problem.command
-        is_mlx_tensor_split = bool(self.shares) and command.engine == "mlx"
+        is_mlx_tensor_split = self.problem.is_sliced(len(self.shards)) and command.engine == "mlx"
         if not is_mlx_tensor_split or command.transport is not None:
             return False
-        if self.uses_gpu:  # A GPU would have to stop for each all-reduce, so only keep what the predecessor had.
+        if self.uses_gpu:  # Encryption stalls a GPU at each all-reduce, so encrypt only if the predecessor did.
             return predecessor is not None and predecessor.prefers_tls
         return True  # On CPUs, encryption costs little.
+
+
+def _exclude_ranges(layers: Iterable[int], ranges: Iterable[range]) -> set[int]:
+    """Return the `layers` that are in none of the `ranges`."""
+    return set(layers).difference(*ranges)

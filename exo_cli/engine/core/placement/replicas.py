@@ -65,7 +65,7 @@ class ReplicaCounter:
 
     def __init__(self, state: State, command: PlaceInstance, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._matching_by_host = Counter[str]()  # Only the replicas that satisfy the command.
+        self._satisfying_by_host = Counter[str]()  # Only the replicas that satisfy the command.
         self._by_host = Counter[str]()
         self._by_node = Counter[str]()
         for instance in state.instances.values():
@@ -75,15 +75,19 @@ class ReplicaCounter:
                 continue
             host_ids = {ledger.host_id(node_id) for node_id in instance.node_ids if node_id in state.nodes}
             if satisfies_command(instance, command):
-                self._matching_by_host.update(host_ids)
+                self._satisfying_by_host.update(host_ids)
             self._by_host.update(host_ids)
             self._by_node.update(instance.node_ids)
 
     def measure_sharing(self, node_ids: Sequence[str]) -> Sharing:
-        """Count the replicas with which an instance on `node_ids` would share a host or a node."""
+        """Count the replicas with which an instance on `node_ids` would share a host or a node.
+
+        `hosts` and `nodes` count every replica of the model. `matching` is like `hosts`, but counts only the replicas
+        that satisfy the command, with the engine and options that it asks for.
+        """
         host_ids = [self._ledger.host_id(node_id) for node_id in node_ids]
         return Sharing(
-            matching=sum(self._matching_by_host[host_id] for host_id in host_ids),
+            matching=sum(self._satisfying_by_host[host_id] for host_id in host_ids),
             hosts=sum(self._by_host[host_id] for host_id in host_ids),
             nodes=sum(self._by_node[node_id] for node_id in node_ids),
         )

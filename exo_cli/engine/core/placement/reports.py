@@ -124,16 +124,17 @@ def _format_node_name(node: NodeFit) -> str:
 
 
 def explain_gpu_limits(state: State, fit: Fit) -> Iterator[str]:
-    """Yield a line for each node whose shard does not fit and whose budget is capped by `--max-memory` or macOS."""
+    """Yield a line for each node whose shard does not fit and whose memory is limited by `--max-memory` or macOS."""
     for node in fit.memory[:_MAX_NODE_LINES]:
         facts = state.nodes[node.node_id].facts
         gpu_limit = facts.gpu_limit_bytes
         needed_bytes = node.needed_bytes or 0  # None for a node without a shard.
         if needed_bytes <= node.usable_bytes:
             continue
-        # A budget is the minimum of the free memory and the limits, so it equals the limit that caps it.
+        # Placement caps a node's `free_bytes` at `--max-memory`, so the two are equal if that cap applies.
         if node.free_bytes == facts.max_memory_bytes:
             yield f"{_format_node_name(node)}: started with --max-memory, which allows {format_bytes(node.free_bytes)}"
+        # Likewise, a Mac caps the memory that it reports for models at the GPU limit of macOS.
         elif gpu_limit and facts.model_memory_bytes == gpu_limit:
             yield (
                 f"{_format_node_name(node)}: macOS limits the GPU to {format_bytes(gpu_limit)} of"

@@ -24,19 +24,24 @@ MIN_CHUNK_TOKENS, MAX_CHUNK_TOKENS = 64, 2048
 DENSE_CPU_CHUNK_TOKENS, MOE_CPU_CHUNK_TOKENS = 256, 512
 """Chunk sizes of the fast kernels. A mixture of experts divides each chunk among its experts."""
 MIN_CPU_WORKSPACE_TOKENS = 4096
-"""BLAS buffers and allocator slack do not shrink with the context, so a CPU's workspace covers at least this many."""
+FLOAT32_BYTES, FLOAT16_BYTES = 4, 2
 # On a GPU, chunks above the minimum may add a fraction of the weights to the workspace, within these bounds.
-_WORKSPACE_DIVISOR, _MIN_WORKSPACE_CAP_BYTES, _MAX_WORKSPACE_CAP_BYTES = 16, 1 << 30, 8 << 30
+_WEIGHT_BYTES_PER_EXTRA_BYTE, _MIN_EXTRA_BYTES, _MAX_EXTRA_BYTES = 16, 1 << 30, 8 << 30
+_CONV_STATE_POSITIONS = 3
+_LATENT_BYTES_PER_ELEMENT = 16
+"""The allowance for a head's query and result in latent attention, per element of the latent vector."""
 _CPU_SCORE_COPIES, _GPU_SCORE_COPIES = 5, 2
 _QUANTIZATION_COPIES = 10
 """Float32 copies of new keys and values while four candidate scales are tried."""
 
 
 class RuntimeMemory:
-    """The sizes on one rank of an instance, which holds `tensor_slice` of its layers.
+    """The cache and workspace sizes on one rank of an instance.
 
-    With `fast_kernels`, a CPU keeps keys and values in float16 and does not store attention scores. `chunk_tokens` is
-    the largest prefill chunk.
+    `tensor_slice` has the fractions of the attention heads and recurrent heads that the rank holds. A `LayerSpec`
+    describes one type of layer, and its sizes count elements. A checkpoint is a saved copy of a sequence's sliding
+    windows and recurrent states. Prefill runs in chunks of at most `chunk_tokens`. `fast_kernels` means that a CPU has
+    exo's JIT kernels, which keep keys and values in float16 and do not store attention scores.
     """
 
     def __init__(
@@ -54,21 +59,20 @@ class RuntimeMemory:
         self._on_cpu = on_cpu
         self.tensor_slice = tensor_slice
         self._kv_bits = options.kv_bits if options else None
-        # To reject a draft, a recurrent model returns to a snapshot, which is as large as a checkpoint.
-        speculates = options is None or options.draft != "none"
-        needs_snapshot = speculates and any(spec.state_size for spec in self.layout.specs)
-        self._n_checkpoints = MAX_CHECKPOINTS + int(needs_snapshot)
+        self._n_checkpoints = _count_checkpoints(self.layout, options)
 
-        # Tensor-parallel ranks must sum arrays of one type, and a CPU rank computes a GGUF model in float32.
-        is_sliced_gguf = card.source == "gguf" and tensor_slice != WHOLE
-        computes_in_float32 = on_cpu or card.bits == 32 or is_sliced_gguf
-        self._element_bytes = 4 if computes_in_float32 else 2
+        # A CPU computes in float32. In a tensor split of a GGUF model, a GPU does too, so that all ranks sum one type.
+        is_gguf_tensor_split = card.source == "gguf" and tensor_slice != WHOLE
+        computes_in_float32 = on_cpu or card.bits == 32 or is_gguf_tensor_split
+        self._element_bytes = FLOAT32_BYTES if computes_in_float32 else FLOAT16_BYTES
+
+        # A model whose card has no per-layer layout is sized without the savings of the fast kernels.
         uses_fast_kernels = on_cpu and fast_kernels and card.layout is not None
-        self._kv_bytes = 2 if uses_fast_kernels else self._element_bytes
-        # The fast kernels never store attention scores. An unlisted architecture may bypass them with its own code.
+        self._kv_element_bytes = FLOAT16_BYTES if uses_fast_kernels else self._element_bytes
+        # A model family that is not in `ARCHITECTURES` may have its own attention code, which bypasses the kernels.
         self._has_fused_cpu_attention = uses_fast_kernels and card.family in ARCHITECTURES
+
         self.chunk_tokens = self._choose_chunk_tokens()
-        # Until the next step, each sliding window and convolution state also keeps the whole chunk alive.
         self._retained_bytes_per_token = sum(
             count * self._layer_retained_bytes(self.layout.specs[index])
             for index, count in Counter(self.layout.pattern).items()
@@ -84,24 +88,25 @@ class RuntimeMemory:
     def _size_workspace(self, card: ModelCard) -> int:
         """Return the memory to reserve for prefill: enough for the largest chunk at the end of the context.
 
-        On a GPU, that may exceed the need of the smallest chunk only by a cap that grows with the model's size.
+        On a GPU, the reservation is capped at what the smallest chunk needs, plus an extra that grows with the model.
         """
         context_tokens = self._context_tokens
         if self._on_cpu:
-            kv_len = max(context_tokens, min(MIN_CPU_WORKSPACE_TOKENS, card.context_length))
-            return self.prefill_bytes(self.chunk_tokens, kv_len)
-        weight_share_bytes = card.storage_bytes // _WORKSPACE_DIVISOR
-        max_extra_bytes = min(max(weight_share_bytes, _MIN_WORKSPACE_CAP_BYTES), _MAX_WORKSPACE_CAP_BYTES)
+            return self.prefill_bytes(self.chunk_tokens, kv_len=count_cpu_workspace_tokens(card, context_tokens))
+        proportional_bytes = card.storage_bytes // _WEIGHT_BYTES_PER_EXTRA_BYTE
+        extra_bytes = min(max(proportional_bytes, _MIN_EXTRA_BYTES), _MAX_EXTRA_BYTES)
         largest_chunk_bytes = self.prefill_bytes(min(MAX_CHUNK_TOKENS, context_tokens), context_tokens)
         smallest_chunk_bytes = self.prefill_bytes(MIN_CHUNK_TOKENS, context_tokens)
-        return min(largest_chunk_bytes, smallest_chunk_bytes + max_extra_bytes)
+        return min(largest_chunk_bytes, smallest_chunk_bytes + extra_bytes)
 
     def cache_bytes(self, spec: LayerSpec, positions: int) -> int:
         """Return the size of a layer's cache for one sequence, with room for `positions`."""
         if spec.attention and spec.attention.window:
             positions = min(positions, spec.attention.window)
-        state_bytes = self._element_bytes * spec.conv_size + 4 * spec.state_size
-        return positions * self._position_bytes(spec) + int(state_bytes * self.tensor_slice.recurrent)
+        # A recurrent layer has a convolution state and a float32 recurrent state, whose sizes are fixed.
+        state_bytes = self._element_bytes * spec.conv_size + FLOAT32_BYTES * spec.state_size
+        rank_fraction = self.tensor_slice.recurrent
+        return positions * self._position_bytes(spec) + int(state_bytes * rank_fraction)
 
     def checkpoint_bytes(self, spec: LayerSpec) -> int:
         """Return the size of a layer's checkpoint. Full attention needs none, because its cache can be trimmed."""
@@ -138,19 +143,26 @@ class RuntimeMemory:
         """Return the size of one position in a layer's KV cache, with its scales if it is quantized."""
         if (attention := spec.attention) is None:
             return 0
-        # A rank holds whole heads, so a latent cache is replicated.
-        n_elements = math.ceil(attention.n_kv_heads * self.tensor_slice.attention) * attention.kv_size
-        if self._kv_bits and attention.kv_group_size:
-            scale_bytes = 2 * n_elements // KV_GROUP_SIZE
+        rank_fraction = self.tensor_slice.attention
+        n_kv_heads = math.ceil(attention.n_kv_heads * rank_fraction)  # A rank holds only whole heads.
+        n_elements = n_kv_heads * attention.kv_size
+        can_quantize = attention.kv_group_size is not None
+        if self._kv_bits and can_quantize:
+            scale_bytes = FLOAT16_BYTES * n_elements // KV_GROUP_SIZE  # Each group of elements has one 16-bit scale.
             return n_elements * self._kv_bits // 8 + scale_bytes
-        return n_elements * self._kv_bytes
+        return n_elements * self._kv_element_bytes
 
     def _layer_retained_bytes(self, spec: LayerSpec) -> int:
-        """Return the bytes per prefill token that a layer's sliding window or convolution state keeps alive."""
+        """Return the extra bytes that a layer still holds after a prefill chunk, per token of the chunk.
+
+        A sliding-window cache or a convolution state needs only the latest positions, but holds on to all positions of
+        the chunk until the next step.
+        """
         if spec.attention and spec.attention.window:
             return self._position_bytes(spec)
-        # A convolution state has three positions.
-        return int(self._element_bytes * spec.conv_size // 3 * self.tensor_slice.recurrent)
+        conv_state_bytes = self._element_bytes * spec.conv_size  # This is 0 unless the layer is recurrent.
+        bytes_per_position = conv_state_bytes // _CONV_STATE_POSITIONS
+        return int(bytes_per_position * self.tensor_slice.recurrent)
 
     def _scan_bytes(self, spec: LayerSpec) -> int:
         """Return the bytes per token of a recurrent layer's chunked scan. A CPU has a kernel, or tiny chunks."""
@@ -163,12 +175,13 @@ class RuntimeMemory:
         if attention.window:
             kv_len = min(kv_len, attention.window + chunk_tokens)
         n_heads = math.ceil(attention.n_heads * self.tensor_slice.attention)
-        is_latent = bool(attention.expanded_size)
+        is_latent = bool(attention.expanded_size)  # Multi-head latent attention (MLA).
+        mask_bytes = chunk_tokens * kv_len  # The mask has one boolean per query and key.
         if self._has_fused_cpu_attention:
-            # No scores are stored, but latent attention widens each query and result to the size of the cache.
-            widened_bytes_per_token = 16 * n_heads * attention.kv_size if is_latent else 0
-            mask_bytes_per_token = 3 * kv_len  # A mask takes three steps to build.
-            return chunk_tokens * (widened_bytes_per_token + mask_bytes_per_token)
+            # No scores are stored. With MLA, each head's query and result have as many elements as a cached latent.
+            n_latent_elements = chunk_tokens * n_heads * attention.kv_size if is_latent else 0
+            n_mask_copies = 3  # The mask is built in three steps, each of which allocates an array.
+            return _LATENT_BYTES_PER_ELEMENT * n_latent_elements + n_mask_copies * mask_bytes
 
         gpu_score_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
         score_copies = _CPU_SCORE_COPIES if self._on_cpu else gpu_score_copies
@@ -176,17 +189,19 @@ class RuntimeMemory:
             score_copies += 1
         n_scores = score_copies * n_heads * chunk_tokens * kv_len
         n_expanded = n_heads * kv_len * attention.expanded_size  # the keys and values rebuilt from a latent cache
-        mask_bytes = chunk_tokens * kv_len
         return self._element_bytes * (n_scores + n_expanded) + mask_bytes
 
     def _quantization_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
-        """Return what MLX's operations need to quantize a chunk, and to dequantize the layer's cache for attention."""
-        if self._has_fused_cpu_attention:
+        """Return the temporary memory to quantize a chunk's keys and values, and to dequantize the layer's cache."""
+        if self._has_fused_cpu_attention:  # The fast kernels work on the quantized cache directly.
             return 0
-        if not (self._kv_bits and spec.attention and spec.attention.kv_group_size):
+        if not (self._kv_bits and spec.attention and spec.attention.kv_group_size):  # The cache is not quantized.
             return 0
-        kv_width = math.ceil(spec.attention.n_kv_heads * self.tensor_slice.attention) * spec.attention.kv_size
-        return kv_width * (4 * _QUANTIZATION_COPIES * chunk_tokens + self._element_bytes * kv_len)
+        rank_fraction = self.tensor_slice.attention
+        elements_per_position = math.ceil(spec.attention.n_kv_heads * rank_fraction) * spec.attention.kv_size
+        quantize_bytes = _QUANTIZATION_COPIES * FLOAT32_BYTES * elements_per_position * chunk_tokens
+        dequantize_bytes = self._element_bytes * elements_per_position * kv_len
+        return quantize_bytes + dequantize_bytes
 
 
 class CacheBudget:
@@ -230,6 +245,21 @@ class CacheBudget:
             used_bytes = cache_bytes + n_checkpoints * self._checkpoint_bytes[rank]
             excess = max(excess, used_bytes - (reserved + spare))
         return excess
+
+
+def count_cpu_workspace_tokens(card: ModelCard, context_tokens: int) -> int:
+    """Return the context length for which to size a CPU's workspace."""
+    # BLAS buffers and allocator slack do not shrink with the context, so a short context counts as this minimum.
+    min_tokens = min(MIN_CPU_WORKSPACE_TOKENS, card.context_length)
+    return max(context_tokens, min_tokens)
+
+
+def _count_checkpoints(layout: ModelLayout, options: EngineOptions | None) -> int:
+    """Return how many saved copies of its sliding windows and recurrent states a sequence may have at once."""
+    is_speculation_off = options is not None and options.draft == "none"
+    # With speculative decoding, a recurrent model needs one more copy to return to when a draft is rejected.
+    needs_rollback_copy = not is_speculation_off and any(spec.state_size for spec in layout.specs)
+    return MAX_CHECKPOINTS + int(needs_rollback_copy)
 
 
 def _uniform_layout(card: ModelCard) -> ModelLayout:

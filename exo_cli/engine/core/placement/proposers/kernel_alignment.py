@@ -1,6 +1,11 @@
 """Round tensor shares so that the slices keep MLX's fast quantized GPU kernels.
 
 Only the shares change. Runners divide layers by them as always, so a logged instance keeps its slices.
+
+Shares are relative integers: with (2, 1), rank 0 holds two thirds of every layer. A layer has three kinds of block:
+attention, recurrent and MLP. A block's width is the number of input features of its output projection. A block consists
+of indivisible units, such as groups of heads, and a rank's slice is the units that it holds. A slice is aligned to 64
+if its width is a multiple of 64. `Penalties` maps an alignment to the slowdown of a slice that lacks that alignment.
 """
 
 import math
@@ -16,7 +21,9 @@ Penalties = Mapping[int, float]
 
 
 def list_penalties(card: ModelCard, backends: Sequence[str]) -> Penalties:
-    """Return by alignment the relative time that a node's GPU loses on a quantized slice that is not so aligned.
+    """Return a map from each alignment that a node's GPU kernels need to the slowdown without that alignment.
+
+    For example, `{64: 0.1}` means that a quantized slice takes 10% longer if its width is not a multiple of 64.
 
     The alignments are those of MLX 0.32's `backend/metal/quantized.cpp` and `backend/cuda/quantized/qmm/qmm.cu`. The
     penalties are unmeasured estimates.
@@ -28,7 +35,8 @@ def list_penalties(card: ModelCard, backends: Sequence[str]) -> Penalties:
         decode_alignment = 256 if card.bits in (6, 8) else 512
         return {decode_alignment: 0.1, 64: 0.1}
     if "mlx_cuda" in backends:
-        # The fastest prefill kernel needs 128, and 4 or 8 bits. Without 64, prefill falls back to the decode kernel.
+        # The fastest prefill kernel exists only for 4-bit and 8-bit weights, and needs a multiple of 128.
+        # If the width is not even a multiple of 64, prefill falls back to the decode kernel.
         return {128: 0.2, 64: 1.0} if card.bits in (4, 8) else {64: 1.0}
     return {}
 
@@ -42,7 +50,8 @@ def align_shares(
 ) -> Sequence[int]:
     """Return coarser tensor shares whose slices suit more fast kernels, if they fit and are predicted to be faster.
 
-    Otherwise return `shares`. `limits` has the fraction of a layer that each rank can hold.
+    Otherwise return `shares`. `speeds`, `limits` and `penalties` each have one entry per rank. A rank's limit is the
+    fraction of a layer that it can hold.
     """
     units = card.tensor_units
     layout = card.layout
@@ -52,37 +61,57 @@ def align_shares(
     block_bytes = layout.count_block_bytes()
 
     def estimate_time_and_penalty(candidate: Sequence[int]) -> tuple[float, float]:
-        """Return the relative time of a layer, in which each block waits for its slowest rank, and the penalties."""
+        """Return the relative time of a layer with these shares, and the total penalty for unaligned slices."""
+        slices = units.split(candidate)  # `slices[rank][block]` is the fraction of a block that a rank holds.
         time = 0.0
-        total_penalty = 0.0
-        fractions_by_block = zip(*units.split(candidate), strict=True)  # Each rank's fraction of each kind of block.
-        for width, size_bytes, fractions in zip(widths, block_bytes, fractions_by_block, strict=True):
-            slice_penalties = [
-                _sum_penalties(width * fraction, rank_penalties)
-                for fraction, rank_penalties in zip(fractions, penalties, strict=True)
-            ]
-            ranks = zip(fractions, slice_penalties, speeds, strict=True)
-            time += size_bytes * max(fraction * (1 + penalty) / speed for fraction, penalty, speed in ranks)
-            total_penalty += size_bytes * sum(slice_penalties)
-        return time, total_penalty
+        penalty = 0.0
+        for block, width in enumerate(widths):
+            fractions = [rank_slice[block] for rank_slice in slices]
+            time_per_byte, block_penalty = _estimate_block(width, fractions, speeds, penalties)
+            time += block_bytes[block] * time_per_byte
+            penalty += block_bytes[block] * block_penalty
+        return time, penalty
 
     best = shares
-    best_time, unaligned_penalty = estimate_time_and_penalty(shares)
+    best_time, original_penalty = estimate_time_and_penalty(shares)
     alignments = {alignment for rank_penalties in penalties for alignment in rank_penalties}
-    n_units = (units.attention, units.recurrent, units.mlp)
-    for share_total in _list_share_totals(widths, n_units, alignments, len(shares)):
-        # Divide the total among the ranks in proportion to their speeds, within what each can hold.
-        capacities = [int(share_total * limit) for limit in limits]
-        ideal_shares = water_fill(share_total, speeds, capacities)
-        unit_ranges = apportion(share_total, ideal_shares, capacities)  # Each rank gets a range of whole units.
-        if not unit_ranges:
-            continue  # The ranks cannot hold whole shares of this size.
-        candidate = [len(unit_range) for unit_range in unit_ranges]  # A rank's share is its number of units.
+    unit_counts = (units.attention, units.recurrent, units.mlp)
+    for n_parts in _list_aligned_part_counts(widths, unit_counts, alignments, n_ranks=len(shares)):
+        candidate = _distribute_parts(n_parts, speeds, limits)
+        if candidate is None:
+            continue
         time, penalty = estimate_time_and_penalty(candidate)
-        if penalty < unaligned_penalty and time < best_time:
+        if penalty < original_penalty and time < best_time:
             best = candidate
             best_time = time
     return best
+
+
+def _estimate_block(
+    width: int, fractions: Sequence[Fraction | int], speeds: Sequence[float], penalties: Sequence[Penalties]
+) -> tuple[float, float]:
+    """Return the slowest rank's relative time on a block, and the sum of all ranks' penalties.
+
+    Rank i holds `fractions[i]` of the block.
+    """
+    times = list[float]()
+    slice_penalties = list[float]()
+    for fraction, speed, rank_penalties in zip(fractions, speeds, penalties, strict=True):
+        penalty = _sum_penalties(width * fraction, rank_penalties)
+        slice_penalties.append(penalty)
+        times.append(fraction * (1 + penalty) / speed)
+    return max(times), sum(slice_penalties)
+
+
+def _distribute_parts(n_parts: int, speeds: Sequence[float], limits: Sequence[Fraction | int]) -> list[int] | None:
+    """Return how many of a layer's `n_parts` each rank gets, in proportion to speed, or None if they do not fit.
+
+    `limits` has the fraction of a layer that each rank can hold.
+    """
+    max_parts = [int(n_parts * limit) for limit in limits]
+    fractional_parts = water_fill(n_parts, speeds, max_parts)
+    part_ranges = apportion(n_parts, fractional_parts, max_parts)  # Round to whole parts.
+    return [len(part_range) for part_range in part_ranges] if part_ranges else None
 
 
 def _sum_penalties(width: Fraction | int, penalties: Penalties) -> float:
@@ -90,16 +119,24 @@ def _sum_penalties(width: Fraction | int, penalties: Penalties) -> float:
     return sum(penalty for alignment, penalty in penalties.items() if width % alignment != 0)
 
 
-def _list_share_totals(widths: Sequence[int], n_units: Sequence[int], alignments: set[int], n_ranks: int) -> list[int]:
-    """Return the sums of shares to try: numbers of equal parts into which a block divides with aligned widths."""
-    totals = set[int]()
+def _list_aligned_part_counts(
+    widths: Sequence[int], unit_counts: Sequence[int], alignments: set[int], n_ranks: int
+) -> list[int]:
+    """Return numbers of equal parts to cut a layer into, such that the parts are aligned in at least one kind of block.
+
+    `widths` and `unit_counts` have one entry per kind of block. For example, a block of width 4096 with 32 units can be
+    cut into 8 parts that are aligned to 512.
+    """
+    part_counts = set[int]()
     for alignment in alignments:
-        part_counts = list[int]()
-        for block_units, width in zip(n_units, widths, strict=True):
+        counts_by_block = list[int]()
+        for n_units, width in zip(unit_counts, widths, strict=True):
             # A part must consist of whole units, and its width must be a multiple of the alignment.
-            n_aligned_parts = math.gcd(block_units, width // alignment)
-            if width % alignment == 0 and n_aligned_parts >= n_ranks:
-                part_counts.append(n_aligned_parts)
-        totals.update(part_counts)  # Each of these suits one kind of block.
-        totals.add(math.gcd(*part_counts))  # This suits all of those kinds at once.
-    return sorted(total for total in totals if n_ranks <= total <= MAX_SHARE)
+            n_parts = math.gcd(n_units, width // alignment)
+            if width % alignment == 0 and n_parts >= n_ranks:
+                counts_by_block.append(n_parts)
+        if counts_by_block:
+            part_counts.update(counts_by_block)  # Each of these suits one kind of block.
+            part_counts.add(math.gcd(*counts_by_block))  # This suits all of those kinds at once.
+    # Each rank needs a part. A rank's share will be its number of parts, which must not exceed `MAX_SHARE`.
+    return sorted(n_parts for n_parts in part_counts if n_ranks <= n_parts <= MAX_SHARE)

@@ -36,16 +36,17 @@ class LlamaCppProposer:
 
     def check_node_count(self, n_nodes: int) -> str | None:
         """Return why llama.cpp cannot run the model on this many nodes, or None if it can."""
-        problem = self._problem
-        if n_nodes > 1 and (problem.strategy != "pipeline" or problem.command.transport in {"tcp", "rdma"}):
+        command = self._problem.command
+        requests_unencrypted = command.transport in {"tcp", "rdma"}  # Only the "tls" transport is encrypted.
+        if n_nodes > 1 and (self._problem.strategy != "pipeline" or requests_unencrypted):
             return "the llamacpp engine splits a model only as an encrypted pipeline"
         if n_nodes > 1 and not self._card.supports("completion"):
             return "the llamacpp engine cannot split an embedding or reranking model"
-        if n_nodes > 1 and find_draft_head(self._card, problem.command.draft):
+        if n_nodes > 1 and find_draft_head(self._card, command.draft):
             return "the llamacpp engine cannot split a model that drafts with a head"
         if n_nodes > _MAX_NODES:
             return f"the llamacpp engine splits a model over at most {_MAX_NODES} nodes"
-        return problem.rules.validate(self._card, n_nodes)
+        return self._problem.rules.validate(self._card, n_nodes)
 
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
         return iter(group_by_build(self._problem.state, group))
@@ -103,16 +104,21 @@ class LlamaCppProposer:
         return self._stages.enlarge_batch(plan, layout, _SMALLEST_SETTINGS)
 
     def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
-        """Return the plan with the most useful settings that fit and move no weights off the GPUs."""
-        if plan.missing_bytes or plan.mapped_bytes:
+        """Spend a plan's spare memory on more concurrent requests, larger caches and, on CPUs, a larger prefill batch.
+
+        No weights leave the GPUs to make room for these.
+        """
+        if plan.missing_bytes or plan.mapped_bytes:  # No memory is spare if the plan does not fit or pages from disk.
             return plan
         best, settings = self._select_settings(plan, may_move_layers=may_move_layers)
-        if any(shard.devices for shard in best.shards) or not self._card.supports("completion"):
+        uses_gpu = any(shard.devices for shard in best.shards)
+        generates_text = self._card.supports("completion")
+        if uses_gpu or not generates_text:
             return best
-        # A text model that runs only on CPUs also gets the full prefill batch, if that still fits.
         layout = Layout(best.node_ids, [shard.layers for shard in best.shards])
-        with_full_batch = self._stages.improve(best, layout, settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS))
-        return with_full_batch or best
+        full_batch_settings = settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS)
+        full_batch_plan = self._stages.improve(best, layout, full_batch_settings)  # None if the batch does not fit.
+        return full_batch_plan or best
 
     def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:
         """Return the plan with the most useful `SETTINGS` that fit, and those settings."""

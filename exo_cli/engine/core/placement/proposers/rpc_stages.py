@@ -2,6 +2,10 @@
 
 llama.cpp runs the stages one after another, so a token takes the sum of their times. The fastest memory is therefore
 filled first, and memory of similar speed in proportion to its room.
+
+Every rank holds at least one layer. Its capacity for further layers is described as segments, each with one speed: for
+example, 10 more layers on its GPU at 1 ms each, and then 20 in RAM at 5 ms each. Settings are llama.cpp's number of
+concurrent requests, caches and batch sizes.
 """
 
 import math
@@ -31,7 +35,7 @@ _MAX_RAM_READ_GROWTH = 1.25
 """A larger batch may raise the weights that a token reads from RAM by this factor, which bounds its cost to decode."""
 
 
-class _Room(NamedTuple):
+class _Segment(NamedTuple):
     """A rank's room for `n_layers` more layers in one kind of memory, each adding `layer_seconds` to a token."""
 
     layer_seconds: float
@@ -51,36 +55,50 @@ class _Role(NamedTuple):
     settings: Settings
 
 
+class _LayerLimits(NamedTuple):
+    """The most layers that a rank can hold: wholly on its GPUs, before it must stop using its GPUs, and in total."""
+
+    all_on_gpus: int
+    before_dropping_gpus: int
+    total: int
+
+
 class StagePlanner:
     """Plans the stages of one problem's candidates, and remembers what each node can hold."""
 
     def __init__(self, problem: PlacementProblem) -> None:
         self._problem = problem
         self._n_layers = problem.card.n_layers
+        # Placement uses this planner only for an "offloaded" model: one that runs on llama.cpp and has a GGUF layout.
         assert problem.card.gguf_layout is not None, "the model is offloaded"
         sizes = [layer.dense_bytes + layer.expert_bytes for layer in problem.card.gguf_layout.layers]
         self._min_layer_bytes = max(1, min(sizes))
         self._weight_sums = [*accumulate(sizes, initial=0)]
-        self._get_largest_start = cache(self._find_largest_start)
-        # All planners of one command share two cached functions through the memo: the first planner stores them, and
-        # later ones reuse them. `plan_stage` and `_Room` serve only as unique keys.
+        self._get_heaviest_range_start = cache(self._find_heaviest_range_start)
+        # One command may be planned many times. The first planner stores these two cached functions in the memo. Later
+        # planners take them from there, and so reuse the results.
         memo = {} if problem.scope.memo is None else problem.scope.memo
         cached_plan_stage = cache(partial(plan_stage, problem.command))
-        self._plan_stage: Callable[..., Offload] = memo.setdefault(plan_stage, cached_plan_stage)
-        self._get_rooms = memo.setdefault(_Room, cache(self._list_rooms))
+        self._plan_stage: Callable[..., Offload] = memo.setdefault("plan_stage", cached_plan_stage)
+        self._get_segments = memo.setdefault("list_segments", cache(self._list_segments))
 
     def fit(self, layout: Layout, context_tokens: int, settings: Settings) -> Plan:
         """Fit each rank's layers to its machine."""
         return self._fit(layout, context_tokens, settings)[0]
 
     def improve(self, plan: Plan, layout: Layout, settings: Settings) -> Plan | None:
-        """Refit a plan with larger settings. Return None if they do not fit, or push weights off a GPU or to disk."""
+        """Plan again with `settings` that need more memory. Return None if the new plan does not fit or is slower."""
         offload = plan.shards[0].offload
-        if offload and offload.batch_tokens in EXPERT_BATCH_TOKENS:  # Keep a batch that `enlarge_batch` has chosen.
+        # `enlarge_batch` picks from these sizes when experts stay in RAM. Keep its choice.
+        if offload and offload.batch_tokens in EXPERT_BATCH_TOKENS:
             settings = settings._replace(gpu_batch_tokens=offload.batch_tokens)
-        larger, is_within_budget = self._fit(layout, plan.context_tokens, settings)
-        is_as_fast = larger.gpu_fraction >= plan.gpu_fraction and not larger.mapped_bytes
-        return larger if is_within_budget and is_as_fast and not larger.missing_bytes else None
+        new_plan, is_within_stage_budgets = self._fit(layout, plan.context_tokens, settings)
+        moves_weights_off_gpus = new_plan.gpu_fraction < plan.gpu_fraction
+        pages_from_disk = bool(new_plan.mapped_bytes)
+        if moves_weights_off_gpus or pages_from_disk:
+            return None
+        # Stage budgets can be stricter than `missing_bytes`, because concurrency may not use the last of the RAM.
+        return new_plan if is_within_stage_budgets and not new_plan.missing_bytes else None
 
     def enlarge_batch(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
         """Return the plan with a larger prefill batch if its experts are copied from RAM to a GPU, or else `plan`.
@@ -143,31 +161,38 @@ class StagePlanner:
         """Return each rank's layers, or None if the ranks cannot hold the model."""
         budgets = self._problem.share_memory(node_ids)
         has_gpu = self._has_gpu(node_ids)
-        rooms = list[_Room]()
+        segments = list[_Segment]()
         max_layers = list[int]()
         for rank, node_id in enumerate(node_ids):
-            budget = self._to_machine_budget(node_id, budgets[node_id])
-            is_last = rank == len(node_ids) - 1
-            is_first = rank == 0
-            role = _Role(node_id, is_first, is_last, has_gpu, budget, context_tokens, settings)
-            rank_rooms = self._get_rooms(role)
-            if rank_rooms is None:
+            role = _Role(
+                node_id,
+                is_first=rank == 0,
+                is_last=rank == len(node_ids) - 1,
+                group_has_gpu=has_gpu,
+                budget=self._to_machine_budget(node_id, budgets[node_id]),
+                context_tokens=context_tokens,
+                settings=settings,
+            )
+            rank_segments = self._get_segments(role)
+            if rank_segments is None:  # The rank cannot hold even one layer.
                 return None
-            rooms += (room._replace(rank=rank) for room in rank_rooms)
-            max_layers.append(1 + sum(room.n_layers for room in rank_rooms))  # Rooms exclude the rank's first layer.
+            segments += (segment._replace(rank=rank) for segment in rank_segments)
+            # Every rank gets one layer in any case. Its segments count only the further layers.
+            max_layers.append(1 + sum(segment.n_layers for segment in rank_segments))
         if sum(max_layers) < self._n_layers:
             return None
-        counts = self._fill(rooms, len(node_ids))
-        return align_to_cuts(to_ranges(counts), self._problem.cuts, max_layers)
+        layer_counts = self._fill_fastest_first(segments, len(node_ids))
+        # Some models can be cut only before certain layers, so move the boundaries to those.
+        return align_to_cuts(to_ranges(layer_counts), self._problem.cuts, max_layers)
 
-    def _fill(self, rooms: Sequence[_Room], n_ranks: int) -> list[int]:
+    def _fill_fastest_first(self, segments: Sequence[_Segment], n_ranks: int) -> list[int]:
         """Return each rank's layer count: one each, and the rest in the fastest memory that has room.
 
-        Among rooms of similar speed, each layer goes to the one with the largest fraction still free.
+        Among segments of similar speed, each layer goes to the one with the largest fraction still free.
         """
         counts = [1] * n_ranks
-        for tier in _group_by_speed(rooms):
-            free_layers = [room.n_layers for room in tier]
+        for tier in _list_speed_tiers(segments):
+            free_layers = [segment.n_layers for segment in tier]
             free_fractions = [1.0] * len(tier)
             n_unassigned = self._n_layers - sum(counts)
             for _ in range(min(n_unassigned, sum(free_layers))):
@@ -177,8 +202,11 @@ class StagePlanner:
                 counts[tier[emptiest].rank] += 1
         return counts
 
-    def _list_rooms(self, role: _Role) -> list[_Room] | None:
-        """Return a rank's room for layers beyond its first, on GPUs and then in RAM, or None if not even one fits."""
+    def _list_segments(self, role: _Role) -> list[_Segment] | None:
+        """Return a rank's capacity for layers after its first, as segments: a layer count and the time per layer.
+
+        The segment on GPUs comes before those in RAM. Return None if the rank cannot hold even one layer.
+        """
 
         def plan_layers(count: int) -> Offload:
             stage = Stage(self._select_layers(role, count), role.is_first, role.group_has_gpu)
@@ -188,52 +216,63 @@ class StagePlanner:
             shard = _to_shard(role.node_id, self._select_layers(role, count), plan_layers(count))
             return self._problem.speed.stage_seconds(shard, has_head=role.is_first)
 
-        max_layers, max_gpu_layers, max_fast_layers = self._find_layer_limits(role, plan_layers)
-        if max_layers == 0:
+        limits = self._find_layer_limits(role, plan_layers)
+        if limits.total == 0:
             return None
 
         # Between these layer counts, the time grows linearly.
-        breakpoints = sorted({1, max(1, max_gpu_layers), max_fast_layers})
-        rooms = list[_Room]()
+        breakpoints = sorted({1, max(1, limits.all_on_gpus), limits.before_dropping_gpus})
+        segments = list[_Segment]()
         for low, high in pairwise(breakpoints):
             layer_seconds = (estimate_seconds(high) - estimate_seconds(low)) / (high - low)
-            rooms.append(_Room(layer_seconds, n_layers=high - low))
-        if max_fast_layers != max_layers:  # These layers push the rank off its GPU, which slows all, so they go last.
-            rooms.append(_Room(math.inf, n_layers=max_layers - max_fast_layers))
-        return rooms
+            segments.append(_Segment(layer_seconds, n_layers=high - low))
+        if limits.before_dropping_gpus != limits.total:
+            # The remaining layers fit only if the rank stops using its GPUs, which slows down all of its layers. An
+            # infinite time makes this segment the last resort.
+            segments.append(_Segment(layer_seconds=math.inf, n_layers=limits.total - limits.before_dropping_gpus))
+        return segments
 
-    def _find_layer_limits(self, role: _Role, plan_layers: Callable[[int], Offload]) -> tuple[int, int, int]:
-        """Return the most layers that a rank can hold: at all, wholly on its GPUs, and without giving up its GPUs."""
-        n_neighbors = 1 if role.is_first or role.is_last else 2  # Each needs a layer of its own.
+    def _find_layer_limits(self, role: _Role, plan_layers: Callable[[int], Offload]) -> _LayerLimits:
+        """Return the most layers that a rank can hold. `plan_layers(n)` fits n layers to the rank's machine."""
+        n_neighbors = 1 if role.is_first or role.is_last else 2  # Each neighboring rank needs a layer too.
+        possible_counts = range(1, self._n_layers - n_neighbors + 1)
+        # To shorten the searches, skip the counts that would not fit even if every layer were the smallest one.
         gpu_bytes = sum(usable_bytes for _, usable_bytes in role.budget.devices)
-        total_bytes = role.budget.ram_bytes + gpu_bytes
-        counts = range(1, self._n_layers + 1 - n_neighbors)[: total_bytes // self._min_layer_bytes]
-        # The counts start at 1, so the index of the first one that fails is the largest count that passes.
-        max_layers = bisect_left(counts, True, key=lambda count: plan_layers(count).excess_bytes > 0)
-        if max_layers == 0:
-            return 0, 0, 0
-        gpu_counts = counts[: min(max_layers, gpu_bytes // self._min_layer_bytes)]
-        max_gpu_layers = bisect_left(gpu_counts, True, key=lambda count: not plan_layers(count).holds_on_gpus(count))
-        # The last few layers may fit only if the GPU is dropped to free its buffers.
-        max_fast_layers = max_layers
-        if plan_layers(1).devices and not plan_layers(max_layers).devices:
-            max_fast_layers = bisect_left(counts[:max_layers], True, key=lambda count: not plan_layers(count).devices)
-        return max_layers, max_gpu_layers, max_fast_layers
+        total_bound = (role.budget.ram_bytes + gpu_bytes) // self._min_layer_bytes
+        gpu_bound = gpu_bytes // self._min_layer_bytes
+        counts = possible_counts[:total_bound]
+
+        total = _find_largest(counts, lambda count: plan_layers(count).excess_bytes <= 0)
+        if total == 0:
+            return _LayerLimits(0, 0, 0)
+        gpu_counts = counts[: min(total, gpu_bound)]
+        all_on_gpus = _find_largest(gpu_counts, lambda count: plan_layers(count).holds_on_gpus(count))
+        # The last few layers may fit only if the rank stops using its GPUs (`devices`), which frees their buffers.
+        before_dropping_gpus = total
+        if plan_layers(1).devices and not plan_layers(total).devices:
+            before_dropping_gpus = _find_largest(counts[:total], lambda count: bool(plan_layers(count).devices))
+        return _LayerLimits(all_on_gpus, before_dropping_gpus, total)
 
     def _select_layers(self, role: _Role, count: int) -> range:
         """Return the `count` layers that a rank would hold. For a middle rank, assume the heaviest possible range."""
         if role.is_first:
             return range(count)
-        start = self._n_layers - count if role.is_last else self._get_largest_start(count)
+        start = self._n_layers - count if role.is_last else self._get_heaviest_range_start(count)
         return range(start, start + count)
 
-    def _find_largest_start(self, count: int) -> int:
-        """Return the start of the heaviest range of `count` layers, not counting a range that starts at layer 0.
+    def _find_heaviest_range_start(self, count: int) -> int:
+        """Return the start of the `count` consecutive layers with the most weight bytes, for a middle rank."""
+        bytes_before = self._weight_sums
+        # Layer 0 is left out, because it belongs to rank 0. The order is descending so that the last range wins a tie:
+        # the last rank would hold that range too, so a plan for it may already be cached.
+        starts = range(self._n_layers - count, 0, -1)
+        return max(starts, key=lambda start: bytes_before[start + count] - bytes_before[start])
 
-        On a tie the latest wins, so that the last rank's cached plan is reused.
-        """
-        sums = self._weight_sums
-        return max(range(self._n_layers - count, 0, -1), key=lambda start: sums[start + count] - sums[start])
+
+def _find_largest(counts: range, is_allowed: Callable[[int], bool]) -> int:
+    """Binary search the `counts` 1, 2, 3, ... for the largest allowed count. Return 0 if no count is allowed."""
+    # If 4 is the first count that is not allowed, its index is 3, which is also the largest allowed count.
+    return bisect_left(counts, True, key=lambda count: not is_allowed(count))
 
 
 def _to_shard(node_id: str, layers: range, offload: Offload) -> PlannedShard:
@@ -244,12 +283,14 @@ def _count_gpu_layers(shard: PlannedShard) -> int:
     return sum(device.n_layers for device in shard.devices)
 
 
-def _group_by_speed(rooms: Sequence[_Room]) -> Iterator[list[_Room]]:
-    """Yield the rooms from fastest to slowest, in groups that differ by less than the error of an estimate."""
-    remaining = sorted(rooms, key=lambda room: room.layer_seconds)
+def _list_speed_tiers(segments: Sequence[_Segment]) -> Iterator[list[_Segment]]:
+    """Yield the segments in tiers, fastest first. Within a tier, times differ only by the error of an estimate."""
+    error_factor = MIN_SPEED_RATIO  # Times count as different only beyond this ratio.
+    remaining = sorted(segments, key=lambda segment: segment.layer_seconds)
     while remaining:
-        fastest = remaining[0].layer_seconds
-        slowest = max(fastest, MIN_SPEED_RATIO * fastest)  # A tier has its first room, even if the time is negative.
-        tier = [room for room in remaining if room.layer_seconds <= slowest]
+        fastest_seconds = remaining[0].layer_seconds
+        # A time per layer is a difference of two estimates, so it can be negative. `max` then keeps the tier non-empty.
+        threshold_seconds = max(fastest_seconds, error_factor * fastest_seconds)
+        tier = [segment for segment in remaining if segment.layer_seconds <= threshold_seconds]
         yield tier
         remaining = remaining[len(tier) :]

@@ -1,4 +1,10 @@
-"""Proposals for MLX and every other engine that keeps a whole shard in one place: a node's GPU, or else its RAM."""
+"""Proposals for MLX and every other engine that keeps a whole shard in one place: a node's GPU, or else its RAM.
+
+A pipeline gives each rank a range of layers. In a tensor split, the ranks are "sliced": each holds a part of every
+layer, in proportion to its integer share. Shares can be uneven only if the model's card has `tensor_units`, which says
+how finely a layer divides. A member is a node that is considered as a rank, and its `runner` has the settings that
+determine its memory cost. `is_first` means rank 0, which also holds the embeddings.
+"""
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -37,6 +43,7 @@ from exo_cli.engine.core.strategies import load_strategy
 _MAX_PERMUTED_NODES = 3
 """`--strategy auto` tries every rank order of a split that has at most this many nodes."""
 _MAX_ORDERS_FOR_CUTS = 120
+_SMALLEST_SHARE = 1
 
 
 def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> str | None:
@@ -55,23 +62,30 @@ def validate_sharding(command: PlaceInstance, strategy: str, n_nodes: int) -> st
 
 
 def _validate_architecture(card: ModelCard, strategy: str) -> str | None:
-    if card.split_refusal is not None and strategy == "pipeline":
+    """Return why the model's architecture cannot be split with `strategy`, or None if it can."""
+    if card.split_refusal is not None and strategy == "pipeline":  # A trial split by layer has failed for this reason.
         return f"{card.model_id} cannot be split by layer: {card.split_refusal}"
-    unsupported = f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
-    # A card without `splittable`, as from 0.1.0, is limited to the architectures that 0.1.0 could split.
-    if card.splittable is None and card.family not in BASELINE_ARCHITECTURES:
-        return unsupported
-    is_listed = card.family in load_strategy(strategy).architectures
-    has_generic_pipeline = strategy == "pipeline" and card.splittable
-    if not (is_listed or has_generic_pipeline):
-        return unsupported
-    if card.splittable is False:
-        if card.own_code:
-            return f"{card.model_id} cannot be split, because it runs remote code"
-        if strategy != "tensor":  # In a tensor split, every rank has every layer.
-            cause = "its layers share KV caches, attention indexers or per-layer embeddings"
-            return f"{card.model_id} cannot be split by layer, because {cause}"
+    if not _supports_family(card, strategy):
+        return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
+
+    # A card is marked unsplittable if the model runs remote code, or if its layers share state.
+    is_marked_unsplittable = card.splittable is False  # None means unknown.
+    if is_marked_unsplittable and card.own_code:
+        return f"{card.model_id} cannot be split, because it runs remote code"
+    if is_marked_unsplittable and strategy != "tensor":  # Shared state is harmless if every rank has every layer.
+        cause = "its layers share KV caches, attention indexers or per-layer embeddings"
+        return f"{card.model_id} cannot be split by layer, because {cause}"
     return None
+
+
+def _supports_family(card: ModelCard, strategy: str) -> bool:
+    """Return whether `strategy` has an implementation for the model's architecture family."""
+    # A card without `splittable`, as from exo 0.1.0, is limited to the architectures that 0.1.0 could split.
+    if card.splittable is None and card.family not in BASELINE_ARCHITECTURES:
+        return False
+    if card.family in load_strategy(strategy).architectures:
+        return True
+    return strategy == "pipeline" and bool(card.splittable)  # A generic pipeline covers other splittable models.
 
 
 class _Runner(NamedTuple):
@@ -126,7 +140,8 @@ class SinglePoolProposer:
 
         Metal aborts a command buffer that waits a few seconds for a slower rank, and the activation types differ.
         """
-        return self._problem.command.engine == "mlx" and self._problem.is_sliced(2)
+        is_tensor_parallel = self._problem.is_sliced(n_nodes=2)  # Any count above one gives the same answer.
+        return self._problem.command.engine == "mlx" and is_tensor_parallel
 
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
         """Yield the subsets of connected nodes that can form a split, each also without its slow CPUs."""
@@ -169,16 +184,14 @@ class SinglePoolProposer:
             yield from self._propose_splits([self._limit_to_disk(member, len(members)) for member in members])
 
     def _propose_splits(self, members: Sequence[_Member]) -> list[Plan]:
-        """Return the splits of the first rank order that can hold the model.
-
-        `--strategy auto` tries every order of a few nodes instead, and among more nodes puts the fastest first.
-        """
-        is_auto = self._problem.is_auto
-        if is_auto and len(members) <= _MAX_PERMUTED_NODES:
-            return [plan for order in permutations(members) for plan in self._divide(order)]
-        if is_auto:
+        """Return the plans that split the model over `members`, or an empty list if no rank order can hold it."""
+        if self._problem.is_auto:  # `--strategy auto` looks for the fastest plan.
+            if len(members) <= _MAX_PERMUTED_NODES:
+                return [plan for order in permutations(members) for plan in self._divide(order)]
+            # There are too many orders to try them all, so prefer the fastest nodes for the first ranks.
             speed = self._problem.speed
             members = sorted(members, key=lambda member: -speed.best_rate(member.node_id).bytes_per_second)
+        # Try variations of the members' order, such as another node as rank 0, until one can hold the model.
         for order in self._list_rank_orders(members):
             if plans := list(self._divide(order)):
                 return plans
@@ -199,7 +212,8 @@ class SinglePoolProposer:
     def _divide(self, order: Sequence[_Member]) -> Iterator[Plan]:
         """Yield the plans for one rank order, if it can hold the model.
 
-        The first balances the stages, which is best for prefill. With `auto`, a second fills the fastest ranks first.
+        The first plan balances the ranks' times, which is best for prefill. For a pipeline with `--strategy auto`, a
+        second plan fills the fastest ranks first.
         """
         problem = self._problem
         n_layers = self._card.n_layers
@@ -208,17 +222,18 @@ class SinglePoolProposer:
             return
         node_ids = tuple(capacity.node_id for capacity in capacities)
         max_layers = [capacity.max_layers for capacity in capacities]
-        speeds = problem.speed.list_distinct_speeds(node_ids)
-        shares = split_shares(problem, capacities)
-        is_pipeline = not shares
-        divisions = [split_layers(capacities, speeds, n_layers, problem.rules)]
+        speeds = problem.speed.list_distinct_speeds(node_ids)  # One per rank, or None if they do not clearly differ.
+        tensor_shares = split_shares(problem, capacities)
+        is_pipeline = not problem.is_sliced(len(order))
+        candidate_ranges = [split_layers(capacities, speeds, n_layers, problem.rules)]
         if problem.is_auto and is_pipeline:
-            divisions.append(self._fill_fastest_first(node_ids, max_layers))
-        for division in divisions:
-            if not division:  # `split_layers` found none.
+            candidate_ranges.append(self._fill_fastest_first(node_ids, max_layers))
+        for ranges in candidate_ranges:
+            if not ranges:  # `split_layers` found none.
                 continue
-            if layers := align_to_cuts(division, problem.cuts, max_layers):
-                yield self._build_plan(order, layers, shares)
+            # Some models can be cut only before certain layers, so move the boundaries to those.
+            if aligned_ranges := align_to_cuts(ranges, problem.cuts, max_layers):
+                yield self._build_plan(order, aligned_ranges, tensor_shares)
 
     def _fill_fastest_first(self, node_ids: NodeSet, limits: Sequence[int]) -> list[range]:
         """Give each rank one layer, and the rest to the fastest ranks, up to their limits."""
@@ -230,22 +245,25 @@ class SinglePoolProposer:
         return to_ranges(counts)
 
     def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
-        """Return the nearest miss: a split in proportion to memory, over all nodes that can hold a layer.
+        """Return the split that comes closest to fitting on the nodes of `group`, for use when no plan fits.
 
-        `sizes` has the allowed node counts, ascending. A split by speed would add to the shortfall.
+        `sizes` has the allowed node counts, ascending. The split uses as many nodes as can hold a layer. It follows
+        their memory, because a split by speed would add to the shortfall.
         """
         problem = self._problem
         n_layers = self._card.n_layers
         largest_first = sorted(self._list_members(group, context_tokens), key=lambda member: -member.usable_bytes)
         n_nodes = self._choose_node_count(largest_first, sizes)
-        node_ids = tuple(member.node_id for member in largest_first[:n_nodes])
-        order = self._list_members(node_ids, context_tokens)  # A member's budget depends on the other ranks.
+        chosen_ids = tuple(member.node_id for member in largest_first[:n_nodes])
+        members = self._list_members(chosen_ids, context_tokens)  # List them anew: budgets depend on the other ranks.
         # Lift each rank's layer limit, since the model is not expected to fit.
-        ranks = [replace(rank, max_layers=n_layers) for rank in self._list_capacities(order)]
-        division = split_layers(ranks, speeds=None, n_layers=n_layers, rules=problem.rules)
-        layers = align_to_cuts(division, problem.cuts, limits=[n_layers] * n_nodes) if division else None
-        assert layers, "`check_node_count` allows only sizes for which a split exists"
-        return self._build_plan(order, layers, split_shares(problem, ranks))
+        capacities = [replace(capacity, max_layers=n_layers) for capacity in self._list_capacities(members)]
+        ranges = split_layers(capacities, speeds=None, n_layers=n_layers, rules=problem.rules)
+        if ranges:  # Some models can be cut only before certain layers, so move the boundaries to those.
+            ranges = align_to_cuts(ranges, problem.cuts, limits=[n_layers] * n_nodes)
+        assert ranges, "`check_node_count` allows only sizes for which a split exists"
+        tensor_shares = split_shares(problem, capacities)
+        return self._build_plan(members, ranges, tensor_shares)
 
     def _choose_node_count(self, members: Sequence[_Member], sizes: Sequence[int]) -> int:
         """Return the largest of `sizes` for which enough members can hold a layer, or else the smallest."""
@@ -280,9 +298,10 @@ class SinglePoolProposer:
             cost = self._get_cost(member.runner._replace(tensor_slice=tensor_slice, precision=precision))
             return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
 
+        # None leaves the precision to the runner. "stored" forbids the runner to upcast the weights.
         precision: Precision | None = None
-        upcasts_weights = member.runner.on_cpu and engine == "mlx" and facts.widens
-        if upcasts_weights:
+        node_prefers_float32 = facts.widens
+        if member.runner.on_cpu and engine == "mlx" and node_prefers_float32:
             precision = "float32" if count_bytes("float32") <= member.usable_bytes else "stored"
         memory_bytes = count_bytes(precision)
         devices = list[DeviceReservation]()
@@ -318,41 +337,45 @@ class SinglePoolProposer:
     def _list_capacities(self, order: Sequence[_Member], *, has_rank0: bool = True) -> list[RankCapacity]:
         """Return what each member can hold. Unless `has_rank0` is false, the first also has rank 0's extra costs."""
         n_nodes = len(order)
-        is_even_tensor_split = self._problem.is_sliced(n_nodes) and not self._card.tensor_units
-        if not is_even_tensor_split:  # Capacities are then the same for two or more nodes, so share one cache entry.
-            n_nodes = min(2, n_nodes)
+        allows_uneven_shares = self._card.tensor_units is not None
+        is_even_tensor_split = self._problem.is_sliced(n_nodes) and not allows_uneven_shares
+        # Only an even tensor split depends on the exact node count. `_get_capacity` caches its results, so pass 2 for
+        # every other split to get more cache hits.
+        equivalent_n_nodes = n_nodes if is_even_tensor_split else min(2, n_nodes)
         return [
-            self._get_capacity(member, n_nodes, is_first=has_rank0 and rank == 0) for rank, member in enumerate(order)
+            self._get_capacity(member, equivalent_n_nodes, is_first=has_rank0 and rank == 0)
+            for rank, member in enumerate(order)
         ]
 
     def _find_capacity(self, member: _Member, n_nodes: int, *, is_first: bool) -> RankCapacity:
-        """Return how many layers a member can hold, and in an uneven tensor split how large a share of each."""
-        runner = member.runner
-        is_sliced = self._problem.is_sliced(n_nodes)
-        units = self._card.tensor_units if is_sliced else None
-        if units:  # An uneven tensor split. Count the layers that fit with the smallest share.
-            cost = self._get_share_cost(runner, 1)
-        elif is_sliced:
+        """Return the memory that a member has left for layers, and how many layers it can hold.
+
+        For an uneven tensor split, the result also has the largest fraction of every layer that the member can hold.
+        """
+        units = self._card.tensor_units
+        max_fraction: Fraction | int = 1
+        if not self._problem.is_sliced(n_nodes):  # The member holds whole layers.
+            cost = self._get_cost(member.runner)
+        elif units is None:  # An even tensor split.
             even_slice = TensorSlice.even(self._problem.rules.tensor_parallel_size(n_nodes))
-            cost = self._get_cost(runner._replace(tensor_slice=even_slice))
-        else:
-            cost = self._get_cost(runner)
-        spare_bytes = member.usable_bytes - cost.total_bytes(0, is_first=is_first)
+            cost = self._get_cost(member.runner._replace(tensor_slice=even_slice))
+        else:  # An uneven tensor split. Count the layers that fit with the smallest share.
+            cost = self._get_share_cost(member.runner, _SMALLEST_SHARE)
+            max_fraction = self._find_max_fraction(member, units.total_share, is_first=is_first)
+        spare_bytes = member.usable_bytes - cost.total_bytes(n_layers=0, is_first=is_first)
         max_layers = min(member.max_layers, cost.max_layers(member.usable_bytes, is_first=is_first))
-        if units is None:
-            return RankCapacity(member.node_id, spare_bytes, max_layers)
-        max_share = self._find_max_share(member, units.total_share, is_first=is_first)
-        return RankCapacity(member.node_id, spare_bytes, max_layers, max_share)
+        return RankCapacity(member.node_id, spare_bytes, max_layers, max_fraction)
 
-    def _find_max_share(self, member: _Member, total_share: int, *, is_first: bool) -> Fraction:
-        """Return the largest fraction of every layer that fits in a member's memory."""
+    def _find_max_fraction(self, member: _Member, n_parts: int, *, is_first: bool) -> Fraction:
+        """Return the largest fraction of every layer that fits in a member's memory, in steps of 1 / `n_parts`."""
 
-        def count_bytes(share: int) -> int:
-            return self._get_share_cost(member.runner, share).total_bytes(self._card.n_layers, is_first=is_first)
+        def count_bytes(n_held_parts: int) -> int:
+            return self._get_share_cost(member.runner, n_held_parts).total_bytes(self._card.n_layers, is_first=is_first)
 
-        shares = range(1, total_share)  # The other ranks hold at least one.
-        # The shares start at 1, so the number that fit is also the largest one.
-        return Fraction(bisect_right(shares, member.usable_bytes, key=count_bytes), total_share)
+        part_counts = range(1, n_parts)  # The other ranks hold at least one part.
+        # Binary search for how many of the counts fit. If the counts 1 to 3 fit, the member can hold 3 parts.
+        max_parts = bisect_right(part_counts, member.usable_bytes, key=count_bytes)
+        return Fraction(max_parts, n_parts)
 
     def _estimate_share_cost(self, runner: _Runner, share: int) -> MemoryCost:
         """Return the most that a rank with this share of an uneven tensor split can cost."""

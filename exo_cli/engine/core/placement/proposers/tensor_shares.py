@@ -1,4 +1,7 @@
-"""The shares of tensor-parallel ranks: in proportion to their speed, within their memory, aligned for GPU kernels."""
+"""The shares of tensor-parallel ranks: in proportion to their speed, within their memory, aligned for GPU kernels.
+
+Shares are integers of which only the ratio matters: with (2, 1), rank 0 holds two thirds of every layer.
+"""
 
 import math
 from collections.abc import Sequence
@@ -20,39 +23,48 @@ def split_shares(problem: PlacementProblem, ranks: Sequence[RankCapacity]) -> tu
 
     Shares follow the ranks' speeds, within their memory. If the model does not fit, they follow spare memory.
     """
-    if not problem.is_sliced(len(ranks)):
+    is_tensor_split = problem.is_sliced(len(ranks))
+    if not is_tensor_split:
         return ()
-    equal_shares = (1,) * len(ranks)
     if (units := problem.card.tensor_units) is None:  # The model can only be divided equally.
-        return equal_shares
-    total = units.total_share
-    max_fractions = [rank.max_share for rank in ranks]  # of a layer, as limited by each rank's memory
-    max_shares = [int(total * fraction) for fraction in max_fractions]
-    fits = min(max_shares) >= 1 and sum(max_shares) >= total
+        return (1,) * len(ranks)
+    n_parts = units.total_share  # Each layer is divided into this many equal parts.
+    max_fractions = [rank.max_share for rank in ranks]  # The fraction of a layer that each rank's memory can hold.
+    max_parts = [int(n_parts * fraction) for fraction in max_fractions]
+    fits = min(max_parts) >= 1 and sum(max_parts) >= n_parts
     if not fits:
         spare_bytes = [max(1, rank.spare_bytes) for rank in ranks]
-        return _to_lowest_terms(_divide(total, weights=spare_bytes, limits=[total] * len(ranks)))
+        return _to_lowest_terms(_divide(n_parts, weights=spare_bytes, limits=[n_parts] * len(ranks)))
 
     node_ids = [rank.node_id for rank in ranks]
-    speed_weights = _weigh_by_speed(problem, node_ids, total)
-    are_equally_fast = len(set(speed_weights)) == 1
-    equal_shares_fit = min(max_shares) * len(ranks) >= total
-    shares = equal_shares if are_equally_fast and equal_shares_fit else _divide(total, speed_weights, max_shares)
+    speed_weights = _weigh_by_speed(problem, node_ids, min_weight=1 / n_parts)
+    shares = _divide_by_speed(n_parts, speed_weights, max_parts)
     # A GPU's kernels are slower for some slice widths, so coarser shares may be faster.
     penalties = [list_penalties(problem.card, problem.state.nodes[node_id].facts.backends) for node_id in node_ids]
     return _to_lowest_terms(align_shares(problem.card, shares, speed_weights, max_fractions, penalties))
 
 
-def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], total: int) -> list[float]:
-    """Return the relative shares with which all ranks finish together. Ranks of similar speed count as equal."""
-    if (speeds := problem.speed.list_distinct_speeds(node_ids)) is None:
+def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], min_weight: float) -> list[float]:
+    """Return a weight per rank, such that all ranks finish together if a layer is divided in proportion to them."""
+    speeds = problem.speed.list_distinct_speeds(node_ids)
+    if speeds is None:  # The speeds do not clearly differ.
         return [1.0] * len(node_ids)
     on_cpu = runs_on_cpu(problem.command.engine, problem.state.nodes[node_ids[0]].facts)
+    # The work that can be divided counts as 1. Each rank also has fixed work, such as norms, whatever its share is.
     fixed_work = _estimate_fixed_work(problem.card, on_cpu=on_cpu)
-    all_work = 1 + len(node_ids) * fixed_work  # The divided work counts as 1, and every rank adds the fixed work.
+    all_work = 1 + len(node_ids) * fixed_work
     work_by_rank = [all_work * speed / sum(speeds) for speed in speeds]
-    smallest_share = 1 / total
-    return [max(smallest_share, work - fixed_work) for work in work_by_rank]
+    return [max(min_weight, work - fixed_work) for work in work_by_rank]
+
+
+def _divide_by_speed(n_parts: int, speed_weights: Sequence[float], max_parts: Sequence[int]) -> tuple[int, ...]:
+    """Return shares that follow `speed_weights`. Each rank can hold its `max_parts` of a layer's `n_parts`."""
+    n_ranks = len(speed_weights)
+    are_equally_fast = len(set(speed_weights)) == 1
+    equal_shares_fit = min(max_parts) * n_ranks >= n_parts
+    if are_equally_fast and equal_shares_fit:
+        return (1,) * n_ranks  # These are exactly equal, even if `n_parts` is not a multiple of `n_ranks`.
+    return _divide(n_parts, speed_weights, max_parts)
 
 
 def _divide(total: int, weights: Sequence[float], limits: Sequence[int]) -> tuple[int, ...]:
