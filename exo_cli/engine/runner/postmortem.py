@@ -69,28 +69,32 @@ class Postmortem:
                 self._files |= await trio.to_thread.run_sync(identify_model_files, Path(path), abandon_on_cancel=True)
 
     async def explain(self, status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
-        """Add the exit status and the first cause that applies to a runner's failure."""
-        message = status.error_message or ""
-        # Use the exit code that the runner reported, not the process's: a library may exit with any code.
-        is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
-        status = _add_exit_status(status, exit_code)
+        """Return the failure `status` with the process's `exit_code` and the first cause that applies.
 
-        def with_cause(cause: FailureCause) -> RunnerFailed:
-            return status.model_copy(update={"cause": cause, "is_permanent": is_permanent or None})  # None is omitted.
+        A failure is permanent if a retry would repeat it. Network errors, kills and file faults never are.
+        """
+        message = status.error_message or ""
+        # `status.exit_code` is the code that the runner reported. The process's code may come from any library.
+        is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
+        failure = _add_exit_status(status, exit_code)
 
         if not is_permanent and _NETWORK_ERROR.search(message):
-            return status.model_copy(update={"is_network_error": True, "cause": None})
-        is_killed_by_node = status.cause is not None  # The node sets a cause when it kills a runner.
-        if not is_killed_by_node and (kill_status := self._explain_kill(status)):
-            return kill_status
+            # The node may have killed the runner as stalled, but the network is to blame, so clear that cause.
+            return failure.model_copy(update={"is_network_error": True, "cause": None})
+        is_killed_by_node = failure.cause is not None  # The node sets a cause when it kills a runner.
+        if not is_killed_by_node and (external_kill := self._explain_kill(failure)):
+            return external_kill
         if stated_cause := find_stated_cause(message):
-            return with_cause(stated_cause)
-        if fault := await self._find_file_fault():
+            cause = stated_cause
+        elif fault := await self._find_file_fault():  # A retry can succeed once the file is restored.
             fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
-            return status.model_copy(update=fields)
-        if message.startswith(HEALTH_CHECK_FAILED):
-            return with_cause(FailureCause.HEALTH_CHECK)
-        return with_cause(status.cause or FailureCause.ENGINE_ERROR)
+            return failure.model_copy(update=fields)
+        elif message.startswith(HEALTH_CHECK_FAILED):
+            cause = FailureCause.HEALTH_CHECK
+        else:
+            cause = failure.cause or FailureCause.ENGINE_ERROR
+        # False is stored as None, which keeps `is_permanent` out of the serialized status.
+        return failure.model_copy(update={"cause": cause, "is_permanent": is_permanent or None})
 
     def _explain_kill(self, status: RunnerFailed) -> RunnerFailed | None:
         """Return `status` with the cause if the runner or its engine's server was killed from outside, or else None."""

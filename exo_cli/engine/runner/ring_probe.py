@@ -80,7 +80,11 @@ def list_connections() -> Iterator[Connection]:
 
 
 def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
-    """Return `has_unacknowledged` and `delivered` for a descriptor, or None unless it is an established TCP socket."""
+    """Return whether a socket has unacknowledged data, and how many bytes it has delivered.
+
+    Return None unless `fd` is an established TCP socket. A peer that merely stops reading closes the send window. The
+    data that waits for such a peer does not count as unacknowledged.
+    """
     is_macos = sys.platform == "darwin"
     option, layout = (_MACOS_OPTION, _MACOS_INFO) if is_macos else (_LINUX_OPTION, _LINUX_INFO)
     info = ctypes.create_string_buffer(layout.size)
@@ -93,13 +97,15 @@ def _read_counters(libc: ctypes.CDLL, fd: int) -> tuple[bool, int] | None:
         if state != _MACOS_ESTABLISHED:
             return None
         has_unacknowledged = send_window > 0 and buffered_bytes > 0
-        return has_unacknowledged, sent_bytes - retransmitted_bytes
-    state, n_probes, n_unacknowledged, acknowledged = layout.unpack(info.raw)
+        delivered_bytes = sent_bytes - retransmitted_bytes  # An estimate, which stands still during retransmissions.
+        return has_unacknowledged, delivered_bytes
+    state, n_unanswered_probes, n_unacknowledged_segments, delivered_bytes = layout.unpack(info.raw)
     if state != _LINUX_ESTABLISHED:
         return None
-    # If data cannot leave, because of a closed window or a local firewall, the only sign is unanswered probes.
-    has_unacknowledged = n_unacknowledged > 0 or n_probes > 1
-    return has_unacknowledged, acknowledged
+    # If data cannot leave, because of a closed window or a local firewall, the kernel sends probes instead. A reachable
+    # peer answers every probe, so at most one probe is unanswered at a time.
+    has_unacknowledged = n_unacknowledged_segments > 0 or n_unanswered_probes > 1
+    return has_unacknowledged, delivered_bytes
 
 
 def _read_port(get_address: Any, fd: int) -> int:

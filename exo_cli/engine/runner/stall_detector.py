@@ -32,21 +32,26 @@ class Stall:
 
 
 class StallDetector:
-    """Judges one runner process. Call `update` every `SAMPLE_SECONDS`."""
+    """Judges one runner process. Call `update` every `SAMPLE_SECONDS`.
+
+    A *report* is a message in which the runner shows progress, such as new tokens. `Liveness.n_reports` counts them.
+    `Liveness.pong` is the runner's answer to the last ping, or None if it has not answered. Some engines run the model
+    in a separate *server* process, and the pong then says whether that server answers too.
+    """
 
     def __init__(self, *, is_split: bool, computes_on_cpu: bool) -> None:
-        """Unless it `computes_on_cpu`, a runner may be busy while its CPU idles."""
+        """`is_split` means that the model spans several ranks. `computes_on_cpu` is False for a runner on a GPU."""
         self._is_split = is_split
         self._computes_on_cpu = computes_on_cpu
         self._suspended_seconds = 0.0
-        self._unresponsive_seconds = 0.0
-        self._unreachable_seconds = 0.0
-        self._outage_seconds = 0.0
-        self._inactive_seconds = 0.0
-        self._inactive_cpu_seconds = 0.0
+        self._unresponsive_seconds = 0.0  # Time in which the runner has neither answered pings nor worked.
+        self._unreachable_seconds = 0.0  # Time in which a neighboring rank was unreachable, although all nodes were up.
+        self._outage_seconds = 0.0  # Time in which a neighboring rank was unreachable during a known outage.
+        self._inactive_seconds = 0.0  # Time in which the runner had work, but used no disk and almost no CPU.
+        self._inactive_cpu_seconds = 0.0  # The CPU time that the runner used during `_inactive_seconds`.
         self._current_step_seconds = 0.0
         self._longest_step_seconds = 0.0
-        self._n_reports = 0
+        self._n_reports = 0  # The runner's count of progress reports at the previous sample.
         self._was_decoding = False
 
     def update(self, liveness: Liveness, activity: Activity, *, is_group_intact: bool = True) -> Stall | None:
@@ -81,17 +86,21 @@ class StallDetector:
             return None
         # Never kill during setup: a load may be waiting for a disk to spin up, and a restart would only wait again.
         should_kill = seconds >= UNRESPONSIVE_KILL_SECONDS and not liveness.is_setting_up
-        subject = "process" if liveness.pong is None else "engine's server"
+        has_answered_ping = liveness.pong is not None  # If the runner itself answers, its server is the silent one.
+        subject = "engine's server" if has_answered_ping else "process"
         return Stall(f"its {subject} neither runs nor responds", seconds, should_kill)
 
     def _is_unresponsive(self, liveness: Liveness, activity: Activity) -> bool:
-        if liveness.pong is None:  # Native code can keep a healthy runner silent, but only while it works.
-            is_active = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
-            return not (is_active or self._may_await_device(liveness))
-        if liveness.pong.is_server_silent:  # The runner itself uses some CPU, so busy means a quarter of a core.
-            is_busy = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
-            has_reported = liveness.n_reports != self._n_reports
-            return not (is_busy or has_reported)
+        """Return whether the runner or its engine's server failed to answer in this sample, without a sign of work."""
+        if liveness.pong is None:  # The runner has not answered the last ping.
+            # A long native call or a wait for the GPU can keep a healthy runner from answering.
+            is_runner_working = activity.cpu_seconds > 0 or activity.is_runnable or activity.has_disk_io
+            return not is_runner_working and not self._may_await_device(liveness)
+        if liveness.pong.is_server_silent:  # The runner has answered, but says that its engine's server has not.
+            # The CPU time includes what the runner uses, so the server counts as working only from a quarter of a core.
+            is_server_working = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
+            has_reported_progress = liveness.n_reports != self._n_reports
+            return not is_server_working and not has_reported_progress
         return False
 
     def _check_ring(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
@@ -148,15 +157,22 @@ class StallDetector:
         return Stall("it computes, but decodes no token", self._current_step_seconds)
 
     def _time_decode_step(self, liveness: Liveness, activity: Activity) -> None:
-        """Update the compute time of the current decode step and of the longest one. A report ends a step."""
-        is_decoding = liveness.phase == "decoding"
-        has_reported = liveness.n_reports != self._n_reports
-        if has_reported and is_decoding and self._was_decoding:
-            finished_step_seconds = self._current_step_seconds + SAMPLE_SECONDS
-            self._longest_step_seconds = max(self._longest_step_seconds, finished_step_seconds)
-        if has_reported or not is_decoding or self._may_await_rank(liveness):
+        """Update the compute time of the current decode step and of the longest finished step."""
+        if liveness.phase != "decoding":
             self._current_step_seconds = 0.0
-        elif activity.cpu_seconds >= SAMPLE_SECONDS / 2 and not activity.has_disk_io:  # at least half a core's work
+            return
+        has_reported_progress = liveness.n_reports != self._n_reports
+        if has_reported_progress:  # A step has ended during this sample, so the sample still counts toward that step.
+            if self._was_decoding:  # Otherwise the finished step was a prefill.
+                finished_step_seconds = self._current_step_seconds + SAMPLE_SECONDS
+                self._longest_step_seconds = max(self._longest_step_seconds, finished_step_seconds)
+            self._current_step_seconds = 0.0
+            return
+        if self._may_await_rank(liveness):  # The runner must not be blamed for another rank's delay.
+            self._current_step_seconds = 0.0
+            return
+        uses_half_a_core = activity.cpu_seconds >= SAMPLE_SECONDS / 2
+        if uses_half_a_core and not activity.has_disk_io:  # A step that uses the disk may be slow rather than stuck.
             self._current_step_seconds += SAMPLE_SECONDS
 
     def _may_await_rank(self, liveness: Liveness) -> bool:

@@ -197,8 +197,9 @@ class ProcessHost:
     ) -> None:
         """Runners write `<runner id>.log` into `log_dir`, and get `environment()` on top of this process's variables.
 
-        `environment` is called for each runner, in a thread, because a cleaner may have removed files that it names.
-        No runner starts once `package` has changed, because it would be of another build than this process.
+        `environment()` is called in a thread before each runner starts. The call recreates the cached files that the
+        variables point to, in case those files were deleted. `package` is the installed exo package. Once its files
+        change on disk, no more runners start, because they would run different code than this process.
         """
         self._log_dir = log_dir
         self._package = package
@@ -301,7 +302,8 @@ class RunnerSupervisor:
     def ping(self) -> Liveness | None:
         """Return the runner's current liveness, and send a new Ping if it has answered the last one.
 
-        Return None if the runner is stopping, or if the node is behind with its reports, which may show progress.
+        Return None if the runner is stopping. Also return None while this supervisor is still handling the runner's
+        reports, because the liveness would miss any progress in the unread reports.
         """
         if self._is_handling_reports or self._stopping.is_set():
             return None
@@ -309,9 +311,10 @@ class RunnerSupervisor:
         liveness = self._watchdog.liveness
         has_answered_last_ping = liveness.pong is not None
         if has_answered_last_ping:
-            with suppress(trio.WouldBlock, trio.BrokenResourceError):
+            with suppress(trio.WouldBlock, trio.BrokenResourceError):  # If the outbox is full or closed, send no Ping.
                 self._outbox.send_nowait(Ping())
-                self._watchdog.on_command(Ping())  # Count it as sent, even if a full pipe keeps it queued.
+                # Reset the watchdog's pong to None now, because a stuck runner may keep the Ping from being written.
+                self._watchdog.on_command(Ping())
         return liveness
 
     def fail(self, error: str) -> None:
@@ -423,7 +426,10 @@ class RunnerSupervisor:
         self._stopping.set()
 
     async def _handle_report(self, report: Report, on_report: "Callable[[Report], Awaitable[None]]") -> None:
-        """Forward a report. A terminal status is saved instead, for after the exit, unless an earlier one is saved."""
+        """Forward a report to `on_report`, unless it is a Pong or a terminal status.
+
+        A terminal status starts the runner's shutdown. The first such status is saved, to be reported after the exit.
+        """
         self._watchdog.on_report(report)
         if isinstance(report, Pong):
             return  # Only the watchdog needs it.

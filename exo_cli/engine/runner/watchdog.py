@@ -93,10 +93,12 @@ class Watchdog:
         self._pending_setup: type[RunnerCommand] | None = None
         self._tasks: dict[str, None] = {}  # An ordered set of task IDs, oldest first.
         self._decoding: set[str] = set()
-        self._is_ready = self._awaiting_accept = False
-        self._is_follower = self._is_rpc_server = False
+        self._is_ready = False
+        self._must_accept_request = False  # The runner got a request while idle, and has not yet confirmed it.
+        self._is_nonzero_rank = self._is_rpc_server = False
         self._silent_seconds = 0.0
         self._n_reports = 0
+        # None means that a Ping is unanswered. No Ping has been sent yet, so start with a blank answer.
         self._pong: Pong | None = Pong()
 
     @property
@@ -110,18 +112,18 @@ class Watchdog:
         """Record what the runner must do in response to a command: a setup phase, a Pong or a task."""
         if isinstance(command, Assign):
             shard = command.instance.shard_for_runner(command.runner_id)
-            # Other ranks report no steps. If one of them stalls, rank 0 stalls too.
-            self._is_follower = shard is not None and shard.rank > 0
-            self._is_rpc_server = self._is_follower and command.instance.uses_rpc
+            # Only rank 0 reports steps, so only its steps are timed. If another rank stalls, rank 0 stalls too.
+            self._is_nonzero_rank = shard is not None and shard.rank > 0
+            self._is_rpc_server = self._is_nonzero_rank and command.instance.uses_rpc
         if type(command) in _SETUP_PHASES:  # This includes Assign.
             self._pending_setup = type(command)
         elif isinstance(command, Ping):
-            self._pong = None
+            self._pong = None  # None marks the Ping as unanswered.
         elif isinstance(command, Generate):
-            # An idle rank should report RunnerRunning at once. A short timeout exposes one that was suspended.
-            if self._is_ready and not self._tasks:
-                self._awaiting_accept = True
-            self._tasks[command.task_id] = None
+            is_idle = self._is_ready and not self._tasks
+            if is_idle:  # An idle runner should confirm the request at once, so the short `accepting` timeout applies.
+                self._must_accept_request = True
+            self._tasks[command.task_id] = None  # The dict serves as an ordered set.
 
     def on_report(self, report: Report) -> None:
         """Update the outstanding work, and reset the stall timer if the report shows progress. A Pong does not."""
@@ -143,7 +145,7 @@ class Watchdog:
 
     def _record_status(self, status: RunnerStatus) -> None:
         self._is_ready = isinstance(status, RunnerReady)
-        self._awaiting_accept = False
+        self._must_accept_request = False
         if self._pending_setup:
             completing_status, _, _ = _SETUP_PHASES[self._pending_setup]
             if isinstance(status, completing_status):
@@ -167,9 +169,9 @@ class Watchdog:
             # An RPC server waits for as long as rank 0 sends weights to the others.
             awaits_rank0 = self._is_rpc_server and self._pending_setup is Load
             return phase, math.inf if awaits_rank0 else get_timeout(self._timeouts)
-        if self._tasks and self._awaiting_accept:
+        if self._tasks and self._must_accept_request:
             return "accepting a request", self._timeouts.accepting
-        if self._is_follower or not self._tasks:  # A follower reports no steps that could be timed.
+        if self._is_nonzero_rank or not self._tasks:  # Only rank 0 reports steps that could be timed.
             return None, 0.0
         are_all_decoding = self._tasks.keys() <= self._decoding
         if are_all_decoding:

@@ -96,7 +96,12 @@ class Inbox:
 
     The thread acts immediately on Cancel, Ping and LimitThreads, on Stop and Disconnect (which cancel all earlier
     commands) and on EOF (which exits the process). When the queue is full, rank 0 rejects a request of the client that
-    has the most. A task is open from its arrival until `finish`. A *seat* is a place in the engine's running batch.
+    has the most. A task is open from its arrival until `finish`.
+
+    A request waits in the fair queue `_waiting`, and adds an anonymous `_RequestPlaceholder` to the FIFO `_entries`.
+    When a placeholder reaches the front, the fair queue picks which request gets a *seat*, a place in the engine's
+    running batch. A request that is cancelled or rejected while it waits is *skipped*: it moves to `_skipped`, and the
+    next placeholder yields a `SkippedTask` for it. Rank 0 then tells the other ranks to skip that request too.
     """
 
     def __init__(self, descriptor: int, send_done: Callable[[Done], None]) -> None:
@@ -119,28 +124,31 @@ class Inbox:
         threading.Thread(target=self._read_commands, name="commands", daemon=True).start()
 
     def next(self) -> InboxEntry:
-        """Block for the next entry. A request that was cancelled or rejected is returned as a `SkippedTask`."""
+        """Block for the next entry. A request that was skipped (cancelled or rejected) comes as a `SkippedTask`."""
         entry = self._peeked or self._entries.get()
         self._peeked = None
         if not isinstance(entry, _RequestPlaceholder):
             return entry
         with self._lock:
-            if self._skipped:  # A withdrawn request has left its placeholder behind.
+            # A placeholder stands for any one request. Skipped requests go first, then the waiting ones in fair order.
+            if self._skipped:
                 return self._skipped.popleft()
-            return self._waiting.seat_next()
+            return self._waiting.seat_next()  # This dequeues the request and counts it as running.
 
     def has_request(self, n_free_seats: int, n_spare_seats: int) -> bool:
         """Return whether the next entry can be handled during a batch. This never blocks.
 
-        That is a request that gets a seat in the batch, or an entry that needs none: a skipped task or a cache limit.
-        `n_spare_seats` lie beyond the batch limit, and are only for clients that have no request running.
+        A request can be handled if the batch has a seat for it. A client with no running request may also take one of
+        `n_spare_seats` extra seats. A skipped task or a cache limit needs no seat, and can always be handled.
         """
         if self._peeked is None:
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
         if isinstance(self._peeked, _RequestPlaceholder):
             with self._lock:
-                return bool(self._skipped) or self._waiting.can_seat(n_free_seats, n_spare_seats)
+                will_yield_skipped_task = bool(self._skipped)
+                return will_yield_skipped_task or self._waiting.can_seat(n_free_seats, n_spare_seats)
+        # A malformed request has no placeholder. It enters the FIFO directly as a `SkippedTask`.
         return isinstance(self._peeked, SkippedTask | LimitCache)
 
     def is_idle(self) -> bool:
@@ -204,18 +212,21 @@ class Inbox:
                 self._entries.put(command)
 
     def _cancel(self, task_id: str) -> None:
-        """Withdraw a waiting task at once if this rank may, or else flag the task to stop at its next step."""
+        """Skip a waiting task at once if this rank may, or else flag the task to stop at its next step."""
         with self._lock:
-            can_withdraw = self.may_reject and task_id in self._waiting
-            if can_withdraw:
-                self._withdraw_waiting_task(task_id)
+            can_skip = self.may_reject and task_id in self._waiting
+            if can_skip:
+                self._skip_waiting_task(task_id)
             elif task_id in self._open_tasks:
                 self._open_tasks[task_id] = True  # Flag it as cancelled.
-        if can_withdraw:
+        if can_skip:
             self._send_done(Done(task_id=task_id, reason="cancelled"))
 
     def _admit_request(self, command: Generate) -> None:
-        """Queue a request, unless its task is already open. If the queue overflows, reject one request as busy."""
+        """Queue a request, unless its task is already open. If the queue overflows, reject one request as busy.
+
+        Only rank 0 has `may_reject` set. The other ranks get requests without `params`, and so without a client ID.
+        """
         with self._lock:
             if command.task_id in self._open_tasks:
                 return
@@ -225,14 +236,15 @@ class Inbox:
             is_full = self.may_reject and len(self._waiting) > MAX_WAITING_TASKS
             rejected_id = self._waiting.select_excess() if is_full else None
             if rejected_id:
-                self._withdraw_waiting_task(rejected_id)
+                self._skip_waiting_task(rejected_id)
         if rejected_id:
             error = f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting), and this client has its share"
             self._send_done(Done(task_id=rejected_id, reason="error", code="busy", error=error))
-        self._entries.put(_RequestPlaceholder())  # A rejected task keeps its slot too, so that all ranks skip it.
+        # Add a placeholder even after a rejection, because `next` uses one up to return the rejected task as skipped.
+        self._entries.put(_RequestPlaceholder())
 
-    def _withdraw_waiting_task(self, task_id: str) -> None:
-        """Remove a waiting task, whose slot is then skipped. The caller holds the lock."""
+    def _skip_waiting_task(self, task_id: str) -> None:
+        """Close a waiting task, and move it from the fair queue to `_skipped`. The caller holds the lock."""
         del self._open_tasks[task_id]
         self._waiting.remove(task_id)
         self._skipped.append(SkippedTask(task_id))
@@ -287,6 +299,7 @@ class ReportWriter:
 
 
 DEFAULT_ERROR_CODE = "generation_failed"
+_NO_PROMPT_DIGEST = ""
 
 
 class RunnerCommandError(Exception):
@@ -298,6 +311,9 @@ class Worker:
 
     A task error fails only that task, unless `HealthJudge` finds that the engine is broken and raises HealthCheckError.
     The loss of a rank fails all tasks and is re-raised.
+
+    Every Done goes through the health judge. If a task's error suggests a broken engine, the judge may hold back that
+    task's Done until the engine produces another token or passes a health check. The check runs once no task is left.
     """
 
     def __init__(
@@ -308,23 +324,27 @@ class Worker:
         self._reports_prefill = reports_prefill
         self._inbox = inbox
         self._writer = writer
-        self._judge = HealthJudge(engine, rank, writer.send)
-        self._running_digests: dict[str, str] = {}
-        self._report_seconds: float = getattr(engine, "report_seconds", 0.0)
-        self._has_server = isinstance(engine, ServerEngine)
+        self._health_judge = HealthJudge(engine, rank, writer.send)
+        self._running_tasks: dict[str, str] = {}  # Maps each task's ID to a hash of its prompt, for the task's Done.
+        # An engine may ask for its tokens to be collected for this long and sent together. 0 sends after every step.
+        self._report_interval_seconds: float = getattr(engine, "report_seconds", 0.0)
+        self._engine_uses_server = isinstance(engine, ServerEngine)
         self._next_report_at = 0.0
         self.prompt_tokens = self.cached_tokens = 0
 
     @property
     def n_running(self) -> int:
-        return len(self._running_digests)
+        return len(self._running_tasks)
 
     def can_admit(self) -> bool:
         """Return whether the inbox's next entry can be handled while tasks are running."""
-        if self._judge.is_in_doubt:  # A health check is waiting for the running tasks to end.
+        is_draining_for_health_check = self._health_judge.is_in_doubt
+        if is_draining_for_health_check:
             return False
-        n_free_seats = self._engine.max_concurrent_requests - self.n_running
-        return self._inbox.has_request(n_free_seats, getattr(self._engine, "spare_seats", 0))
+        n_free_seats = self._engine.max_concurrent_requests - self.n_running  # A seat is a place in the batch.
+        # Some engines allow extra seats beyond that maximum, only for clients that have no request running.
+        n_spare_seats = getattr(self._engine, "spare_seats", 0)
+        return self._inbox.has_request(n_free_seats, n_spare_seats)
 
     def add_request(self, command: Generate) -> None:
         """Start a task. On a nonzero rank, block until it finishes.
@@ -332,10 +352,11 @@ class Worker:
         Raises:
             GroupLostError: a rank was lost; the task's Done has been sent.
         """
-        self._running_digests[command.task_id] = ""  # Mark it as running first, so that any error can finish it.
+        # Register the task before anything can fail, because `_finish_task` works only on a running task.
+        self._running_tasks[command.task_id] = _NO_PROMPT_DIGEST
         self._next_report_at = 0.0  # Report the next step without delay.
         try:
-            if command.params is None:  # Only rank 0 receives them. The other ranks follow its commands.
+            if command.params is None:  # This is a nonzero rank, since only rank 0 receives a request's parameters.
                 self._follow_rank0()
                 self._finish_task(command.task_id, GenerationResult("stop"))
                 return
@@ -347,14 +368,16 @@ class Worker:
         self._check_health()
 
     def _submit_to_engine(self, task_id: str, params: GenerationParams) -> None:
-        self._running_digests[task_id] = _prompt_digest(params)
+        self._running_tasks[task_id] = _prompt_digest(params)
         if self._rank != 0:
             raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
         with convert_panics():
             self._engine.add_request(task_id, params, lambda: self._is_cancelled(task_id))
 
     def step(self) -> None:
-        """Run one engine step, or decode steps until a report is due, and send the outputs of all tasks as one frame.
+        """Run at least one engine step, and send the outputs of all tasks as one frame.
+
+        While the tasks only produce tokens, keep stepping until the next report is due.
 
         Raises:
             GroupLostError: a rank was lost; every task's Done has been sent.
@@ -364,10 +387,11 @@ class Worker:
                 self._step_and_report()
         except Exception as error:
             # The error is not specific to one task, so fail them all.
-            for task_id in list(self._running_digests):
+            for task_id in list(self._running_tasks):
                 self._finish_task(task_id, error)
             if isinstance(error, GroupLostError):
-                self._judge.release()  # Send the failures that it holds back for a health check.
+                # No health check can run without the group, so send each Done that was held back for a check.
+                self._health_judge.release()
                 raise
         self._check_health()
 
@@ -381,24 +405,28 @@ class Worker:
             self._send_outputs(outputs)
 
     def _check_health(self) -> None:
-        if not self._running_digests:
-            self._judge.check_if_due(self._inbox.is_stopping)
+        if not self._running_tasks:
+            self._health_judge.check_if_due(self._inbox.is_stopping)
 
     def _step_engine(self, outputs: list[tuple[str, EngineOutput]]) -> bool:
-        """Run one engine step and append its outputs. Return whether another step may run before they are sent."""
+        """Run one engine step and append its outputs. Return whether another step may run before they are sent.
+
+        The outputs may wait only if they are all tokens and the next step will be quick.
+        """
         step_outputs = list(self._engine.step())
         outputs.extend(step_outputs)
         are_only_tokens = all(isinstance(output, TextDelta) and output.tokens for _, output in step_outputs)
-        if not are_only_tokens:  # Any other output is sent at once.
+        if not are_only_tokens:
             return False
-        if self._has_server:  # The next step is quick: it only collects what the server has computed meanwhile.
+        if self._engine_uses_server:  # A step is always quick: it only collects what the server process has computed.
             return True
-        # The next step is quick if every running task has just decoded, so that none is prefilling.
-        return {task_id for task_id, _ in step_outputs} == set(self._running_digests)
+        # A running task that produced no token may still be prefilling, which would make the next step slow.
+        tasks_with_tokens = {task_id for task_id, _ in step_outputs}
+        return tasks_with_tokens == set(self._running_tasks)
 
     def _is_cancelled(self, task_id: str) -> bool:
         # After a failed step the engine may still hold tasks that have already been reported as failed.
-        return task_id not in self._running_digests or self._inbox.is_cancelled(task_id)
+        return task_id not in self._running_tasks or self._inbox.is_cancelled(task_id)
 
     def _follow_rank0(self) -> None:
         if self._rank == 0:
@@ -406,10 +434,13 @@ class Worker:
         self._engine.follow()
 
     def _send_outputs(self, outputs: list[tuple[str, EngineOutput]]) -> None:
-        """Send the text, progress and images in `outputs` as one Step, then a Done for each task that has ended."""
+        """Send the text, progress and images in `outputs` as one Step, then a Done for each task that has ended.
+
+        If the runner is stopping, send no text, and report each task that ended without an exception as cancelled.
+        """
         texts, images, results = self._split_outputs(outputs)
         if self._inbox.is_stopping():
-            # Drop the text: a stopping engine flushes partial stop strings and tool calls, but the task may resume.
+            # A stopping engine flushes partial stop strings and tool calls, which would corrupt a task that resumes.
             texts = []
             results = [
                 (task_id, replace(result, reason="cancelled") if isinstance(result, GenerationResult) else result)
@@ -417,10 +448,12 @@ class Worker:
             ]
         if texts or images:
             self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
-            has_tokens = any(text.tokens for text in texts)
-            self._next_report_at = time.monotonic() + self._report_seconds if has_tokens else 0.0
-            if has_tokens:  # The engine works, so send the failures that were held back as suspect.
-                self._judge.release()
+            if any(text.tokens for text in texts):
+                self._next_report_at = time.monotonic() + self._report_interval_seconds
+                # Tokens prove that the engine works, so send each failed task's Done that was waiting for that proof.
+                self._health_judge.release()
+            else:
+                self._next_report_at = 0.0  # Report the next step without delay.
         self._send_results(results)
 
     def _split_outputs(
@@ -443,12 +476,14 @@ class Worker:
         return texts, images, results
 
     def _send_results(self, results: list[tuple[str, GenerationResult | Exception]]) -> None:
+        """Finish each running task that has a result."""
         for task_id, result in results:
-            # A step that fails after a task has finished reports that task twice.
-            if task_id in self._running_digests:
+            if task_id in self._running_tasks:
                 self._finish_task(task_id, result)
             else:
-                self._judge.note_late_output(result)
+                # A step that fails after a task has finished gives that task a second result. No second Done is sent,
+                # but the error may still call for a health check.
+                self._health_judge.note_late_output(result)
 
     def _finish_task(self, task_id: str, outcome: GenerationResult | Exception) -> None:
         """Close a task, add its tokens to the cache counters, and pass its Done to the health judge to send."""
@@ -464,9 +499,9 @@ class Worker:
         if has_run_prefill:  # A request that only counts tokens must not appear as a cache miss.
             self.prompt_tokens += result.usage.prompt_tokens
             self.cached_tokens += result.usage.cached_tokens
-        digest = self._running_digests.pop(task_id)
+        digest = self._running_tasks.pop(task_id)
         self._inbox.finish(task_id)
-        self._judge.report(_to_done(task_id, result, digest), error)
+        self._health_judge.report(_to_done(task_id, result, digest), error)
 
 
 def _to_done(task_id: str, result: GenerationResult, digest: str) -> Done:

@@ -17,14 +17,20 @@ def card_from_adapter_config(
 ) -> ModelCard:
     """Build an adapter's card. `folder` is its directory, or None for a hub download. Raises ValueError."""
     parsed = parse_adapter_config(config)
-    # Runners pad each LoRA rank to a multiple of RANK_MULTIPLE. The memory estimate uses the rank that grows the most.
-    padding = {rank: -rank % RANK_MULTIPLE for rank in parsed.ranks}  # the distance up to the next multiple
-    most_padded_rank = max(parsed.ranks, key=lambda rank: padding[rank] / rank)
+    # An adapter's modules may have different LoRA ranks, and runners pad each rank to a multiple of RANK_MULTIPLE.
+    # The memory estimate scales the file size by the growth of one rank, so the card records the worst case.
+    most_padded_rank = max(parsed.ranks, key=_relative_padding)
     lora = LoraInfo(base_model=_locate_base_model(parsed.base_model, folder), rank=most_padded_rank)
     fields = {"model_id": name, "family": "lora", "lora": lora, "storage_bytes": storage_bytes, "embedding_bytes": 0}
     # A card requires a model's dimensions, which an adapter does not have.
     placeholders = dict.fromkeys(_DIMENSIONS, 1) | {"context_length": 1_000_000_000}
     return ModelCard.model_validate(fields | placeholders)
+
+
+def _relative_padding(rank: int) -> float:
+    """Return the fraction by which padding grows a LoRA rank. Padding 8 to 16 gives 1.0, and 16 itself gives 0.0."""
+    distance_to_next_multiple = -rank % RANK_MULTIPLE
+    return distance_to_next_multiple / rank
 
 
 def _locate_base_model(name: str | None, folder: Path | None) -> str | None:

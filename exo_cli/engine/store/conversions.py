@@ -32,12 +32,15 @@ class ConversionCache:
         """List the cached conversions, or only the one called `name`."""
         if self._root is None:
             return []
-        location = ModelLocation(self._root, "cache", "flat")
+        location = ModelLocation(self._root, kind="cache", layout="flat")
         entries = list[StoredModel]()
         for folder in sorted(config.parent for config in self._root.glob(f"*/{CONFIG}")):
             if name in (None, folder.name) and not folder.is_symlink():
                 size = sum(file_size(file) for file in folder.rglob("*") if file.is_file())
-                entries.append(StoredModel(folder.name, folder, location, None, size, size, ()))
+                entry = StoredModel(
+                    folder.name, folder, location, commit=None, present_bytes=size, total_bytes=size, missing=()
+                )
+                entries.append(entry)
         return entries
 
     def remove(self, name: str) -> list[Path]:

@@ -28,6 +28,7 @@ VOCAB_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "
 _AUXILIARY_FILE = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
 _SHARD = re.compile(r"model-(?P<number>[0-9]+)-of-(?P<count>[0-9]+)\.safetensors")
 MAX_HEADER_BYTES = 1 << 27
+_PARAMETER_COUNT_LIMIT = 1 << 60
 FULL_MODEL = FileSelection()
 # sentence-transformers keeps the config of each module in a directory such as 1_Pooling.
 _MODULE_FOLDER = re.compile(r"[0-9]{1,2}_[A-Za-z]{1,40}")
@@ -135,7 +136,8 @@ def weight_files(folder: Path) -> list[Path]:
         return [folder / name for name in weights]
     index = read_json(folder / INDEX) if (folder / INDEX).is_file() else None
     if index is not None or is_adapter_folder(folder):
-        # Count the files that a download has yet to fetch. Otherwise the index would be ignored for listing them.
+        # Include the files that a download has yet to fetch. Without them, the index could look outdated and be
+        # ignored, and an adapter's weight file could be looked for under the wrong name.
         names: Collection[str] = list_expected_names(folder)
     else:
         names = [path.name for path in folder.iterdir()]
@@ -143,12 +145,12 @@ def weight_files(folder: Path) -> list[Path]:
 
 
 def read_parameter_count(folder: Path) -> int | None:
-    """Return the parameter count in the index, or None. It cannot be estimated for weights with mixed bit widths."""
+    """Return the parameter count that the safetensors index states, or None if it is absent or implausible."""
     try:
         count = as_mapping(read_json(folder / INDEX).get("metadata")).get("total_parameters")
     except (OSError, ValueError):
         return None
-    return count if type(count) is int and 0 < count < 1 << 60 else None
+    return count if type(count) is int and 0 < count < _PARAMETER_COUNT_LIMIT else None
 
 
 def select_weight_files(names: Collection[str], index: Mapping[str, object] | None) -> list[str]:
@@ -169,11 +171,16 @@ def select_weight_files(names: Collection[str], index: Mapping[str, object] | No
     absent = indexed.difference(names)
     if not absent:
         return sorted(indexed)
+
+    # The index lists absent files. Either the index is stale, or the model is incomplete.
     complete_set = _complete_weight_set(names)
-    # An index that lists both files of this set and absent `model*` files is not stale: a shard is missing.
-    lacks_shard = bool(indexed.intersection(complete_set)) and any(name.startswith("model") for name in absent)
-    is_stale = bool(complete_set) and not lacks_shard
-    return complete_set if is_stale else sorted(indexed)
+    if not complete_set:
+        return sorted(indexed)
+    index_uses_complete_set = not indexed.isdisjoint(complete_set)
+    is_shard_absent = any(name.startswith("model") for name in absent)
+    if index_uses_complete_set and is_shard_absent:  # The index describes these weights, and needs a further shard.
+        return sorted(indexed)
+    return complete_set  # The index is stale.
 
 
 def _read_indexed_files(index: Mapping[str, object]) -> set[str]:

@@ -59,25 +59,27 @@ async def check_files(
 ) -> None:
     """Hash the files for `layers` that are new or changed, and delete the damaged ones that exo downloaded.
 
+    For exo's own downloads, also save the checksums that the manifest lacked.
+
     Raises:
         BadDataError: a file in another program's directory is damaged.
     """
     is_pinned = bool(card.digest)
-    if is_pinned:
-        matching_copy = await trio.to_thread.run_sync(lookup.find, card, layers)  # Uses only cached checksums.
-        if matching_copy or await _hash_originals(lookup, card, on_progress):
+    if is_pinned:  # Any copy that has the card's digest is intact, and needs no further check.
+        verified_path = await trio.to_thread.run_sync(lookup.find, card, layers)  # Uses only cached checksums.
+        if verified_path or await _has_original(lookup, card, on_progress):
             return
 
-    copy = await trio.to_thread.run_sync(lookup.describe_copy, card, layers)
-    if copy is None:  # There is no manifest to check against yet.
+    folder_and_manifest = await trio.to_thread.run_sync(lookup.describe_copy, card, layers)
+    if folder_and_manifest is None:  # There is no manifest to check against yet.
         return
-    folder, manifest = copy
+    folder, manifest = folder_and_manifest
     names = manifest.select(file_selection(card, layers)).files
     # For a hub model, check only the weights: users may edit its config, provided that they do so on every rank.
     files = [folder / name for name in names if is_pinned or is_weight_file(name)]
     await integrity.hash_files(lookup.checksums, files, on_progress)
 
-    def discard_or_report_damage() -> None:
+    def act_on_checksums() -> None:
         damaged = integrity.find_damaged(lookup.checksums, folder, manifest, files)
         is_own_download = folder in lookup.own_folders(stored_name(card)) and read_manifest(folder) is not None
         if is_own_download:
@@ -87,15 +89,19 @@ async def check_files(
             hint = Hint(f"rm {quote_path(damaged[0].resolve())}", "then place the model again")
             raise BadDataError(f"{damaged[0]} does not match its checksum", hint, details=PERMANENT)
 
-    await trio.to_thread.run_sync(discard_or_report_damage)
+    await trio.to_thread.run_sync(act_on_checksums)
 
 
-async def _hash_originals(lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None]) -> bool:
-    """Hash the possible originals of a pinned model until one matches, and return whether one did."""
+async def _has_original(lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None]) -> bool:
+    """Return whether this machine has an original: a preexisting copy whose files match the card's digest.
+
+    Hash the candidate copies one at a time until one matches.
+    """
     candidates = await trio.to_thread.run_sync(lookup.pinned.candidates, card)
     for path, files in candidates.items():
-        with suppress(PermissionError):
+        with suppress(PermissionError):  # An unreadable copy is treated like a copy that differs.
             await integrity.hash_files(lookup.checksums, files.values(), on_progress)
+        # `find_original` compares the digest with the checksums that `hash_files` has just put in `lookup.checksums`.
         if await trio.to_thread.run_sync(lookup.pinned.find_original, card):
             return True
         _LOG.warning("not using %s: it differs from the model that was placed", path)

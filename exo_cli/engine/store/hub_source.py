@@ -19,6 +19,7 @@ from exo_cli.engine.store.locations import choose_download_folder
 from exo_cli.engine.store.lookup import ModelLookup, file_selection
 
 OFFLINE_VARIABLES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
+_MAX_FILES_IN_MESSAGE = 3
 
 
 class HubSource:
@@ -118,11 +119,11 @@ class HubSource:
 
     def _require_online(self, name: str) -> None:
         """Raise UnavailableError if the node is offline, naming the missing files of the model `name`."""
-        variable = self._offline_variable()
+        variable = self._offline_variable()  # The environment variable that turns on offline mode, if one is set.
         if variable is None:
             return
-        folder = choose_download_folder(self._lookup.locations, self._lookup.expand_name(name), 0)
-        missing = ", ".join(missing_files(folder)[:3])
+        folder = choose_download_folder(self._lookup.locations, self._lookup.expand_name(name), needed_bytes=0)
+        missing = ", ".join(missing_files(folder)[:_MAX_FILES_IN_MESSAGE])
         if folder.is_dir():
             reason = f"{folder} is missing {missing}"
         else:

@@ -141,7 +141,11 @@ def blob_checksum(file: Path) -> str:
 
 
 def describe_folder(folder: Path, repository: str, commit: str, *, code: bool = False) -> Manifest:
-    """Read a directory's manifest, or else build one in which unknown hashes are empty. Raises OSError, ValueError."""
+    """Return the manifest that is stored in a model directory, or else build one from the directory's files.
+
+    A built manifest lists Python files only if `code` is set. Nothing is hashed: a file's checksum is empty unless the
+    Hugging Face cache provides it. Raises OSError or ValueError.
+    """
     if manifest := read_manifest(folder):
         return manifest
     files = list_model_files(folder, code=code)
@@ -175,7 +179,11 @@ def fill_checksums(checksums: ChecksumCache, folder: Path, manifest: Manifest, *
 
 
 def find_damaged(checksums: ChecksumCache, folder: Path, manifest: Manifest, files: Collection[Path]) -> list[Path]:
-    """Return the files that are known to differ from their checksum in `manifest`."""
+    """Return the files that are known to differ from their checksum in `manifest`.
+
+    A checksum is a SHA-256 or, for the hub's small files, a git blob ID. Files with a SHA-256 can be huge, so they are
+    not read here: such a file counts as damaged only if `checksums` has already cached a different value.
+    """
 
     def is_damaged(file: Path) -> bool:
         expected = manifest.hashes.get(relative_name(folder, file), "")
@@ -185,7 +193,7 @@ def find_damaged(checksums: ChecksumCache, folder: Path, manifest: Manifest, fil
         if is_sha256:
             cached = checksums.get(file)
             return cached is not None and cached != expected
-        return not is_intact(file, expected)  # Only small files have git blob IDs.
+        return not is_intact(file, expected)  # The file is small enough to hash now.
 
     return [file for file in files if file.is_file() and is_damaged(file)]
 

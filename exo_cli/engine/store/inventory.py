@@ -68,6 +68,7 @@ from exo_cli.engine.system.filesystem.files import read_json
 _GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
 """The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""
 _GGUF_POOLING = b".pooling_type"
+_MAX_DERIVED_NAME_LENGTH = 95
 
 
 def card_from_path(path: Path) -> ModelCard:
@@ -149,11 +150,15 @@ def _read_gguf_capabilities(file: Path) -> tuple[Capability, ...]:
     # A whole GGUF header is slow to parse, so do that only if its start suggests an embedding model.
     with file.open("rb") as stream:
         head = stream.read(1 << 16)
-    if _GGUF_NOT_CAUSAL in head:  # An encoder cannot generate text.
-        return card_from_gguf_file(file, name="model").capabilities or ()
-    if _GGUF_POOLING in head:
-        return card_from_gguf_file(file, name="model").capabilities or TEXT_ONLY
-    return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
+    is_encoder = _GGUF_NOT_CAUSAL in head
+    may_be_embedding_model = is_encoder or _GGUF_POOLING in head
+    if not may_be_embedding_model:
+        return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
+    card = card_from_gguf_file(file, name="model")  # The name does not affect the capabilities.
+    if card.capabilities:
+        return card.capabilities
+    # The model does not embed after all. It can still generate text, unless it is an encoder.
+    return () if is_encoder else TEXT_ONLY
 
 
 def card_from_hub_metadata(metadata: Mapping[str, object], name: str) -> tuple[ModelCard, list[Header]]:
@@ -232,9 +237,14 @@ def _select_compared_fields(stored: ModelCard, header: Header) -> set[str]:
 
 
 def model_name_from_path(path: Path) -> str:
-    """Sanitize the last path component into a model name, falling back to a hash of the path."""
+    """Turn the last path component into a model name: `My Model (v2).gguf` becomes `My-Model-v2`.
+
+    If the result is not a valid name, return `m-` followed by a hash of the path.
+    """
     stem = path.stem if path.suffix == ".gguf" else path.name
-    name = re.sub(r"[^A-Za-z0-9._]+|\.\.+", "-", stem).strip("-._")[:95]
+    name = re.sub(r"[^A-Za-z0-9._]+", "-", stem)
+    name = re.sub(r"\.{2,}", "-", name)  # A model name must not contain "..".
+    name = name.strip("-._")[:_MAX_DERIVED_NAME_LENGTH]
     is_valid = validate_model_name(name) is None
     return name if is_valid else derive_id("m", str(path))
 

@@ -21,21 +21,25 @@ _WEIGHTS_PER_LAYER = 9
 
 
 def may_be_corrupt(folder: Path) -> bool:
-    """Return whether a directory holds a suspect 0.1.0 GGUF import, or a model quantized from one."""
+    """Return whether a directory holds a suspect 0.1.0 GGUF import, or a model quantized from one.
+
+    An import is suspect if it lacks weights, or if it has a float16 matrix, which may be a wrongly decoded Q4_K tensor.
+    """
     try:
         config: dict[str, Any] = read_json(folder / CONFIG)
         base_keys = config.keys() - {"quantization", "quantization_config"}
         is_legacy_import = base_keys == _CONFIG_KEYS and not (folder / MANIFEST).exists()
         if not is_legacy_import:
             return False
-        if "quantization_config" in config:  # Written by `models convert`, whose input had only float matrices.
+        if "quantization_config" in config:
+            # `exo models convert` has quantized this import, so the import had float matrices and was suspect.
             return True
-        header: dict[str, Any] = read_safetensors_header(folder / "model.safetensors")[1]
-        weights = [tensor for name, tensor in header.items() if name.endswith(".weight")]
+        _, header = read_safetensors_header(folder / "model.safetensors")
+        weights: list[Any] = [tensor for name, tensor in header.items() if name.endswith(".weight")]
         n_outside_layers = 2 if config["tie_word_embeddings"] else 3  # Embedding, final norm and any output head.
         n_expected = _WEIGHTS_PER_LAYER * config["num_hidden_layers"] + n_outside_layers
         if len(weights) < n_expected:  # Only the first part of a split file was read.
             return True
-        return any(weight["dtype"] == "F16" and len(weight["shape"]) > 1 for weight in weights)
+        return any(weight["dtype"] == "F16" and len(weight["shape"]) > 1 for weight in weights)  # A float16 matrix.
     except (OSError, ValueError, LookupError, TypeError):
         return False

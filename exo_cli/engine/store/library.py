@@ -35,15 +35,14 @@ class ModelLibrary(ModelLookup):
         """List the local copies of a model (by name, preset or path) in order of precedence, or all models for None."""
         if name is None:
             return list(inventory.scan_models(self.locations))
-        resolved = self.resolve_preset(name) if name else name
-        # A preset's path was validated as a model, so inspect it directly. Callers must not probe arbitrary paths.
-        is_preset_path = resolved != name and is_path(resolved)
-        if is_preset_path:
+        resolved = self.resolve_preset(name)
+        is_preset_for_path = resolved != name and is_path(resolved)
+        if is_preset_for_path:  # The path was validated as a model when the preset was created.
             return [inventory.inspect_path(Path(resolved))] if Path(resolved).exists() else []
         stored = list(inventory.scan_models(self.locations))
-        if by_path := [model for model in stored if str(model.folder) == resolved]:
-            return [by_path[0]]
-        if is_path(resolved):
+        if stored_at_path := [model for model in stored if str(model.folder) == resolved]:
+            return [stored_at_path[0]]
+        if is_path(resolved):  # Any other path is validated now. If it holds no model, this raises UsageError.
             return [_inspect_model_path(resolved)]
         return self._select_copies(resolved, stored)
 

@@ -28,8 +28,12 @@ _OLLAMA_SERVICE_MODELS = Path("/usr/share/ollama/.ollama/models")
 class ModelLocation:
     """A directory of models. `kind` names the program that owns it.
 
-    The `flat` layout uses `org--name[--TAG]`, `nested` uses `org/name`, and `cache` has one snapshot per commit.
-    `blobs` has manifests that refer to GGUF files by digest.
+    Only exo's own locations are writable. The layouts are:
+
+    - `flat` (exo and the user's directories): `org--name[--TAG]`
+    - `nested` (LM Studio): `org/name`
+    - `cache` (the Hugging Face cache): `models--org--name/snapshots/COMMIT`
+    - `blobs` (Ollama): manifests that refer to GGUF files by digest
     """
 
     root: Path
@@ -40,13 +44,15 @@ class ModelLocation:
     def folder(self, name: str, commit: str | None = None) -> Path | None:
         """Return the expected directory of `org/name[@revision]`, or None if it cannot be in this location."""
         repository, _, revision = name.partition("@")
-        if self.layout == "cache":
+        if self.layout == "blobs":  # Ollama has no directory per model.
+            return None
+        if self.layout == "cache":  # The Hugging Face cache.
             repo = self.root / f"models--{repository.replace('/', '--')}"
             # A revision is a branch or tag with a file in refs/, or else is itself a commit.
             snapshot = commit or _read_ref(repo / "refs" / (revision or "main")) or revision
             return repo / "snapshots" / snapshot if is_commit(snapshot) else None
-        # Ollama has no directory per model, and only exo's own locations put a revision in a directory's name.
-        if self.layout == "blobs" or (revision and not self.is_writable):
+        belongs_to_exo = self.is_writable
+        if revision and not belongs_to_exo:  # Other programs do not put a revision in a directory's name.
             return None
         return self.root / (repository if self.layout == "nested" else _flat_name(name))
 
@@ -66,11 +72,12 @@ class ModelLocation:
 
     def external_gguf(self, name: str) -> Path | None:
         """Return the GGUF file that another program downloaded for `org/name[:TAG][@revision]`, if any."""
-        is_hub_name = "/" in name and validate_model_name(name) is None
+        is_hub_name = "/" in name and _is_valid_name(name)
         if self.layout == "flat" or not is_hub_name:  # `gguf_file` covers the flat layout.
             return None
-        if self.layout == "blobs":
+        if self.layout == "blobs":  # Ollama.
             return dict(list_ollama_models(self.root)).get(name)
+        # LM Studio and the Hugging Face cache keep a repository's files in one directory. The tag selects the file.
         untagged_name = str(parse_hub_name(name)._replace(tag=""))
         folder = self.folder(untagged_name)
         return find_repository_gguf(folder, name) if folder else None
@@ -78,37 +85,47 @@ class ModelLocation:
     def models(self) -> Iterator[tuple[str, Path]]:
         """Yield the name and path of each directory or GGUF file that may be a model."""
         entries = list_ollama_models(self.root) if self.layout == "blobs" else self._scan_folders()
-        return ((name, path) for name, path in entries if validate_model_name(name) is None)
+        return ((name, path) for name, path in entries if _is_valid_name(name))
 
     def _scan_folders(self) -> Iterator[tuple[str, Path]]:
         """Yield the name and path of each candidate model, and of each GGUF model inside a copy of a repository."""
         pattern = {"flat": "*", "nested": "*/*", "cache": "models--*/snapshots/*"}[self.layout]
         for path in sorted(self.root.glob(pattern)):
             name = self._model_name(path)
-            if validate_model_name(name) is not None or path.name.startswith("."):
+            if not _is_valid_name(name) or path.name.startswith("."):
                 continue
             is_folder = path.is_dir()
             gguf = self.gguf_file(name)
-            if not is_folder and path != gguf:
-                continue  # A plain file is a model only if it is `NAME.gguf`.
+            if not is_folder:
+                if path == gguf:  # A plain file is a model only if it is `NAME.gguf`.
+                    yield name, path
+                continue
             if gguf and gguf.parent == path:  # The directory holds a single GGUF model.
                 yield name, gguf
             else:
                 yield name, path
-            if self.layout != "flat":
+            is_repository_copy = self.layout != "flat"  # LM Studio and the Hugging Face cache mirror hub repositories.
+            if is_repository_copy:
                 yield from list_repository_ggufs(path, name)
 
-    def _model_name(self, folder: Path) -> str:
-        """Return the `org/name[:TAG][@commit]` that a path in this location stands for."""
+    def _model_name(self, path: Path) -> str:
+        """Return the `org/name[:TAG][@commit]` that a directory or GGUF file in this location stands for."""
         if self.layout == "nested":
-            return f"{folder.parent.name}/{folder.name}"
+            return f"{path.parent.name}/{path.name}"
         if self.layout == "flat":
-            flat_name = folder.name if folder.is_dir() else folder.stem
-            return flat_name.replace("--", "/", 1).replace("--", ":", 1)
-        repo = folder.parent.parent
+            flat_name = path.name if path.is_dir() else path.stem
+            return flat_name.replace("--", "/", 1).replace("--", ":", 1)  # org--name--TAG becomes org/name:TAG.
+        # In the Hugging Face cache, the path is models--org--name/snapshots/COMMIT.
+        repo = path.parent.parent
+        commit = path.name
         name = repo.name.removeprefix("models--").replace("--", "/", 1)
-        is_main = _read_ref(repo / "refs" / "main") == folder.name
-        return name if is_main else f"{name}@{folder.name}"
+        is_main = _read_ref(repo / "refs" / "main") == commit
+        return name if is_main else f"{name}@{commit}"
+
+
+def _is_valid_name(name: str) -> bool:
+    error_message = validate_model_name(name)
+    return error_message is None
 
 
 def _flat_name(name: str) -> str:

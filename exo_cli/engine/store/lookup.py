@@ -4,7 +4,8 @@ A name is a catalog short name, a hub `org/name[:TAG][@revision]` or URL, a pres
 path, or an absolute or ./relative path to an mlx-lm directory or GGUF file.
 
 A card holds a model's metadata. Its `revision` is a hub `commit` or, for a *pinned* local model, a `digest` of the
-files. A *replica* is a copy of a pinned model that peers transferred to this machine.
+files. A *replica* is a copy of a pinned model that peers transferred to this machine. It is stored under the name
+`NAME@local-DIGEST`.
 """
 
 import os
@@ -92,7 +93,8 @@ class ModelLookup:
 
     def stored_card(self, name: str) -> ModelCard | None:
         """Return the card of the replica, GGUF file or directory that is stored as `name`, or None if there is none."""
-        if name in self.pinned.list_replicas(name):  # The name has the form NAME@local-DIGEST.
+        replicas_by_full_name = self.pinned.list_replicas(name)
+        if name in replicas_by_full_name:  # A replica is used only if `name` includes its suffix, @local-DIGEST.
             return self.pinned.replica_card(name)
         if file := find_gguf_file(self.locations, name):
             return self._read_gguf_card(file, name)
@@ -136,8 +138,13 @@ class ModelLookup:
     # Cards
 
     def find(self, card: ModelCard, layers: range | None = None) -> Path | None:
-        """Return the path with all files needed for `layers` (default: all), or None."""
-        if card.digest:
+        """Return the path with all files needed for `layers` (default: all), or None.
+
+        A pinned model is found by the digest of its files, and a hub model by its name and commit. Any other local
+        model is found by the card's path, or by name if it is a GGUF file.
+        """
+        is_pinned = bool(card.digest)
+        if is_pinned:
             return self.pinned.find(card, file_selection(card, layers))
         if is_hub_model(card):
             selection = file_selection(card, layers)
@@ -174,11 +181,13 @@ class ModelLookup:
 
     def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the runnable layers of an incomplete download or replica, or None for any other model."""
-        if card.digest:
-            return None if self.find(card) else self.pinned.replica_layers(card)
-        if is_hub_model(card) and self.find(card) is None:
-            return runnable_layers(self.download_folder(card))
-        return None
+        is_pinned = bool(card.digest)
+        if not is_pinned and not is_hub_model(card):  # Such a model is never downloaded or transferred.
+            return None
+        is_complete = self.find(card) is not None
+        if is_complete:
+            return None
+        return self.pinned.replica_layers(card) if is_pinned else runnable_layers(self.download_folder(card))
 
     def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
         """Return the downloaded and total bytes of the files needed for `layers`.
@@ -247,7 +256,7 @@ class ModelLookup:
         return describe_download_fallback(self.locations, self.download_folder(card), card.storage_bytes)
 
     def format_search_paths(self) -> str:
-        """Return the model directories for an error message, leaving out other programs' unreadable ones."""
+        """Return the model directories for an error message: exo's own writable ones, and all readable others."""
         return ", ".join(
             str(location.root)
             for location in self.locations

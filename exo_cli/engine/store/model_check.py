@@ -53,11 +53,15 @@ class ModelChecker:
         self._running = dict[Path, _Check]()
 
     async def check(self, card: ModelCard, folder: Path | None) -> ModelCard:
-        """Check the model in `folder`, or on the hub if that is None. Return the card with any split report applied.
+        """Check the model in `folder`, or on the hub if `folder` is None, and return its card.
+
+        A passed check leaves a marker file, and is not repeated. If the marker holds a `SplitReport`, which says where
+        the model can be cut into pipeline stages, the returned card includes that information.
 
         Raises:
             BadDataError, InfeasibleError: the files are damaged, or the engine does not support the model.
-            UnavailableError: with code `hashing` after `WAIT_SECONDS`. The check continues, so call again.
+            UnavailableError: the check is still running after `WAIT_SECONDS`. Call again to keep waiting. The error
+                has the code `hashing`, which tells clients to retry.
         """
         marker = await trio.to_thread.run_sync(self._marker_path, card, folder)
         if not await trio.Path(marker).exists():
@@ -68,20 +72,24 @@ class ModelChecker:
             return card
 
     async def _wait(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
-        """Start or join the check of a model, wait up to `WAIT_SECONDS` for it, and raise its error."""
+        """Start or join the check of a model, wait up to `WAIT_SECONDS` for it, and raise its error.
+
+        `marker` is the file that will record a pass. Its path is unique to the model, so it also identifies the check.
+        """
         if (check := self._running.get(marker)) is None:
             check = self._running[marker] = _Check()
             trio.lowlevel.spawn_system_task(self._run, card, folder, marker)
         with trio.move_on_after(WAIT_SECONDS):
             await check.done.wait()
         if not check.done.is_set():
-            # Released clients repeat their request only for this code.
+            # Nothing is being hashed, but the clients of earlier exo versions retry only if the code is "hashing".
             raise UnavailableError(f"checking {card.model_id}", Hint.advice("run the command again"), code="hashing")
         if check.error:
             raise check.error
 
     def _marker_path(self, card: ModelCard, folder: Path | None) -> Path:
-        """Return the path of a model's marker. Its name hashes the model's identity and the installed versions."""
+        """Return the path of the file that records a model's passed check. Its name hashes the model and software."""
+        # A check that made no split report leaves an empty marker, which must not satisfy a card that needs a report.
         model_identity: list[object] = [card.model_id, card.revision, _needs_split_report(card)]
         if folder and not card.revision:  # Without a commit or digest, only the files' metadata shows a change.
             model_identity += [(str(file), *identity) for file, identity in identify_folder(folder).items()]
@@ -114,7 +122,11 @@ class ModelChecker:
                 await trio.to_thread.run_sync(atomic_write, marker, report_file.read())
 
     async def _build_from_hub(self, card: ModelCard, *flags: str) -> bool:
-        """Download a model's skeleton into a temporary directory and check it. Return whether it passed."""
+        """Build a model from its skeleton (small files and safetensors headers), downloaded to a temporary directory.
+
+        Return True if the build passed, or False if it was inconclusive. Raises BadDataError if the model cannot load,
+        another ExoError if the download fails, and trio.TooSlowError if the download times out.
+        """
         with tempfile.TemporaryDirectory(prefix="exo-") as parent:
             folder = Path(parent, _short_name(card))
             folder.mkdir()  # noqa: ASYNC240 - as brief as creating its parent

@@ -158,19 +158,21 @@ class ModelStore(ModelLibrary):
     ) -> Path:
         """Return the path of a pinned model that no peer supplied, after trying the hub. Raises UnavailableError.
 
-        The hub may have the same files, because the model may be another program's copy of a repository.
+        A local model may have come from the hub, for example through LM Studio, so the hub may have identical files.
+        The hub is not tried if peers have already begun to transfer a replica.
         """
         _, replica_manifest = await trio.to_thread.run_sync(self.pinned.replica, card)
-        transient_hub_error = None
+        has_transfer_started = replica_manifest is not None  # A transfer writes the manifest before any file.
         may_be_on_hub = card.source == "hub" and "/" in card.model_id
-        has_transfer_started = replica_manifest is not None
+        transient_hub_error = None
         if may_be_on_hub and not has_transfer_started:
             try:
                 await self.fetch(card.unpinned(), on_progress)
             except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
                 _LOG.info("the hub cannot supply %s: %s", card.model_id, error.message)
-                transient_hub_error = error.message if error.details.get("permanent") is False else None
-        # A pinned model can be found only after its files have been hashed.
+                is_transient = error.details.get("permanent") is False  # An error without the flag does not count.
+                transient_hub_error = error.message if is_transient else None
+        # `find` compares the card's digest with cached checksums, so let `check_files` hash the files first.
         await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             return path

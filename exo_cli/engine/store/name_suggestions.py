@@ -41,16 +41,16 @@ def unknown_model_error(name: str, known: Iterable[str]) -> NotFoundError:
     candidates = sorted(set(known) - {name})
 
     names_whole_family = normalized == family and len(family_members) > 1
-    suggestions = [] if names_whole_family else _match_words(normalized, candidates)
-    size = re.search(_SIZE, normalized.removeprefix(family))
-    if size and not suggestions and (same_size := resolve_tagged_name(f"{family}:{size[0]}")):
-        suggestions = [same_size]  # The rest of the tag names a variant, as in 7b-instruct-q4_0.
+    if names_whole_family:  # Every member would match equally well, so let the user choose.
+        return _family_listing_error(message, family, family_members, size=None)
 
-    if family_members and not suggestions:
-        return _family_listing_error(message, family, family_members, size=size[0] if size else None)
+    size_match = re.search(_SIZE, normalized.removeprefix(family))
+    size = size_match[0] if size_match else None  # For example, 7b in qwen2.5:7b-instruct-q4_0.
+    close_matches = _match_words(normalized, candidates) or _match_size(family, size)
+    if family_members and not close_matches:
+        return _family_listing_error(message, family, family_members, size=size)
 
-    if not suggestions:
-        suggestions = _match_spelling(normalized, candidates)
+    suggestions = close_matches or _match_spelling(normalized, candidates)
     hints = [f"exo place {quote(suggestion)}" for suggestion in suggestions] or [f"exo models search {quote(family)}"]
     return NotFoundError(message, *hints, details={**PERMANENT, "suggestions": suggestions})
 
@@ -81,6 +81,12 @@ def _match_words(name: str, candidates: Iterable[str]) -> list[str]:
         return []
     matches = [known for known in candidates if words <= split_words(f"{known} {resolve_short_name(known)}")]
     return [min(matches, key=len)] if matches else []
+
+
+def _match_size(family: str, size: str | None) -> list[str]:
+    """Return, as a list of at most one, the catalog name that has this family and size."""
+    catalog_name = resolve_tagged_name(f"{family}:{size}") if size else None
+    return [catalog_name] if catalog_name else []
 
 
 def _match_spelling(name: str, candidates: Iterable[str]) -> list[str]:

@@ -190,12 +190,14 @@ class TransferSink:
 
 
 def _write_manifest(folder: Path, manifest: Manifest) -> None:
-    """Write a download's manifest. Keep the recorded checksums of the same commit, or else delete mismatched files."""
+    """Write a download's manifest into `folder`, replacing any previous manifest."""
     previous = read_manifest(folder)
     if previous is not None and previous.commit == manifest.commit:
-        merged = adopt_checksums(manifest, previous, previous.files)
+        # The download resumes. Keep the checksums that only the previous manifest has, for all of its files.
+        merged = adopt_checksums(manifest, other=previous, files=previous.files)
         merged.write(folder)
     else:
+        # This deletes the files that do not match the new manifest, and then writes the manifest.
         prepare_download(manifest, folder, _check_cancelled)
 
 

@@ -54,7 +54,11 @@ def list_pinned_files(card: ModelCard, path: Path) -> dict[str, Path]:
 
 
 class PinnedModels:
-    """Finds the originals and replicas of pinned models."""
+    """Finds the originals and replicas of pinned models.
+
+    A *candidate* is a local copy that may be the original, because it has the right name or path and looks like the
+    card. Only its checksums can confirm that. A pinned model's manifest stores the digest in the field `commit`.
+    """
 
     def __init__(self, locations: Sequence[ModelLocation], checksums: ChecksumCache) -> None:
         self._locations = locations
@@ -73,12 +77,13 @@ class PinnedModels:
     # Originals
 
     def candidates(self, card: ModelCard) -> dict[Path, dict[str, Path]]:
-        """Return the possible originals: complete copies at the card's path or name that match it apart from content.
+        """Return the local copies that may have the card's digest, judging by sizes and headers without any hashing.
 
-        Each copy's path maps to its files, keyed by their name in a manifest. Nothing is hashed.
+        Look at the card's path and under the model's name. Each copy's path maps to its files, keyed by relative name.
         """
+        card_path = Path(card.path or "")
         paths = [
-            Path(card.path) if card.path and card.path.startswith("/") else None,
+            card_path if card_path.is_absolute() else None,  # A model that was placed by name may have no path.
             find_gguf_file(self._locations, card.model_id),
             *find_model_folders(self._locations, card.model_id),
         ]
@@ -96,17 +101,20 @@ class PinnedModels:
     def find_fault(self, card: ModelCard) -> FileFault | None:
         """Explain why a model's original is unusable: a file is missing, unreadable or has changed.
 
-        Call this only after `find` has failed. Return None if there is neither a candidate nor an absolute path.
+        Call this only after `find` has failed. Examine the first candidate copy, or else the path in the card. Return
+        None if there is no path to examine.
         """
-        placed_path = Path(card.path or "")
-        path = next(iter(self.candidates(card)), placed_path)
+        candidate_paths = list(self.candidates(card))
+        path = candidate_paths[0] if candidate_paths else Path(card.path or "")
         if not path.is_absolute():
             return None
-        for file in (path, *identify_model_files(path)):
+        existing_files = identify_model_files(path)
+        for file in (path, *existing_files):
             if fault := check_readable(file):
                 return fault
-        missing = missing_files(path) if path.is_dir() else []  # The loop above saw only files that exist.
-        if missing and (fault := check_readable(path / missing[0])):
+        # An absent file fails `check_readable`. A truncated file passes, and is caught by the validation below.
+        absent_or_truncated = missing_files(path) if path.is_dir() else []
+        if absent_or_truncated and (fault := check_readable(path / absent_or_truncated[0])):
             return fault
         try:
             inventory.card_from_path(path)  # Called only to validate the files.
@@ -161,10 +169,13 @@ class PinnedModels:
         newest_first = sorted(self.list_replicas(name).values(), key=lambda path: -path.stat().st_mtime_ns)
         for folder in newest_first:
             manifest = read_manifest(folder)
-            if manifest and has_digest(manifest, manifest.commit) and not missing_files(folder):
-                # As with a hub model, the card has no path. But a replica's "commit" is really its digest.
+            if manifest is None:
+                continue
+            digest = manifest.commit  # A replica has no hub commit, so its manifest keeps the digest in that field.
+            if has_digest(manifest, digest) and not missing_files(folder):
+                # The source "hub" means that nodes find the model by name, so the card does not get this folder's path.
                 card = inventory.card_from_folder(folder, name, source="hub")
-                return card.model_copy(update={"commit": None, "digest": manifest.commit})
+                return card.model_copy(update={"commit": None, "digest": digest})
         return None
 
     def link_unchanged_files(self, folder: Path, manifest: Manifest) -> None:

@@ -107,15 +107,16 @@ def probe_node(
     """
     monitor = monitor or MemoryMonitor(discover_devices(options))
     backends = Backends() if options.client else probe_backends(cache)
-    total_bytes, free_ram_bytes = memory_bytes()
+    total_ram_bytes, free_ram_bytes = memory_bytes()
     host = monitor.read_host(free_ram_bytes, runners)
-    gpu_ram_limit_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_bytes)
+    # A GPU that shares the host's RAM may be limited to part of that RAM. On a Mac, that limit is Metal's working set.
+    shareable_ram_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_ram_bytes)
     default_backend = backends.names[0] if backends.names else None
     has_mlx_gpu = default_backend in ("mlx_cuda", "mlx_metal")
-    devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=gpu_ram_limit_bytes)
-    available_bytes = _cap_to_working_set(free_ram_bytes, backends)
-    model_ram_bytes = _cap_to_working_set(free_ram_bytes + host.runner_bytes, backends)
-    model_bytes = _measure_model_memory(model_ram_bytes, devices)
+    devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=shareable_ram_bytes)
+    # The budget for models includes the memory that this node's runners already use.
+    free_or_runner_bytes = free_ram_bytes + host.runner_bytes
+    model_budget_bytes = _measure_model_memory(_cap_to_working_set(free_or_runner_bytes, backends), devices)
 
     uses_cpu_kernels = options.cpu_dtype is None and _has_cpu_kernels(backends)
     rdma = None
@@ -123,21 +124,21 @@ def probe_node(
         advertised_address = addresses[0] if addresses else ""
         rdma = detect_rdma(has_jaccl=JACCL_BACKEND in backends.names, address=advertised_address).facts
     is_voter = options.votes and not options.client
-    # `NodeFacts` stores the default of its older flags as None: true for `votes`, and false for the others.
+    # Several flags of `NodeFacts` use None in place of False.
     return NodeFacts(
         name=name,
         version=__version__,
         addresses=tuple(addresses) or interface_addresses(),
-        memory_bytes=total_bytes,
-        memory_available_bytes=available_bytes,
-        model_memory_bytes=0 if options.client else model_bytes,
+        memory_bytes=total_ram_bytes,
+        memory_available_bytes=_cap_to_working_set(free_ram_bytes, backends),
+        model_memory_bytes=0 if options.client else model_budget_bytes,
         gpu_limit_bytes=backends.working_set_bytes if "mlx_metal" in backends.names else None,
         bytes_per_second=backends.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
         backends=_list_backends(backends, devices),
         cores=usable_cpu_count(),
         threads=options.threads or default_thread_count(),
-        platform=f"{sys.platform}-{platform.machine()}"[:64],
+        platform=f"{sys.platform}-{platform.machine()}"[:64],  # The field allows 64 characters.
         engines=backends.engines,
         plugin_capabilities=discover_plugin_capabilities(backends.engines),
         log_dir=log_dir,
@@ -145,13 +146,13 @@ def probe_node(
         max_memory_bytes=options.max_memory_bytes,
         trusts_code=options.trust_remote_code or None,
         saves_prefixes=bool(options.prefix_cache_bytes),
-        votes=None if is_voter else False,
+        votes=None if is_voter else False,  # For this flag, None means True.
         is_client=options.client,
-        founds_strict=options.strict or None,
+        founds_strict=options.strict or None,  # Whether a cluster that this node creates requires a quorum.
         protocol=PROTOCOL_VERSION,
         fast_kernels=uses_cpu_kernels or None,
         gguf_kernels=uses_cpu_kernels and _has_int8_dot_products(),
-        widens=True if options.cpu_dtype == "float32" else None,
+        widens=True if options.cpu_dtype == "float32" else None,  # Whether the CPU upcasts weights to float32.
         host=host,
         devices=devices,
     )

@@ -92,7 +92,7 @@ class FileDownload:
         self._progress = progress
         self._hash = manifest.hashes.get(file, "")
         self._url = url
-        self._tries_xet = is_weight_file(file)
+        self._next_attempt_tries_xet = is_weight_file(file)
 
     def run(self, copy: Path | None) -> None:
         """Download and verify the file. The first of two attempts starts from the local `copy`, if it can be verified.
@@ -150,16 +150,24 @@ class FileDownload:
         return None
 
     def _download_once(self, target: PartialFile) -> str | None:
-        """Append one Xet or HTTP transfer to `target`. Return the reason if the file must be restarted, else None."""
-        tries_xet = self._tries_xet
-        # Firewalls may block the Xet hosts, so later attempts use HTTP, unless the file is too large for that.
-        self._tries_xet = target.size > MAX_HTTP_DOWNLOAD_SIZE
-        if tries_xet and (xet_file := self._hub.find_xet_file(self._manifest.repository, self._url)):
-            with closing(stream_xet_file(self._hub, *xet_file, target.offset, target.size)) as chunks:
+        """Append one Xet or HTTP transfer to `target`. Return the reason if the file must be restarted, else None.
+
+        Raises:
+            TransientError: the transfer failed, or ended before the file was complete.
+        """
+        this_attempt_tries_xet = self._next_attempt_tries_xet
+        # Firewalls may block the Xet hosts, so later attempts use HTTP, unless the file is too large for HTTP.
+        self._next_attempt_tries_xet = target.size > MAX_HTTP_DOWNLOAD_SIZE
+        xet_file = self._hub.find_xet_file(self._manifest.repository, self._url) if this_attempt_tries_xet else None
+        if xet_file:
+            file_hash, token_url = xet_file
+            with closing(stream_xet_file(self._hub, file_hash, token_url, target.offset, target.size)) as chunks:
                 for chunk in chunks:
                     self._write(target, chunk)
-        elif reason := self._download_over_http(target):
-            return reason
+        else:
+            restart_reason = self._download_over_http(target)
+            if restart_reason:
+                return restart_reason
         if target.offset < target.size:
             raise TransientError(f"the connection was closed at {target.offset} of {target.size} bytes of {self._file}")
         return None

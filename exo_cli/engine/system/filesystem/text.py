@@ -57,8 +57,11 @@ def replace_invalid_utf8(text: str) -> str:
 def _read_head(stream: io.BufferedReader) -> bytes:
     """Read enough bytes to detect the encoding. Stop at a newline, since a pipe may pause after a short first line."""
     head = stream.readline(_HEAD_BYTES)
-    may_be_utf16_or_32 = head.startswith((codecs.BOM_UTF16_LE, b"\n")) or b"\0" in head
-    if may_be_utf16_or_32:  # There, a newline byte is only part of a character.
+    # In UTF-16 and UTF-32, a newline is b"\n" plus NUL bytes, so `readline` may have stopped inside a character.
+    # Little-endian order puts the NULs last, so a head that was cut at a leading newline has no NUL yet.
+    may_be_little_endian = head.startswith((codecs.BOM_UTF16_LE, b"\n"))
+    may_be_utf16_or_32 = may_be_little_endian or b"\0" in head
+    if may_be_utf16_or_32:
         head += stream.read(_HEAD_BYTES - len(head))
     return head
 

@@ -134,26 +134,31 @@ def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[G
 
 
 def _merge_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
-    """Return `gpu` with a llama.cpp device's name added to its aliases.
+    """Return `gpu` with a llama.cpp device's name added to its aliases, and with a CUDA index if that name gives one.
 
-    The first device that is merged also sets the GPU's llama.cpp name and backend, and the product name and memory size
-    where the operating system does not know them.
+    llama.cpp lists a card once per backend. The first device that is merged becomes the one that drives the GPU.
     """
-    merged = replace(gpu, aliases=(*gpu.aliases, device.name))
+    gpu = replace(gpu, aliases=(*gpu.aliases, device.name))
     is_from_nvidia_smi = bool(gpu.uuid)
     if gpu.cuda_index is None and not is_from_nvidia_smi:  # Without nvidia-smi, the index comes from a name like CUDA0.
-        merged = replace(merged, cuda_index=_parse_cuda_index(device))
+        gpu = replace(gpu, cuda_index=_parse_cuda_index(device))
     is_first_device = gpu.llamacpp_name is None
-    if not is_first_device:
-        return merged
+    return _set_driving_device(gpu, device) if is_first_device else gpu
+
+
+def _set_driving_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
+    """Return `gpu` with the name and backend of the llama.cpp device that drives it, and with missing facts added."""
     backend = _parse_backend(device.name)
-    merged = replace(merged, llamacpp_name=device.name, backend=backend)
-    if not is_from_nvidia_smi:  # sysfs has no product name.
-        merged = replace(merged, name=device.description)
-    lacks_vram_size = gpu.shares_ram or not gpu.memory_bytes
-    if lacks_vram_size and backend != "metal":  # A Mac's limit is not stored, as it may change while the node runs.
-        merged = replace(merged, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
-    return merged
+    gpu = replace(gpu, llamacpp_name=device.name, backend=backend)
+    is_from_nvidia_smi = bool(gpu.uuid)
+    if not is_from_nvidia_smi:  # Only nvidia-smi reliably gives a product name, so use llama.cpp's description.
+        gpu = replace(gpu, name=device.description)
+    if backend == "metal":  # The RAM that macOS grants the GPU can change while the node runs, so store no size.
+        return gpu
+    has_known_vram_size = not gpu.shares_ram and gpu.memory_bytes != 0
+    if has_known_vram_size:
+        return gpu
+    return replace(gpu, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
 
 
 def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
@@ -194,13 +199,16 @@ def _measure_mismatch(gpu: Gpu, device: LlamaDevice) -> _Mismatch:
     """Return a sort key for how badly `gpu` fits a llama.cpp device. Earlier fields weigh more, and lower is better."""
     memory_gap_gib = abs(gpu.memory_bytes - device.memory_bytes) / (1 << 30)
     has_generic_name = _description_matches(_GENERIC_PATTERN, device)
-    is_card_of_same_size = not gpu.shares_ram and memory_gap_gib <= 1
+    is_discrete_card_of_same_size = not gpu.shares_ram and memory_gap_gib <= 1
+    # A container or virtual machine can hide a card from every backend. A card that nvidia-smi lists (it has a UUID)
+    # can be hidden only by `CUDA_VISIBLE_DEVICES`, and llama.cpp still reaches such a card through Vulkan.
+    is_hidden_from_all_backends = gpu.is_hidden and not gpu.uuid
     return _Mismatch(
-        # A hidden card with a UUID is hidden only by `CUDA_VISIBLE_DEVICES`, which Vulkan ignores.
-        is_unreachable=gpu.is_hidden and not gpu.uuid,
+        is_unreachable=is_hidden_from_all_backends,
         has_other_name=gpu.name != device.description,
-        # A generic name looks integrated, but a discrete card of the same size is the better match.
-        contradicts_generic_name=has_generic_name and not is_card_of_same_size,
+        # Drivers use the generic name for integrated GPUs and for cards that they do not know. For such a device,
+        # prefer a discrete card of the same size by penalizing all other GPUs, including the integrated ones.
+        contradicts_generic_name=has_generic_name and not is_discrete_card_of_same_size,
         differs_in_integration=gpu.shares_ram != device.looks_integrated,
         memory_gap_gib=round(memory_gap_gib),
         free_gap_gib=round(abs(gpu.free_bytes - device.free_bytes) / (1 << 30)),

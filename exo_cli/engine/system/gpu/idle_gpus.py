@@ -32,15 +32,19 @@ def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Ad
         is_emulated = device.backend == "metal" and sys.platform != "darwin"
         if not is_superseded and not is_emulated:
             relevant.append(device)
-    engine_support = ((device.runs_mlx if engine == "mlx" else device.llamacpp_name) for device in relevant)
-    engine_has_gpu = any(engine_support)
-    engine_lacks_gpu = engine is not None and not engine_has_gpu
-    is_mlx_taken = any(device.runs_mlx for device in devices)
+    engine_lacks_gpu = engine is not None and not any(_can_use(engine, device) for device in relevant)
+    mlx_has_gpu = any(device.runs_mlx for device in devices)
     return {
-        device.device_id: _advise_device(device, engine, is_mlx_taken=is_mlx_taken)
+        device.device_id: _advise_device(device, engine, mlx_has_gpu=mlx_has_gpu)
         for device in relevant
         if not device.is_basic and (device.is_idle or engine_lacks_gpu)  # A basic GPU rarely beats the CPU.
     }
+
+
+def _can_use(engine: str, device: Device) -> bool:
+    if engine == "mlx":
+        return device.runs_mlx
+    return bool(device.llamacpp_name)  # A GPU has this name only if the installed llama.cpp build lists it.
 
 
 def may_be_slow(device: Device) -> bool:
@@ -48,11 +52,16 @@ def may_be_slow(device: Device) -> bool:
     return device.shares_ram and device.backend not in ("metal", "cuda")
 
 
-def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) -> Advice:
-    """Explain why a GPU is idle and how to use it. `is_mlx_taken` means that MLX already runs on a GPU."""
+def _advise_device(device: Device, engine: str | None, *, mlx_has_gpu: bool) -> Advice:
+    """Explain why a GPU is idle and how to use it.
+
+    `engine` is the engine that cannot use the GPU, or None if no engine can. `mlx_has_gpu` means that MLX already runs
+    on one of the node's GPUs.
+    """
     subject = f"{device.device_id} ({device.name})"
     is_nvidia = device.backend == "cuda" or device.device_id.startswith("nvidia")
-    lacks_nvidia_driver = is_nvidia and device.is_idle and not device.memory_bytes  # sysfs has no size for the card.
+    # An NVIDIA card's memory size comes from nvidia-smi, which lists the card only if the driver is installed.
+    lacks_nvidia_driver = is_nvidia and device.is_idle and not device.memory_bytes
     if lacks_nvidia_driver:
         command = Hint("sudo ubuntu-drivers install", "or your distribution's package of NVIDIA's driver, then reboot")
         return Advice(f"{subject} is idle: nvidia-smi does not list it", (command,))
@@ -72,10 +81,12 @@ def _advise_device(device: Device, engine: str | None, *, is_mlx_taken: bool) ->
     if engine == "llamacpp":
         message = f"{subject} is idle for GGUF models: no installed llama.cpp build drives it"
         return Advice(message, (install_command,))
+
+    # The remaining cases explain why MLX does not use the GPU.
     if backend == "vulkan":  # MLX runs only on Metal and CUDA.
         alternative = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
         return Advice(f"{subject} is idle: MLX cannot use it, but {alternative} can", (gguf_command,))
-    if is_mlx_taken:
+    if mlx_has_gpu:  # A second card needs llama.cpp, which uses all of a node's cards, or a second node for MLX.
         second_node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"
         return Advice(f"{subject} is idle: MLX uses one card per node, and llama.cpp all", (gguf_command, second_node))
     return Advice(f"{subject} is idle: MLX has no GPU backend installed", (_mlx_install_command(), gguf_command))
@@ -88,8 +99,14 @@ def llamacpp_install_command(backend: str) -> str:
 
 
 def _mlx_install_command() -> str:
-    """Return the command that installs MLX's GPU backend. In a checkout, `make` would undo what pip installs."""
+    """Return the command that installs MLX's GPU backend.
+
+    If `make` manages this virtual environment, the command must use `make`, which would undo what pip installs.
+    """
     checkout = Path(sys.prefix).parent
-    is_make_venv = sys.platform == "linux" and Path(sys.prefix, "key").is_file() and (checkout / "Makefile").is_file()
+    stamp_file = Path(sys.prefix, "key")  # `make` records here what it has installed.
+    has_cuda_build = sys.platform == "linux"  # The Makefile offers BACKEND=cuda only on Linux.
+    should_use_make = has_cuda_build and stamp_file.is_file() and (checkout / "Makefile").is_file()
+    # The target `chat` installs the backend without adding the development tools, and then tries a small model.
     make_command = shlex.join(["make", "-C", str(checkout), "chat", "BACKEND=cuda"])
-    return Hint(make_command if is_make_venv else backend_install_command(), "then restart the node")
+    return Hint(make_command if should_use_make else backend_install_command(), "then restart the node")
