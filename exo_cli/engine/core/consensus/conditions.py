@@ -17,17 +17,19 @@ from exo_cli.engine.core.state import State
 class ConditionTracker:
     """Holds the conditions that this node observes, and merges them with those of its peers.
 
-    `own` is published in each heartbeat. It has what the node's monitors report and, on the master, lagging followers.
+    A condition is an impairment of a node, link or runner. Each node publishes the conditions that it observes in its
+    heartbeats, and the master copies them into the log.
     """
 
     def __init__(self, node_id: str, name: str, membership: FailureDetector) -> None:
         self._node_id = node_id
         self._name = name
         self._membership = membership
-        self.own: tuple[Condition, ...] = ()
-        self._reported: tuple[Condition, ...] = ()
-        self._lag_conditions: tuple[Condition, ...] = ()
+        self._reported: tuple[Condition, ...] = ()  # found by this node's local monitors
+        self._lag_conditions: tuple[Condition, ...] = ()  # one per lagging follower, while this node is master
+        self.own: tuple[Condition, ...] = ()  # both of the above, as published in this node's heartbeats
         self._is_master = False
+        # A master cannot log the failure of its own disk right away, so the failure is kept here until it can.
         self._unlogged_disk_failure: Condition | None = None
 
     def set_reported(self, conditions: Iterable[Condition], state: State, now: Now) -> None:
@@ -36,15 +38,19 @@ class ConditionTracker:
         self._update_own(state, now)
 
     def tick(self, lagging: tuple[Condition, ...] | None, state: State, now: Now) -> None:
-        """Store the conditions of this master's lagging followers. `lagging` is None if this node is not master."""
+        """Update this node's role and lag conditions, and forget a disk failure that no longer needs to be logged.
+
+        A master passes one condition per lagging follower in `lagging`. A follower passes None.
+        """
         self._is_master = lagging is not None
         lag_conditions = () if lagging is None else lagging
         if lag_conditions != self._lag_conditions:
             self._lag_conditions = lag_conditions
             self._update_own(state, now)
-        # A master cannot log a failure of its own disk right away. Forget it once it is logged, or another node leads.
-        is_disk_failure_logged = any(map(self._is_own_disk, state.conditions))
-        if is_disk_failure_logged or state.master != self._node_id:
+        is_own_disk_failure_logged = any(map(self._is_own_disk, state.conditions))
+        # Check the log and not the role: a master that has stepped down may resume until another node replaces it.
+        is_other_master_logged = state.master != self._node_id
+        if is_own_disk_failure_logged or is_other_master_logged:
             self._unlogged_disk_failure = None
 
     def _update_own(self, state: State, now: Now) -> None:
@@ -69,7 +75,11 @@ class ConditionTracker:
         return condition.kind is ConditionKind.LOG_UNWRITABLE and condition.node_id == self._node_id
 
     def list_current(self, state: State, now: float) -> list[Condition]:
-        """Return the current conditions: from each observer's recent heartbeat, or else from the log."""
+        """Return the current conditions: from each observer's recent heartbeat, or else from the log.
+
+        A master omits any lag that another master measured, because that lag refers to another log. Every node omits
+        the `AVOID` conditions of other client nodes, because clients run no models anyway.
+        """
         by_observer = {self._node_id: self.own}
         for node_id, peer in self._membership.peers.items():
             if peer.conditions is not None and now - peer.seen_at <= LOST_SECONDS:
@@ -78,7 +88,8 @@ class ConditionTracker:
         for logged in state.conditions:
             if logged.observer_id in by_observer:  # The heartbeat supersedes the log.
                 continue
-            # Only the master drops those of a removed observer. A follower may never have seen that node.
+            # The master drops the conditions of an observer that is silent and no longer a member. A follower keeps
+            # them, because the master may still receive that observer's heartbeats.
             if self._is_master and logged.observer_id not in state.nodes:
                 continue
             current.append(logged)

@@ -85,9 +85,13 @@ class ReplicaContext:
 
     @property
     def can_bootstrap(self) -> bool:
-        """Whether this node may start a term without an election: it has no cluster, or is the only member."""
-        has_other_master = self.state.master not in {"", self.node_id}
-        is_joining_other_cluster = self.follower.link.cluster_id not in {"", self.state.cluster_id}
+        """Whether this node may make itself master without an election, because it knows of no other member.
+
+        This includes a new node, whose state has no members and no master yet.
+        """
+        has_other_master = bool(self.state.master) and self.state.master != self.node_id
+        linked_cluster_id = self.follower.link.cluster_id  # empty until this node has found a master to follow
+        is_joining_other_cluster = bool(linked_cluster_id) and linked_cluster_id != self.state.cluster_id
         if has_other_master or is_joining_other_cluster:
             return False
         return self.state.is_sole_member(self.node_id)

@@ -9,13 +9,18 @@ grants it: a record appended between the two rounds would make the successor los
 
 A node that cannot write its log grants no votes, and resigns as master if another member can replace it.
 
-Unlike Raft, the cluster stays available without a quorum, because laptops sleep. After a timeout, the master or else
-the node with the most up-to-date log starts a new epoch. A strict cluster waits instead. A partition can therefore have
-a master on each side. When it heals, the master with more followers (on a tie, the earlier one) continues in an epoch
-above both. The other steps down and reports the acknowledged commands that were rolled back.
+Unlike Raft, the cluster stays available without a quorum, because laptops sleep. For this, terms are grouped into
+consecutive ranges called *epochs* (see `terms`). An election advances the term within one epoch. If the quorum stays
+lost, the master or else the node with the most up-to-date log *starts an epoch*: it makes itself master and sole voter,
+without an election, at the first term of a higher epoch. A *strict* cluster waits for a quorum instead.
 
-An epoch is a range of terms (see `terms`). In messages, `trial` marks a pre-vote and `leads` is a follower count.
-Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
+A partition can therefore have a master on each side, and each is the other's *rival*. When it heals, the master with
+more followers (on a tie, the earlier one) continues in an epoch above both. The other steps down and reports the
+acknowledged commands that were rolled back.
+
+In messages, `trial` marks a pre-vote, and `leads` is the sender's follower count, which is 0 unless it is master.
+Each `*_PROTOCOL` constant is the protocol version that introduced a rule. An older version applies only when the
+recorded inputs of an older release are replayed, which must give the same results as they did then.
 """
 
 from collections.abc import Collection
@@ -40,6 +45,10 @@ TRANSFER_TIMEOUT_SECONDS = 4.0
 """How long other voters wait for a designated successor before they campaign."""
 STRICT_STEP_DOWN_SECONDS = 5.0
 """How long a strict master stays in its role without a quorum."""
+_UNKNOWN_MASTER_ADDRESS = ""
+_WALL_CLOCK_SUSPEND_PROTOCOL = 2
+_IGNORE_UNHEARD_RIVAL_PROTOCOL = 5
+_AVOID_FUTILE_ELECTION_PROTOCOL = _ASK_REMOVED_VOTERS_PROTOCOL = _CAMPAIGN_ABOVE_PEER_PROTOCOL = 6
 
 
 def has_slept(before: Now, after: Now) -> bool:
@@ -85,7 +94,7 @@ class Election:
     _highest_voter_term: int = -1  # a campaign can only win a term above this
     _current_campaign: _Campaign | None = None
     _last_tick: Now | None = None
-    _overtaken_peers: set[str] = field(default_factory=set[str])  # they made this master move to a higher epoch
+    _rival_followers: set[str] = field(default_factory=set[str])  # followers that this master saw in a higher epoch
 
     def reset_vote(self, effects: Effects) -> None:
         """Clear the vote and any campaign on joining another cluster."""
@@ -105,21 +114,26 @@ class Election:
         return self._context.is_master or now - self._context.last_master_contact <= SUSPECT_SECONDS
 
     def tick(self, now: Now, slept_seconds: float, effects: Effects) -> None:
-        """Check the quorum as master. Otherwise, campaign or start an epoch once the timeout expires."""
+        """Run the election timers: a master checks its quorum, and a follower may try to become master.
+
+        A node that is unfit to lead does neither, and steps down if it is master.
+        """
         context = self._context
         context.last_master_contact += slept_seconds  # time spent suspended does not count toward a timeout
         last_tick = self._last_tick or now
         self._last_tick = now
         if self._is_unfit_to_lead(now.seconds):
             if context.is_master:
-                self._transitions.step_down("", now, effects)
+                self._transitions.step_down(_UNKNOWN_MASTER_ADDRESS, now, effects)
             return
-        if context.is_master:
-            # Protocol 1 judged by `slept_seconds`, and its recordings must rerun unchanged.
-            was_suspended = has_slept(last_tick, now) if context.protocol_version >= 2 else slept_seconds > LOST_SECONDS
-            self._check_quorum(now, effects, was_suspended=was_suspended)
+        if not context.is_master:
+            self._tick_as_follower(now, effects)
             return
-        self._tick_as_follower(now, effects)
+        if context.protocol_version >= _WALL_CLOCK_SUSPEND_PROTOCOL:
+            was_suspended = has_slept(last_tick, now)  # checks the wall clock as well as the monotonic clock
+        else:
+            was_suspended = slept_seconds > LOST_SECONDS  # monotonic clock only, which stops during system sleep
+        self._check_quorum(now, effects, was_suspended=was_suspended)
 
     def _tick_as_follower(self, now: Now, effects: Effects) -> None:
         """Seek leadership, unless this node is joining a cluster or another node may have its identity."""
@@ -128,49 +142,51 @@ class Election:
         if context.node_id not in state.nodes:
             return  # not a member yet
         masterless_seconds = now.seconds - context.last_master_contact
-        # A sole member that is not master is joining another cluster, so it does not campaign. The exception is when
-        # a former member, which has no master either, may be waiting for this node and its newer log.
-        is_awaited_by_peer = self.is_expected_master or (self.has_masterless_peer and masterless_seconds > LOST_SECONDS)
-        if state.is_sole_member(context.node_id) and not is_awaited_by_peer:
+        # The only member of a cluster is normally its master. As a follower, it is trying to join another cluster.
+        is_joining_other_cluster = state.is_sole_member(context.node_id)
+        if is_joining_other_cluster and not self._is_awaited_by_former_member(masterless_seconds):
             return
         if not self._identity.is_suspected_duplicate:
             self._seek_leadership(now, masterless_seconds, effects)
 
-    def _seek_leadership(self, now: Now, elapsed: float, effects: Effects) -> None:
-        """Campaign or start an epoch, if that is due after `elapsed` seconds without a master."""
+    def _is_awaited_by_former_member(self, masterless_seconds: float) -> bool:
+        """Return whether a former member of this cluster has no master, and may be waiting for this node to lead."""
+        if self.is_expected_master:  # the former member has named this node as its last master
+            return True
+        return self.has_masterless_peer and masterless_seconds > LOST_SECONDS
+
+    def _seek_leadership(self, now: Now, masterless_seconds: float, effects: Effects) -> None:
+        """Try to become master when that is due: by election, or by starting an epoch if the quorum is lost."""
         context = self._context
         state = self._context.state
         can_campaign = self._current_campaign is None or now.seconds > self._current_campaign.deadline
-        is_caught_up_successor = state.successor == context.node_id and context.follower.link.phase == "following"
-        if is_caught_up_successor:  # a leadership transfer does not wait for a timeout
+        # The successor in a leadership transfer campaigns without waiting for a timeout.
+        if state.successor == context.node_id and context.follower.link.has_caught_up:
             if can_campaign:
                 self._campaign(now, effects, pre_vote=True)
             return
-        if self._would_lose_to_rival(now.seconds):
+        if self._would_lose_to_rival(now.seconds):  # a live master in another epoch would depose this node at once
             return
-        if elapsed > self._takeover_timeout_seconds(now.seconds) and self._should_take_over(now.seconds):
+        if masterless_seconds > self._takeover_timeout_seconds(now.seconds) and self._should_take_over(now.seconds):
             self._start_epoch(now, effects, "a majority of voters is unreachable")
-        elif context.node_id in state.voters and elapsed > self._election_timeout_seconds() and can_campaign:
+        elif context.node_id in state.voters and masterless_seconds > self._election_timeout_seconds() and can_campaign:
             self._campaign(now, effects, pre_vote=True)
 
     def _would_lose_to_rival(self, now: float) -> bool:
-        """Return whether a live master of an earlier epoch has at least as many followers as this node would have.
+        """Return whether this node, if elected, would have to step down for a live master of an earlier epoch.
 
-        If elected, this node would step down at that rival's next heartbeat. Nor can it follow the rival until the
-        rival has heard it and moved to a higher epoch. Over a one-way link that never happens, so every election would
-        only append a useless term.
+        Between masters of different epochs, the one with more followers wins, and the earlier master wins a tie.
+        Without this check, a node that the rival cannot hear would be elected and step down again in an endless loop.
         """
-        members = self._context.membership
-        epoch = term_epoch(self.term)
-        peers = members.peers
-        # Only a master reports followers.
-        rivals = [node_id for node_id, peer in peers.items() if peer.follower_count and term_epoch(peer.term) < epoch]
-        if not rivals or self._context.protocol_version < 6:
+        if self._context.protocol_version < _AVOID_FUTILE_ELECTION_PROTOCOL:
             return False
-        live_peers = [peer for node_id, peer in peers.items() if members.is_alive(node_id, now)]
-        own_follower_count = 1 + sum(term_epoch(peer.term) == epoch for peer in live_peers)  # a master counts itself
-        rival_follower_counts = (peers[rival].follower_count for rival in rivals if members.is_alive(rival, now))
-        return max(rival_follower_counts, default=0) >= own_follower_count
+        membership = self._context.membership
+        own_epoch = term_epoch(self.term)
+        live_peers = [peer for node_id, peer in membership.peers.items() if membership.is_alive(node_id, now)]
+        # A master counts itself as a follower. Any other node has a follower count of 0.
+        followers_if_elected = 1 + sum(term_epoch(peer.term) == own_epoch for peer in live_peers)
+        rivals = (peer for peer in live_peers if peer.follower_count and term_epoch(peer.term) < own_epoch)
+        return any(rival.follower_count >= followers_if_elected for rival in rivals)
 
     def _is_unfit_to_lead(self, now: float) -> bool:
         """Return whether this node cannot write or send its log, and another member could become master instead."""
@@ -194,14 +210,15 @@ class Election:
         return [peer for peer in alive if not members.peers[peer].is_client]
 
     def _takeover_timeout_seconds(self, now: float) -> float:
-        """Return how long to wait without a master before starting an epoch.
+        """Return how long this node waits without a master before it may take over without an election.
 
-        The wait is shorter if the master is alive but unfit to lead: it has resigned and is not about to return.
+        The wait is shorter if the master has resigned and this node is fit to replace it.
         """
         context = self._context
         master = self._context.state.master
-        has_resigned = context.membership.is_alive(master, now) and not self._can_lead(master)
-        if has_resigned and self._can_lead(context.node_id):
+        # A master steps down by itself when it becomes unfit to lead, for example because its disk has failed.
+        has_master_resigned = context.membership.is_alive(master, now) and not self._can_lead(master)
+        if has_master_resigned and self._can_lead(context.node_id):
             return TRANSFER_TIMEOUT_SECONDS
         return LOST_SECONDS
 
@@ -218,16 +235,17 @@ class Election:
     # Votes -------------------------------------------------------------------------------------------------------
 
     def _campaign(self, now: Now, effects: Effects, *, pre_vote: bool) -> None:
-        """Start a round of voting or pre-voting for the next term of this epoch, with this node's own vote."""
+        """Start a round of voting or pre-voting, in which this node votes for itself.
+
+        In the pre-vote of a leadership transfer, the outgoing master is not asked yet, because it steps down as soon as
+        it agrees. `_tally_votes` asks that master once enough other voters have agreed.
+        """
         context = self._context
         state = self._context.state
-        term = self.term + 1
-        if term_epoch(self._highest_voter_term) == term_epoch(self.term):
-            term = max(term, self._highest_voter_term + 1)  # voters deny any term that they have already reached
+        term = self._choose_campaign_term()
         is_transfer = state.successor == context.node_id and self.has_master(now.seconds)
-        outgoing_master = None
-        if pre_vote and is_transfer and self._hands_over_at_pre_vote():
-            outgoing_master = state.master  # it steps down when it grants the pre-vote, so `_tally_votes` asks it last
+        master_steps_down_at_pre_vote = self._hands_over_at_pre_vote()  # false only in older protocols
+        outgoing_master = state.master if pre_vote and is_transfer and master_steps_down_at_pre_vote else None
         deadline = now.seconds + CAMPAIGN_TIMEOUT_SECONDS
         self._current_campaign = _Campaign(term, pre_vote, deadline, outgoing_master, votes={context.node_id})
         if not pre_vote:
@@ -235,14 +253,21 @@ class Election:
         self._request_votes(self._current_campaign, set(state.voters) - {outgoing_master}, effects)
         self._tally_votes(now, effects)
 
+    def _choose_campaign_term(self) -> int:
+        """Return the next term of this epoch that neither this node nor a voter is known to have reached."""
+        if term_epoch(self._highest_voter_term) != term_epoch(self.term):
+            return self.term + 1  # ignore that voter's term, because an election cannot move to another epoch
+        return max(self.term, self._highest_voter_term) + 1
+
     def _request_votes(self, campaign: _Campaign, voters: Collection[str], effects: Effects) -> None:
         """Send the campaign's vote request to each of `voters` that is another node with a known address."""
         context = self._context
         state = self._context.state
         request = VoteRequest(term=campaign.term, last_term=state.term, last_index=state.index, trial=campaign.pre_vote)
         addresses = context.membership.peer_addresses(state, context.node_id)
-        if context.protocol_version >= 6:
-            # Include non-members: a strict cluster's lost nodes remain voters, and cannot rejoin without a master.
+        if context.protocol_version >= _ASK_REMOVED_VOTERS_PROTOCOL:
+            # Also ask peers that are not members. In a strict (quorum-only) cluster, a node that was removed for being
+            # unreachable remains a voter, and it cannot rejoin until a master is elected.
             addresses |= {node_id: peer.address for node_id, peer in context.membership.peers.items() if peer.address}
         for node_id, address in addresses.items():
             if node_id in voters:
@@ -254,16 +279,19 @@ class Election:
     def handle_vote_request(
         self, request: RequestReceived, body: VoteRequest, now: Now, effects: Effects
     ) -> VoteResponse:
-        """Grant or deny a vote or pre-vote. A master that grants either steps down."""
+        """Grant or deny a vote or pre-vote, and tell the candidate this node's current term (in `taken`).
+
+        A master steps down when it grants a vote. Except in older protocols, granting a pre-vote is enough for that.
+        """
         candidate = request.envelope.source
         is_pre_vote = body.trial
         granted = self._may_vote_for(candidate, body, now.seconds)
         if granted and not is_pre_vote:
             self._persist_vote(body.term, candidate, effects)
             self._current_campaign = None
-        ends_mastership = not is_pre_vote or self._hands_over_at_pre_vote()  # older protocols wait for the vote
-        if granted and ends_mastership and self._context.is_master:
-            self._transitions.step_down("", now, effects)
+        master_must_step_down = granted and (not is_pre_vote or self._hands_over_at_pre_vote())
+        if master_must_step_down and self._context.is_master:
+            self._transitions.step_down(_UNKNOWN_MASTER_ADDRESS, now, effects)
         return VoteResponse(term=body.term, trial=is_pre_vote, granted=granted, taken=self.term)
 
     def _may_vote_for(self, candidate: str, body: VoteRequest, now: float) -> bool:
@@ -284,26 +312,29 @@ class Election:
         return self._context.protocol_version >= 4
 
     def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
-        """Note the voter's latest term (`taken`), and count its vote if it was granted for the current round."""
-        self._highest_voter_term = max(self._highest_voter_term, body.taken)
+        """Remember the voter's current term, and count its vote if it was granted for the current round."""
+        voter_term = body.taken
+        is_pre_vote = body.trial
+        self._highest_voter_term = max(self._highest_voter_term, voter_term)
         campaign = self._current_campaign
-        if campaign is not None and body.granted and (body.term, body.trial) == (campaign.term, campaign.pre_vote):
+        if campaign is None or not body.granted:
+            return
+        if body.term == campaign.term and is_pre_vote == campaign.pre_vote:
             campaign.votes.add(source)
             self._tally_votes(now, effects)
 
     def _tally_votes(self, now: Now, effects: Effects) -> None:
         """Advance a campaign that has a majority: from the pre-vote to the vote, or from the vote to being master."""
         campaign = self._current_campaign
-        voters = self._context.state.voters
         if campaign is None or self._context.is_master:
             return
-        # In a leadership transfer, count the live master in advance, and ask it once it would complete the majority.
-        expected_votes = {*campaign.votes, campaign.master}  # otherwise, `master` is None, which is no voter
-        has_majority = 2 * len(expected_votes & set(voters)) > len(voters)
-        if not has_majority:
+        outgoing_master = campaign.master  # None except in the pre-vote of a leadership transfer
+        if outgoing_master is not None and outgoing_master not in campaign.votes:
+            # The outgoing master steps down when it grants its pre-vote, so ask it only if that would win the round.
+            if self._is_majority(campaign.votes | {outgoing_master}):
+                self._request_votes(campaign, [outgoing_master], effects)
             return
-        if campaign.master is not None and campaign.master not in campaign.votes:
-            self._request_votes(campaign, [campaign.master], effects)
+        if not self._is_majority(campaign.votes):
             return
         self._current_campaign = None
         if campaign.term <= self._context.log.term:
@@ -313,27 +344,35 @@ class Election:
         else:
             effects.journal.append(JournalEntry("elected", {"term": campaign.term, "voters": len(campaign.votes)}))
             self._transitions.become_master(campaign.term, now, effects)
-            if self._context.state.successor:
-                self._progress.next_heartbeat_at = now.seconds  # tell the waiting former master at once
+            is_transfer = bool(self._context.state.successor)
+            if is_transfer:
+                self._progress.next_heartbeat_at = now.seconds  # the former master is waiting for this heartbeat
+
+    def _is_majority(self, node_ids: set[str]) -> bool:
+        voters = self._context.state.voters
+        return 2 * len(node_ids & set(voters)) > len(voters)
 
     # Epochs ------------------------------------------------------------------------------------------------------
 
     def _check_quorum(self, now: Now, effects: Effects, *, was_suspended: bool) -> None:
-        """Start a new epoch after losing the quorum, or step down if the cluster is strict.
+        """As master, react to a lasting loss of the quorum, or to waking from a long suspend.
 
-        A master that wakes from a long suspend also steps down, since it may have been replaced.
+        Without a quorum, the master of a strict (quorum-only) cluster steps down. Any other master keeps the cluster
+        available by starting an epoch in which it is the only voter. A master that was suspended steps down, because it
+        may have been replaced.
         """
         context = self._context
         if was_suspended and len(context.state.nodes) > 1:
             self._transitions.step_down_after_suspend(now, effects)
             return
-        if self._progress.has_quorum(now.seconds) or not context.term_started:  # only a started term needs a quorum
-            context.record_master_contact(now.seconds)  # for a master, this marks when it last had its quorum
+        is_term_starting = not context.term_started  # followers cannot join a term before it has its first record
+        if self._progress.has_quorum(now.seconds) or is_term_starting:
+            context.record_master_contact(now.seconds)  # resets `seconds_without_quorum`
             return
         seconds_without_quorum = now.seconds - context.last_master_contact
         if context.state.is_strict:
             if seconds_without_quorum > STRICT_STEP_DOWN_SECONDS:
-                self._transitions.step_down("", now, effects)
+                self._transitions.step_down(_UNKNOWN_MASTER_ADDRESS, now, effects)
         elif seconds_without_quorum > LOST_SECONDS:
             self._start_epoch(now, effects, "quorum was lost")
 
@@ -378,67 +417,82 @@ class Election:
     # Two masters -------------------------------------------------------------------------------------------------
 
     def handle_peer_heartbeat(self, envelope: Envelope, heartbeat: PeerHeartbeat, now: Now, effects: Effects) -> None:
-        """Check a peer's heartbeat for a rival master, or for a newer master to follow."""
+        """As master, check a peer's heartbeat for a rival. As follower, check it for a new master to follow."""
         context = self._context
         if context.is_master:
-            if not self._follows_unheard_rival(envelope.source, heartbeat):
-                self.resolve_master_conflict(envelope.source, heartbeat, now, effects)
+            self._check_for_rival(envelope.source, heartbeat, now, effects)
             return
-        self._overtaken_peers.clear()
+        self._rival_followers.clear()  # only a master tracks the followers of rivals
         context.follower.add_peer(heartbeat.address)
         if heartbeat.leads:  # the sender is a master
-            is_newer_term = heartbeat.term > self.term and term_epoch(heartbeat.term) == term_epoch(self.term)
+            # A later term wins only within an epoch. A master in a higher epoch may still lose to the current master.
+            supersedes_master = heartbeat.term > self.term and term_epoch(heartbeat.term) == term_epoch(self.term)
             replaces_lost_master = heartbeat.term >= self.term and not self.has_master(now.seconds)
-            if is_newer_term or replaces_lost_master:
+            if supersedes_master or replaces_lost_master:
                 context.record_master_contact(now.seconds)
                 context.follower.contact_master(heartbeat.address, effects)
 
-    def _follows_unheard_rival(self, source: str, heartbeat: PeerHeartbeat) -> bool:
-        """Return whether to ignore a peer's heartbeat because it follows a rival that this master cannot hear.
+    def _check_for_rival(self, source: str, heartbeat: PeerHeartbeat, now: Now, effects: Effects) -> None:
+        """As master, note whether the peer `source` follows a rival, and resolve any conflict in its heartbeat."""
+        if self._follows_unheard_rival(source, heartbeat):
+            return  # reacting to this peer again would make the two masters raise their epochs forever
+        if heartbeat.term == self._context.log.term:  # the peer follows this master
+            self._rival_followers.discard(source)
+        elif self._is_from_follower_in_higher_epoch(heartbeat):
+            self._rival_followers.add(source)
+        self.resolve_master_conflict(source, heartbeat, now, effects)
 
-        The first heartbeat from a higher epoch makes this master move above that epoch. If the follower is ahead again,
-        its master hears this one and would answer every new epoch with another. A follower that loses that master sends
-        a `Hello`, which is never ignored.
+    def _follows_unheard_rival(self, source: str, heartbeat: PeerHeartbeat) -> bool:
+        """Return whether the peer `source` follows a rival whose own heartbeats do not reach this master.
+
+        The first time that a follower shows a higher epoch, this master moves above that epoch. If the same follower
+        later shows a higher epoch again, then the rival has heard this master and has moved above it in turn.
         """
-        context = self._context
-        if heartbeat.term == context.log.term:
-            self._overtaken_peers.discard(source)  # the peer now follows this master
-        if heartbeat.leads:
-            return False  # the peer is itself a master, which this one hears
-        is_in_higher_epoch = context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
-        if not is_in_higher_epoch or context.protocol_version < 5:
+        if self._context.protocol_version < _IGNORE_UNHEARD_RIVAL_PROTOCOL:
             return False
-        was_ahead_before = source in self._overtaken_peers
-        self._overtaken_peers.add(source)
-        return was_ahead_before
+        was_in_higher_epoch_before = source in self._rival_followers
+        return was_in_higher_epoch_before and self._is_from_follower_in_higher_epoch(heartbeat)
+
+    def _is_from_follower_in_higher_epoch(self, heartbeat: PeerHeartbeat) -> bool:
+        """Return whether the sender is a follower in a higher epoch than the term that this master has started."""
+        context = self._context
+        is_follower = heartbeat.leads == 0  # only a master has a follower count
+        return is_follower and context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
 
     def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
-        """Step down or move to a higher epoch when a peer is a rival master or has a higher term."""
+        """As master, step down or move to a higher epoch when a peer is a rival master or has a higher term."""
         context = self._context
+        if not context.term_started:
+            return  # this master has not yet proposed the first record of its term
         own_term = self._context.log.term
         peer_term = other.term
-        is_peer_master = other.leads != 0
+        is_peer_master = other.leads != 0  # `leads` is a follower count, in which a master includes itself
         has_conflict = peer_term > own_term or is_peer_master
-        if not context.term_started or not has_conflict:
+        if not has_conflict:
             return
         if term_epoch(own_term) == term_epoch(peer_term):
             remains_master = own_term >= peer_term
-            if not remains_master and context.protocol_version >= 6:
-                # The peer may be many failed campaigns ahead, and would depose the master of each term in between.
+            if not remains_master and context.protocol_version >= _CAMPAIGN_ABOVE_PEER_PROTOCOL:
+                # Make this node's next campaign start above the peer's term, or the peer would depose it again.
                 self._highest_voter_term = max(self._highest_voter_term, peer_term)
         else:
             remains_master = self._outranks_other_epoch(other, now.seconds)
         if not remains_master:
             self._transitions.step_down(other.address, now, effects)
         elif peer_term > own_term:
+            # This node goes on as master. It needs a higher term, because the peer never follows an older one.
             effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {source}"}))
             self._transitions.become_master(next_epoch_term(peer_term, context.node_id), now, effects)
 
     def _outranks_other_epoch(self, other: Hello | PeerHeartbeat, now: float) -> bool:
-        """Return whether this master has more followers than a peer in another epoch, or as many and served longer."""
-        own_follower_count = len(self._progress.match_indexes(now))
+        """Return whether this master wins a conflict with a peer in another epoch.
+
+        The node with more followers wins. On a tie, the node that became master in the lower (earlier) term wins. The
+        current terms are not compared, because either node may have raised its term on seeing the other.
+        """
+        own_follower_count = len(self._progress.match_indexes(now))  # one entry per live follower, and this master
         peer_follower_count = other.leads  # 0 unless the peer is a master
         if own_follower_count != peer_follower_count:
             return own_follower_count > peer_follower_count
-        # Compare the terms in which each became master: either may have raised its current term on seeing the other.
-        return self._context.master_since_term < other.since
+        peer_master_since_term = other.since
+        return self._context.master_since_term < peer_master_since_term

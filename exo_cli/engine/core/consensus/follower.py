@@ -2,6 +2,10 @@
 
 Published records may be lost. The follower detects gaps from record indexes and the head index in each heartbeat, and
 requests the missing tail. Nothing blocks: responses arrive through `handle_response`.
+
+The *head* is the last index of the master's log, and a *tail* is the part of that log that the follower lacks. The link
+to the master is in one of four phases: "seeking" (no master), "joining" (awaiting a snapshot), "catching" (fetching the
+tail) or "following" (caught up).
 """
 
 from collections.abc import Iterable, Sequence
@@ -70,6 +74,15 @@ class MasterLink:
     peer_errors: dict[str, str] = field(default_factory=dict[str, str])
     contacted: set[str] = field(default_factory=set[str])
 
+    @property
+    def accepts_records(self) -> bool:
+        """Whether the follower has a master and is not waiting for a snapshot."""
+        return self.phase in {"catching", "following"}
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self.phase == "following"
+
 
 class Follower:
     """Tracks the master link and in-flight peer requests. `outbox` holds unacknowledged commands, in order."""
@@ -117,6 +130,9 @@ class Follower:
             self._send_next_hello(
                 [address for address in addresses if address not in self.link.contacted], now, effects
             )
+
+    def stop_probing(self, address: str) -> None:
+        self.link.contacted.add(address)
 
     def mark_lost(self, address: str) -> None:
         """Add the address of a lost node to those that the master probes."""
@@ -190,22 +206,29 @@ class Follower:
     def handle_response(
         self, request_id: int, envelope: Envelope | None, error: str, now: Now, effects: Effects
     ) -> Message | None:
-        """Complete a request (`envelope` is None if it failed). Return the body if the caller must act on it."""
+        """Complete an in-flight request, and return the response body if the caller must act on it.
+
+        If no response arrived, `envelope` is None and `error` says why.
+        """
         request = self._inflight.pop(request_id, None)
-        sent = request.message if request else None
+        request_body = request.message if request else None
         response = envelope.body if envelope else None
-        if isinstance(sent, SubmitRequest):
-            self._submitting = False
-            if sent.term != self.link.term:
-                return None  # the previous master's log may be lost, so these commands are resubmitted
-        if isinstance(sent, VoteRequest | AddressUpdate):  # their failure does not affect the master link
+        # These requests may go to any peer, so their failure does not affect the link to the master.
+        if isinstance(request_body, VoteRequest | AddressUpdate):
             return response if isinstance(response, VoteResponse) else None
-        if request and isinstance(sent, Hello) and not isinstance(response, Welcome):
+        if request and isinstance(request_body, Hello) and not isinstance(response, Welcome):
             self._record_failed_hello(request.address, response, error, effects)
-            return response
-        if response is None or isinstance(response, ErrorResponse):  # a request to the master failed
-            self.delay_submit(now)
-            if request is not None and self.link.phase in {"joining", "catching"}:
+            return response  # the caller handles rejections such as `no_master`
+
+        if isinstance(request_body, SubmitRequest):
+            self._submitting = False
+            is_from_previous_master = request_body.term != self.link.term
+            if is_from_previous_master:
+                return None  # the commands stay in `outbox`, and will be sent to the current master
+        if response is None or isinstance(response, ErrorResponse):
+            self.delay_submit(now)  # the master may be gone, so pause before forwarding more commands to it
+            is_catching_up = self.link.phase in {"joining", "catching"}
+            if request is not None and is_catching_up:
                 self.link.phase = "seeking"  # restart the catch-up by looking for the master again
             return None
         return self._handle_success(response, now, effects)
@@ -228,15 +251,20 @@ class Follower:
         self.record_peer_error(address, self.link.last_rejection or error, effects)
 
     def _handle_tail(self, tail: LogTail, effects: Effects) -> LogTail | None:
-        """Update the link from a tail response, and return the tail if its records can be appended."""
+        """Update the link from a tail response, and return the tail if its records can be appended.
+
+        A stale response only updates the highest known head. The next heartbeat then triggers a new request.
+        """
         self.link.head = max(self.link.head, tail.head)
-        if tail.term != self.link.term or self.link.phase in {"seeking", "joining"}:
-            return None  # stale response; the next heartbeat triggers a new request
+        is_stale = tail.term != self.link.term or not self.link.accepts_records
+        if is_stale:
+            return None
         if tail.snapshot_needed:
             self.request_snapshot(effects)
             return None
-        self.link.log_matches = True
-        if self.link.phase == "catching" and not tail.lines:
+        self.link.log_matches = True  # the master sends a tail only if the local log is a prefix of the master's log
+        has_nothing_to_fetch = not tail.lines
+        if self.link.phase == "catching" and has_nothing_to_fetch:
             self.link.phase = "following"
         return tail
 
@@ -283,19 +311,24 @@ class Follower:
         self.send_request(self.link.master_address, GetSnapshot(), effects)
 
     def _build_hello(self) -> Hello:
+        """Build the handshake request. A master also sends it through this class, to find rival masters."""
         return Hello(
             address=self.address,
             facts=self.facts,
             term=self.term,
-            leads=self.follower_count,
-            since=self.master_since_term,
+            leads=self.follower_count,  # how many nodes follow this node, or 0 if it is not master
+            since=self.master_since_term,  # the term in which this node became master
         )
 
     def _has_inflight(self, kind: type[Message]) -> bool:
         return any(isinstance(request.message, kind) for request in self._inflight.values())
 
     def request_tail(self, last_term: int, effects: Effects) -> None:
-        """Request the records after the local log, which ends in `last_term`, unless such a request is in flight."""
+        """Request the records after the local log, unless a request for them or for a snapshot is in flight.
+
+        `last_term` is the term of the last local record. The link enters the "catching" phase, except that a follower
+        in the "following" phase stays there, so that it keeps forwarding commands while it fetches missed records.
+        """
         if self._has_inflight(GetSnapshot):
             return  # the snapshot will replace the log
         if self.link.phase != "following":
@@ -306,17 +339,21 @@ class Follower:
         self.send_request(self.link.master_address, message, effects)
 
     def handle_heartbeat(self, heartbeat: Heartbeat, last_term: int, now: Now, effects: Effects) -> None:
-        """Record the master's heartbeat and request any records missing up to its head."""
+        """Record the master's heartbeat, then request any missing records or mark this follower as caught up.
+
+        `last_term` is the term of the last record in the local log.
+        """
         self.link.master_seen_at = now.seconds
         self.link.head = max(self.link.head, heartbeat.head)
-        if self.link.phase not in {"catching", "following"}:
+        if not self.link.accepts_records:
             return
         if not self.check_log_match(heartbeat.term, last_term, effects):
-            return
-        if self.reorder_buffer.first_missing_index(heartbeat.head) is not None:
+            return  # the sender is a deposed master, or must first confirm that its log matches the local log
+        is_missing_records = self.reorder_buffer.first_missing_index(heartbeat.head) is not None
+        if is_missing_records:
             self.request_tail(last_term, effects)
-        elif not self._has_inflight(GetLogTail):
-            self.link.phase = "following"  # published batches filled the gap
+        elif not self._has_inflight(GetLogTail):  # otherwise, the response to that request completes the catch-up
+            self.link.phase = "following"
 
     def check_log_match(self, term: int, last_term: int, effects: Effects) -> bool:
         """Return whether records from the master of `term` can be appended to the log, which ends in `last_term`.

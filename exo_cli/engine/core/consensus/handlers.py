@@ -1,7 +1,12 @@
 """Handlers for published messages, responses and requests from peers.
 
-A "report" is a command that tells the master a node's own status. `MasterLink` describes the phases of a follower.
-Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
+A *report* is a command that tells the master a node's own status. `context.follower.link` is this node's connection to
+the master. Its phase is "seeking" (no master), "joining" (awaiting a snapshot), "catching" (fetching the missing tail
+of the log) or "following" (caught up). `context.state.cluster_id` is the cluster in the local log. `context.cluster_id`
+is the same, except that while this node joins another cluster, it already names that cluster.
+
+Each `*_PROTOCOL` constant is the protocol version that introduced a rule. An older version applies only when the
+recorded inputs of an older release are replayed, which must give the same results as they did then.
 """
 
 from collections.abc import Iterable
@@ -49,6 +54,11 @@ from exo_cli.engine.core.protocol.messages import (
 from exo_cli.engine.core.scheduler.partition_merge import diff_placements
 from exo_cli.engine.core.state import MAX_OUTCOMES, State, load
 
+_TRACK_MASTERLESS_PEERS_PROTOCOL = 2
+_KEEP_LIVE_RUNNERS_PROTOCOL = _MULTIHOMING_PROTOCOL = 4
+_REPORT_ROLLED_BACK_RUNNERS_PROTOCOL = 5
+_YIELD_TO_REJOINING_PROTOCOL = 6
+
 
 @dataclass(eq=False)
 class PeerMessageHandler:
@@ -65,9 +75,11 @@ class PeerMessageHandler:
     _matched_term: int = -1  # the last term in which the local log was confirmed to match the master's
 
     def handle_message(self, envelope: Envelope, now: Now, effects: Effects) -> None:
-        """Dispatch a published message. Drop those from another cluster, this node's own ID or a stale master."""
+        """Dispatch a published message: any node's `PeerHeartbeat`, or the master's `Heartbeat` or `LogBatch`."""
         body = envelope.body
-        if envelope.cluster != self._context.cluster_id or envelope.source == self._context.node_id:
+        # A sender that uses this node's own ID is treated like a node outside the cluster.
+        is_from_outsider = envelope.cluster != self._context.cluster_id or envelope.source == self._context.node_id
+        if is_from_outsider:
             reason = "other cluster" if envelope.cluster else "no cluster"
             effects.journal.append(JournalEntry("dropped", {"why": reason}))
             return
@@ -75,7 +87,7 @@ class PeerMessageHandler:
             self._handle_peer_heartbeat(envelope, body, now, effects)
         elif isinstance(body, Heartbeat | LogBatch):
             if self._context.is_master or self._election.is_stale(body.term):
-                return
+                return  # only followers handle these messages, and never from the master of an older term
             self._handle_master_broadcast(body, now, effects)
 
     def _handle_peer_heartbeat(self, envelope: Envelope, body: PeerHeartbeat, now: Now, effects: Effects) -> None:
@@ -100,18 +112,17 @@ class PeerMessageHandler:
         """As a follower, handle a heartbeat or a batch of records from the master of the current or a later term."""
         context = self._context
         follower = self._context.follower
-        context.record_master_contact(now.seconds)
+        context.record_master_contact(now.seconds)  # postpones the next election
+        follower.link.master_seen_at = now.seconds  # postpones the search for another master
         if isinstance(body, Heartbeat):
             follower.handle_heartbeat(body, context.state.term, now, effects)
             if follower.link.log_matches:  # Otherwise the master's indexes may denote other records than ours.
-                context.set_fully_replicated_index(body.held)
+                context.set_fully_replicated_index(body.held)  # `held` is the highest index that every live node has
             self._verify_state_hash(body, effects)
             self._join_if_caught_up(now, effects)
-        else:
-            follower.link.master_seen_at = now.seconds
-            if follower.check_log_match(body.term, context.state.term, effects):
-                records = follower.receive_records(body, effects)
-                self._append_records(records, effects)
+        elif follower.check_log_match(body.term, context.state.term, effects):
+            records = follower.receive_records(body, effects)
+            self._append_records(records, effects)
 
     def _verify_state_hash(self, heartbeat: Heartbeat, effects: Effects) -> None:
         """Request a snapshot if the local state hash differs from the master's at the same index."""
@@ -130,7 +141,7 @@ class PeerMessageHandler:
             effects.records += records
 
     def handle_response(self, response: ResponseReceived, now: Now, effects: Effects) -> None:
-        """Let the follower settle the request that a response answers, then dispatch the body that it hands back."""
+        """Complete the request that a peer has answered, then dispatch the response body if it needs more handling."""
         follower = self._context.follower
         address = follower.request_address(response.request_id)
         body = follower.handle_response(response.request_id, response.envelope, response.error, now, effects)
@@ -142,14 +153,11 @@ class PeerMessageHandler:
             case ErrorResponse() if body.code == "no_master":
                 self._handle_no_master(response, body, now, effects)
             case Snapshot() | LogTail() | SubmitResponse() if self._context.is_master:
-                pass  # requested as a follower; this node has since decided its forwarded commands itself
+                pass  # this node has become master since it sent the request, so the response is obsolete
             case Snapshot():
                 self._install_snapshot(body, now, effects)
-            case LogTail() if not self._election.is_stale(follower.link.term):
-                self._resubmit_if_new_term(self._context.state.index, now, effects)
-                records = follower.receive_records(body, effects)
-                self._append_records(records, effects)
-                self._join_if_caught_up(now, effects)
+            case LogTail():
+                self._append_tail(body, now, effects)
             case VoteResponse() if response.envelope is not None:
                 self._election.handle_vote_response(response.envelope.source, body, now, effects)
             case SubmitResponse():
@@ -157,6 +165,18 @@ class PeerMessageHandler:
                 follower.flush_outbox(now, effects)
             case _:
                 pass
+
+    def _append_tail(self, tail: LogTail, now: Now, effects: Effects) -> None:
+        """Append the records that the master sent, and ask to join the cluster if this node has now caught up."""
+        follower = self._context.follower
+        master_term = follower.link.term
+        if self._election.is_stale(master_term):
+            return  # this node has moved on to a later term
+        # The previous master may have acknowledged reports beyond the local log, which a new master may lack.
+        self._resubmit_if_new_term(after_index=self._context.state.index, now=now, effects=effects)
+        records = follower.receive_records(tail, effects)
+        self._append_records(records, effects)
+        self._join_if_caught_up(now, effects)
 
     def _handle_welcome(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
         """Follow the master named in a `Welcome`, unless this node stays master or may not join that cluster."""
@@ -179,29 +199,32 @@ class PeerMessageHandler:
         self, response: ResponseReceived, rejection: ErrorResponse, now: Now, effects: Effects
     ) -> None:
         """Handle a peer's answer that it has no master either: allow a campaign, or bootstrap the cluster."""
-        self._identity.clear_rejection()
+        self._identity.clear_rejection()  # the peer did not reject this node's ID as a duplicate
         context = self._context
         envelope = response.envelope
-        details = rejection.details
         if envelope is None:
             return
         if envelope.cluster == context.state.cluster_id:
-            # Even a node with seed peers may now campaign: at once if the peer expects it to be master, and otherwise
-            # (from protocol 2 on) after a timeout.
-            self._election.is_expected_master |= details.get("expects") == context.node_id
-            self._election.has_masterless_peer = context.protocol_version >= 2
+            # A peer of this cluster is waiting for a master. These flags let this node campaign even if it is alone.
+            peer_last_master = rejection.details.get("expects")
+            self._election.is_expected_master |= peer_last_master == context.node_id
+            self._election.has_masterless_peer = context.protocol_version >= _TRACK_MASTERLESS_PEERS_PROTOCOL
+        if self._should_bootstrap(envelope.source, rejection):
+            self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
 
-        can_peer_bootstrap = details.get("seeks") is True
+    def _should_bootstrap(self, peer_id: str, rejection: ErrorResponse) -> bool:
+        """Return whether this node, and not the peer that also has no master, should make itself master."""
+        context = self._context
+        # "seeks" and "fresh" are the wire names of the peer's two flags. See `_build_no_master_error`.
+        can_peer_bootstrap = rejection.details.get("seeks") is True
+        is_peer_log_empty = rejection.details.get("fresh") is True
         can_both_bootstrap = not context.is_master and context.can_bootstrap and can_peer_bootstrap
         if not can_both_bootstrap:
-            return
-        # The node with a log bootstraps. If both or neither have one, the lower node ID does.
-        has_log = context.state.index >= 0
-        peer_has_log = details.get("fresh") is not True
-        has_lower_id = context.node_id < envelope.source
-        should_bootstrap = has_lower_id if has_log == peer_has_log else has_log
-        if should_bootstrap:
-            self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
+            return False
+        is_own_log_empty = context.state.index < 0
+        if is_own_log_empty != is_peer_log_empty:
+            return is_peer_log_empty  # the node that has a log wins
+        return context.node_id < peer_id
 
     def _resubmit_if_new_term(self, after_index: int, now: Now, effects: Effects) -> None:
         """Resubmit the reports beyond `after_index`, once per term, when the log matches a new master's."""
@@ -210,29 +233,36 @@ class PeerMessageHandler:
             self._matched_term = link.term
             self._transitions.resubmit_reports(after_index, now, effects)
 
-    def _follow_master(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
+    def _follow_master(self, welcome: Welcome, sender_address: str, now: Now, effects: Effects) -> None:
         """Link to the master in a `Welcome`, then request its log tail, or a snapshot if it leads another cluster."""
-        self._identity.clear_rejection()
+        self._identity.clear_rejection()  # the sender did not reject this node's ID as a duplicate
         if welcome.master == self._context.node_id:
-            return  # the peer still considers this node master, but it must win an election first
+            return  # the sender still considers this node master, but this node must win an election first
         is_same_cluster = welcome.cluster_id == self._context.state.cluster_id
         if is_same_cluster and self._election.is_stale(welcome.term):
-            # Never follow a master of an older term. Once it sees our term, it steps down or moves to a higher one.
-            if address != welcome.master_address:
+            # Do not follow a master of an older term, but make sure that it learns this node's term from a `Hello`.
+            # That master then steps down or moves to a higher term.
+            has_master_received_hello = sender_address == welcome.master_address
+            if not has_master_received_hello:
                 self._context.follower.contact_master(welcome.master_address, effects)
             return
         self._context.follower.handle_welcome(welcome, now, effects)
         if is_same_cluster:
-            # The `Welcome` may be stale, so let the master's tail response decide whether the logs match.
+            # Always enter the catch-up phase. Only the master's response can confirm that the two logs match.
             self._context.follower.link.phase = "catching"
             self._context.follower.request_tail(self._context.state.term, effects)
         else:
             self._context.follower.request_snapshot(effects)
 
     def _install_snapshot(self, snapshot: Snapshot, now: Now, effects: Effects) -> None:
-        """Adopt the master's snapshot, or seek a master again if it is invalid, stale or lacks placement changes."""
-        if self._context.follower.link.phase != "joining":
-            return  # stale response; the log has advanced since the request
+        """Adopt the master's snapshot, or go back to seeking a master if the snapshot cannot be used.
+
+        A snapshot cannot be used if it is invalid or from an older term. Nor can it be used if it would undo changes to
+        model placements that this node logged during a partition. Those changes are sent to the master first.
+        """
+        is_awaiting_snapshot = self._context.follower.link.phase == "joining"
+        if not is_awaiting_snapshot:
+            return
         try:
             new_state = load(snapshot.state)
             problem = "" if new_state.hash() == snapshot.state_hash else "state hash mismatch"
@@ -245,36 +275,43 @@ class PeerMessageHandler:
         if self._context.state.cluster_id == new_state.cluster_id and self._election.is_stale(snapshot.term):
             self._context.follower.link.phase = "seeking"  # that master will raise its term or step down
             return
-        if self._submit_placement_changes(new_state, effects):
+        has_submitted_changes = self._submit_placement_changes(new_state, effects)
+        if has_submitted_changes:
             self._context.follower.link.phase = "seeking"  # wait for a snapshot that includes those changes
             return
         self._adopt_snapshot(snapshot, new_state, now, effects)
 
     def _adopt_snapshot(self, snapshot: Snapshot, new_state: State, now: Now, effects: Effects) -> None:
-        """Replace the local state, repeat the reports that this rolls back, and request the records that follow."""
+        """Replace the local state with the snapshot's `new_state`, and request the records after the snapshot.
+
+        The snapshot may lack some of this node's earlier status reports, so those are sent to the master again.
+        """
         context = self._context
         old_state = context.state
         _journal_discarded_state(old_state, new_state, effects)
         self._restore_state(new_state, snapshot.term, effects)
-        # A repair keeps the prefix that both logs share. The log of another cluster has none.
+        # `repair` lets the local log keep the records that it shares with the master's. Two clusters share no records.
         effects.log_repair = snapshot.repair if old_state.cluster_id == new_state.cluster_id else None
         context.follower.link.log_matches = True
         self._resubmit_if_new_term(context.fully_replicated_index, now, effects)
-        if context.protocol_version >= 5:  # A former master without followers has kept no reports to resubmit.
+        if context.protocol_version >= _REPORT_ROLLED_BACK_RUNNERS_PROTOCOL:
+            # Reports that were already discarded cannot be resubmitted, so make new ones from the runners' status.
             reports = context.reconciler.report_rolled_back_runners(new_state)
             self._master_role.submit_reports(reports, now, effects)
         context.follower.request_tail(snapshot.term, effects)
 
     def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:
-        """Send the master the placement changes that its snapshot would roll back. Return whether there are any."""
+        """Send the master the local changes to model placements that its snapshot lacks. Return whether any exist."""
         context = self._context
         link = self._context.follower.link
         if context.state.cluster_id != snapshot.cluster_id:
             return False
-        # If the log has this incarnation of the node, the runners in the local state still exist.
-        has_live_runners = context.is_member and context.protocol_version >= 4
+        # `is_member` is false after a restart, which ends the model runners that the local state lists.
+        is_running = context.is_member and context.protocol_version >= _KEEP_LIVE_RUNNERS_PROTOCOL
+        # If another side of the partition has already offered its running instance of a placement, that instance wins.
+        yields_to_rejoining = context.protocol_version >= _YIELD_TO_REJOINING_PROTOCOL
         command = diff_placements(
-            context.state, snapshot, is_running=has_live_runners, yields_to_rejoining=context.protocol_version >= 6
+            context.state, snapshot, is_running=is_running, yields_to_rejoining=yields_to_rejoining
         )
         if command is None:
             return False
@@ -311,10 +348,13 @@ class PeerMessageHandler:
         self._join_if_caught_up(now, effects)
 
     def _join_if_caught_up(self, now: Now, effects: Effects) -> None:
-        """Ask to join the cluster once this node follows the master. Stop the node if a newer one has taken its ID."""
+        """Ask to become a member once the local log has caught up. Stop this node if a newer one has taken its ID.
+
+        A node asks to become a member by submitting a `ReportNode` command.
+        """
         self._identity.stop_if_superseded(effects)
         context = self._context
-        if context.follower.link.phase != "following":
+        if not context.follower.link.has_caught_up:
             return
         has_asked = any(isinstance(submission.command, ReportNode) for submission in context.follower.outbox)
         if context.is_member or has_asked:
@@ -322,7 +362,7 @@ class PeerMessageHandler:
         is_firewalled = context.conditions.is_firewalled(context.state, now.seconds)
         if context.is_disabled(context.node_id, now.seconds) or is_firewalled:
             return  # the master would remove a disabled node at once, and a firewalled one after a timeout
-        self._master_role.report_node(now, effects)
+        self._master_role.report_node(now, effects)  # on a follower, this forwards the command to the master
 
 
 def _journal_discarded_state(local: State, snapshot: State, effects: Effects) -> None:
@@ -377,16 +417,21 @@ class PeerRequestHandler:
     _master_role: MasterRole
 
     def handle_request(self, request: RequestReceived, now: Now, effects: Effects) -> None:
+        """Serve a peer's request or reject it. Only `Hello` is served for a node outside this node's cluster."""
         context = self._context
         body = request.envelope.body
+        # The cluster in the log differs from the current one only while this node is joining another cluster.
+        is_from_logged_cluster = request.envelope.cluster == context.state.cluster_id
+        is_from_current_cluster = request.envelope.cluster == context.cluster_id
         if isinstance(body, Hello):
             context.reply(request.reply_to, self._handle_hello(request, body, now, effects), effects)
-        elif isinstance(body, VoteRequest) and request.envelope.cluster == context.state.cluster_id:
+        elif isinstance(body, VoteRequest) and is_from_logged_cluster:
             context.reply(request.reply_to, self._election.handle_vote_request(request, body, now, effects), effects)
-        elif isinstance(body, AddressUpdate) and request.envelope.cluster == context.cluster_id:
+        elif isinstance(body, AddressUpdate) and is_from_current_cluster:
             handle_address_update(context, request.envelope, body.address, effects)
             context.reply(request.reply_to, Ack(), effects)
         elif (rejection := self._validate_master_request(request)) is not None:
+            # This branch also rejects the vote requests and address updates of other clusters.
             effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
             context.reply(request.reply_to, rejection, effects)
         else:
@@ -433,22 +478,28 @@ class PeerRequestHandler:
         if rejection := self._identity.check_duplicate_id(request, hello, now):
             effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": rejection.reason}))
             return rejection
-        # Resolving a conflict may step down and replace the link. Recordings expect a response from the earlier link.
+        # Answer from the link as it was when the `Hello` arrived. Stepping down in a conflict replaces the link.
         link = context.follower.link
         if context.is_master and envelope.cluster == context.cluster_id:
             self._election.resolve_master_conflict(envelope.source, hello, now, effects)
-        if not self._has_established_master(link, now):
-            is_same_cluster = envelope.cluster != "" and envelope.cluster == context.state.cluster_id
-            if context.protocol_version >= 2 and is_same_cluster:
-                # The sender may have restarted at a new address, and an election may need its vote.
-                effects.messages.append(Subscribe(hello.address, "gossip"))
-            return self._build_no_master_error()
+        if self._has_established_master(link, now):
+            return self._welcome_sender(envelope, hello, link, now, effects)
+        is_from_logged_cluster = envelope.cluster != "" and envelope.cluster == context.state.cluster_id
+        if context.protocol_version >= _TRACK_MASTERLESS_PEERS_PROTOCOL and is_from_logged_cluster:
+            # The sender may have restarted at a new address, and an election may need its vote.
+            effects.messages.append(Subscribe(hello.address, "gossip"))
+        return self._build_no_master_error()
 
-        is_sender_master = hello.leads > 0  # `leads` counts the nodes that follow it, including itself
+    def _welcome_sender(
+        self, envelope: Envelope, hello: Hello, link: MasterLink, now: Now, effects: Effects
+    ) -> Welcome:
+        """Answer a `Hello`. Probe its sender if it is another cluster's master, and otherwise track it as a peer."""
+        context = self._context
+        is_sender_master = hello.leads > 0  # `leads` counts the nodes that follow the sender, including itself
         if is_sender_master and envelope.cluster != context.cluster_id:  # The two clusters may merge.
             self._merger.probe_other_master(hello.address)
             may_merge = self._merger.can_merge_with(hello.address)
-            return self._build_welcome(link, envelope.source, stays=not may_merge)
+            return self._build_welcome(link, envelope.source, refuses_to_merge=not may_merge)
 
         # The sender is a member or may become one, so listen for its heartbeats.
         effects.messages.append(Subscribe(hello.address, "gossip"))
@@ -456,7 +507,7 @@ class PeerRequestHandler:
             peer = context.membership.record_contact(envelope.source, envelope.incarnation, hello.address, now.seconds)
             if peer is not None:
                 peer.name = hello.facts.name
-        return self._build_welcome(link, envelope.source, stays=False)
+        return self._build_welcome(link, envelope.source, refuses_to_merge=False)
 
     def _has_established_master(self, link: MasterLink, now: Now) -> bool:
         """Return whether this node follows a live master, or is the master and has logged a record of its term."""
@@ -477,18 +528,13 @@ class PeerRequestHandler:
         }
         return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)
 
-    def _build_welcome(self, link: MasterLink, recipient_id: str, *, stays: bool) -> Welcome:
-        """Describe the master and members. `stays` tells another cluster's master that this cluster will not merge."""
+    def _build_welcome(self, link: MasterLink, recipient_id: str, *, refuses_to_merge: bool) -> Welcome:
+        """Describe the master and members. `refuses_to_merge` says that this cluster will not join the recipient's."""
         context = self._context
-        peers = {
+        advertised_addresses = {
             node_id: node.facts.addresses[0]
             for node_id, node in context.state.nodes.items()
             if node.facts.addresses and node_id != recipient_id
-        }
-        multihomed_addresses = {
-            node_id: node.facts.all_addresses
-            for node_id, node in context.state.nodes.items()
-            if context.protocol_version >= 4 and len(node.facts.endpoints) > 1
         }
         return Welcome(
             cluster_id=context.cluster_id,
@@ -496,7 +542,14 @@ class PeerRequestHandler:
             master_address=context.address if context.is_master else link.master_address,
             term=context.log.term,
             head=context.state.index,
-            peers=peers,
-            endpoints=multihomed_addresses or None,
-            stays=stays or None,  # None is omitted on the wire
+            peers=advertised_addresses,
+            endpoints=self._collect_multihomed_addresses() or None,  # None is omitted on the wire
+            stays=refuses_to_merge or None,
         )
+
+    def _collect_multihomed_addresses(self) -> dict[str, tuple[str, ...]]:
+        """Map each member that listens on several network endpoints to all of its addresses."""
+        if self._context.protocol_version < _MULTIHOMING_PROTOCOL:
+            return {}
+        nodes = self._context.state.nodes
+        return {node_id: node.facts.all_addresses for node_id, node in nodes.items() if len(node.facts.endpoints) > 1}

@@ -1,4 +1,8 @@
-"""Node and cluster identity: detection of duplicate node IDs, and merging of clusters that discover each other."""
+"""Node and cluster identity: detection of duplicate node IDs, and merging of clusters that discover each other.
+
+A master *probes* an address by sending it `Hello` until a peer there answers with `Welcome`. It probes its seeds (the
+addresses given by `--peer`), the addresses of members that it has lost, and the addresses that discovery has found.
+"""
 
 from collections.abc import Sequence
 
@@ -33,37 +37,49 @@ class IdentityGuard:
     Copying a data directory creates a second node with the same ID, which could fork the log. A node rejects a `Hello`
     that has its own ID or an ID that is live at another address, and the duplicate that started later stops. If the
     copy joined while the original was suspended, the original stops when it wakes.
+
+    A node that restarts at a new address is rejected too, until its peers notice that the old address is dead. A *grace
+    period* therefore starts at the first rejection. Until it is over, rejections by third nodes are tolerated.
     """
 
     def __init__(self, context: ReplicaContext) -> None:
         self.started_at = 0.0
-        self._hello_sender_address = ""  # of the last `Hello` that had this node's own ID
         self._context = context
-        self._rejected_since: float | None = None
-        self._last_grace_request_id = 0
+        self._duplicate_address = ""  # where the last `Hello` with this node's own ID came from
+        self._rejected_since: float | None = None  # when a peer first rejected this node's ID as a duplicate
+        self._last_request_id_in_grace = 0  # the last request that this node sent before the grace period was over
 
     def tick(self, now: Now) -> None:
-        """Track the ID of the last request sent before the grace period for duplicate ID rejections ends.
+        """Remember the ID of this node's latest request, until the grace period is over.
 
-        A rejection of such a request does not prove that this node is a copy, however late it arrives.
+        The stored ID then stays fixed. It tells whether a late rejection answers a request from the grace period.
         """
-        if self._rejected_since is None or now.seconds - self._rejected_since <= DUPLICATE_GRACE_SECONDS:
-            self._last_grace_request_id = self._context.follower.last_request_id
+        if not self._is_grace_over(now):
+            self._last_request_id_in_grace = self._context.follower.last_request_id
+
+    def _is_grace_over(self, now: Now) -> bool:
+        """Return whether peers have been rejecting this node's ID for longer than the grace period."""
+        return self._rejected_since is not None and now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
 
     def check_duplicate_id(self, request: RequestReceived, hello: Hello, now: Now) -> ErrorResponse | None:
-        """Return a rejection if this node, or a live peer at another address, has the sender's ID. Otherwise None."""
+        """Return a rejection if this node, or a live peer at another address, has the sender's ID. Otherwise None.
+
+        If the sender has this node's own ID, the node that started later must stop. For that decision, this node
+        remembers the sender's address and puts its own uptime into the rejection.
+        """
         context = self._context
         source = request.envelope.source
         hint = Hint.advice("give the copy a fresh EXO_HOME, or delete its node-id file")
         if source == context.node_id:
-            self._hello_sender_address = hello.address
+            self._duplicate_address = hello.address
             details: dict[str, object] = {"address": context.address, "uptime_seconds": now.seconds - self.started_at}
             reason = f"node id {source} is in use at {context.address}"
             return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details=details)
         peer = context.membership.peers.get(source)
         if peer is None or context.membership.is_suspect(source, now.seconds):
             return None
-        if peer.address not in {"", hello.address}:
+        is_peer_address_known = peer.address != ""
+        if is_peer_address_known and peer.address != hello.address:
             reason = f"node id {source} is in use at {peer.address}"
             return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details={"address": peer.address})
         return None
@@ -71,42 +87,52 @@ class IdentityGuard:
     def handle_duplicate_rejection(
         self, response: ResponseReceived, rejection: ErrorResponse, address: str, now: Now, effects: Effects
     ) -> None:
-        """Handle a `duplicate_id` rejection: stop if this node is a recently started copy, else only journal it."""
+        """Handle a `duplicate_id` rejection from the peer at `address`, and stop if this node is a newly started copy.
+
+        The rejection names the address at which the ID is in use. That may be a former or current address of this very
+        node, in which case there is no duplicate.
+        """
         context = self._context
-        id_holder_address = str(rejection.details.get("address"))  # where the peer at `address` sees this ID in use
+        id_holder_address = str(rejection.details.get("address"))
         if id_holder_address in context.former_addresses:
             return  # the peer has not noticed this node's address change yet
         if id_holder_address == context.address:
-            context.follower.link.contacted.add(address)  # this node has dialed itself; do not probe it again
+            context.follower.stop_probing(address)  # this node has dialed itself
             context.follower.record_peer_error(address, "this is the node's own address", effects)
             return
         context.follower.record_peer_error(address, rejection.reason, effects)
         if self._rejected_since is None:
             self._rejected_since = now.seconds
         uptime = now.seconds - self.started_at
-        is_from_duplicate = response.envelope is not None and response.envelope.source == context.node_id
-        if is_from_duplicate:
-            is_copy = self._started_later(rejection, uptime)
-        else:  # A third node may just not have noticed a restart, so its rejections must outlast the grace period.
-            is_grace_over = now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
-            is_copy = is_grace_over and response.request_id > self._last_grace_request_id
-        if is_copy and uptime < STARTUP_WINDOW_SECONDS:
+        if self._is_copy(response, rejection, uptime, now) and uptime < STARTUP_WINDOW_SECONDS:
             effects.stop = StopNode(
                 f"{rejection.reason}: this data directory is a copy of that node's", _DUPLICATE_HINT
             )
 
+    def _is_copy(self, response: ResponseReceived, rejection: ErrorResponse, uptime: float, now: Now) -> bool:
+        """Return whether a `duplicate_id` rejection shows that this node is the copy and not the original."""
+        is_from_duplicate = response.envelope is not None and response.envelope.source == self._context.node_id
+        if is_from_duplicate:
+            return self._started_later(rejection, uptime)
+        # A third node may not have noticed yet that this node restarted, so only its later rejections count.
+        was_sent_after_grace = response.request_id > self._last_request_id_in_grace
+        return self._is_grace_over(now) and was_sent_after_grace
+
     def _started_later(self, rejection: ErrorResponse, uptime: float) -> bool:
-        """Return whether this node started after the duplicate that answered its `Hello` with `rejection`."""
+        """Return whether this node started after the duplicate that sent `rejection`.
+
+        Nearly equal uptimes are a tie, in which this node counts as later. But if the two nodes have rejected each
+        other, both run this check and only one should stop. The node with the higher address then counts as later.
+        """
         peer_uptime = rejection.details.get("uptime_seconds")
         peer_address = rejection.details.get("address")
         if not isinstance(peer_uptime, int | float):
             return False
         is_tie = abs(peer_uptime - uptime) <= UPTIME_TOLERANCE_SECONDS
-        has_peer_sent_hello = peer_address == self._hello_sender_address
-        if is_tie and has_peer_sent_hello:  # Both nodes run this check, so the addresses pick one of them.
+        have_rejected_each_other = peer_address == self._duplicate_address  # the last duplicate that this node rejected
+        if is_tie and have_rejected_each_other:
             return self._context.address > str(peer_address)
-        # Otherwise the sender of the `Hello`, this node, counts as later unless it is clearly older.
-        return uptime < peer_uptime + UPTIME_TOLERANCE_SECONDS
+        return uptime < peer_uptime + UPTIME_TOLERANCE_SECONDS  # true for a later start, and for a tie
 
     def stop_if_superseded(self, effects: Effects) -> None:
         """Stop this node if the log has a newer incarnation of its ID at another address."""
@@ -129,22 +155,31 @@ class IdentityGuard:
         self._rejected_since = None
 
     def record_probe_result(self, welcome: Welcome, address: str, effects: Effects) -> None:
-        """Handle a `Welcome` that this node will not follow: watch a rival master, or report a cluster mismatch."""
-        self.clear_rejection()
+        """Handle a `Welcome` from `address` whose master this node will not follow.
+
+        That master is a rival in this cluster, this node itself, or the master of another cluster.
+        """
+        self.clear_rejection()  # the peer did not reject this node's ID as a duplicate
         context = self._context
-        link = self._context.follower.link
         is_same_cluster = welcome.cluster_id == context.cluster_id
-        if is_same_cluster and welcome.master != context.node_id:  # a rival master, whose heartbeats settle who leads
+        if is_same_cluster and welcome.master != context.node_id:
+            # Listen to the rival's heartbeats, from which the election decides who stays master.
             effects.messages.append(Subscribe(welcome.master_address, "gossip"))
             return
-        link.contacted.add(address)  # stop probing this address
+        context.follower.stop_probing(address)
         if is_same_cluster:  # the peer follows this node
-            link.peer_errors.pop(address, None)
-            return
-        will_peer_merge = not welcome.stays  # into this cluster
-        is_reused_address = address in context.follower.lost_addresses  # a stranger has a lost member's address
-        if context.is_master and (will_peer_merge or is_reused_address):
-            return  # the operator has nothing to fix
+            context.follower.link.peer_errors.pop(address, None)
+        else:
+            self._report_other_cluster(welcome, address, effects)
+
+    def _report_other_cluster(self, welcome: Welcome, address: str, effects: Effects) -> None:
+        """Tell the operator that the peer at `address` is in another cluster, unless there is nothing to fix."""
+        context = self._context
+        if context.is_master:  # A follower always reports the mismatch, because it has failed to join that peer.
+            if not welcome.stays:
+                return  # the peer is willing to leave its cluster, and will join this one by itself
+            if address in context.follower.lost_addresses:
+                return  # an unrelated node now has the address of a lost member
         reason = (
             f"it follows node {welcome.master} in cluster {welcome.cluster_id}, but this node is in a different cluster"
         )
@@ -159,8 +194,9 @@ class ClusterMerger:
     """Decides when this node abandons its cluster to join another.
 
     Only an unused cluster is abandoned automatically, and only for a seed (`--peer`) or a discovered node that shares
-    the secret. If both clusters are unused, the one whose master has the lower ID survives. Any other merge requires an
-    operator.
+    the secret. A cluster is *unused* if it has only ever had this node, and holds nothing that a merge would discard.
+    If both clusters are unused, the one whose master has the lower ID survives. Any other merge requires an operator,
+    who restarts the nodes of one cluster with a seed in the other.
     """
 
     def __init__(self, context: ReplicaContext, transitions: RoleTransitions, seeds: Sequence[str]) -> None:
@@ -179,34 +215,43 @@ class ClusterMerger:
         self._merge_started_at: float | None = None
 
     def update_peers(self, update: PeersDiscovered | PeersRestored) -> None:
-        """Record addresses to probe: discovered nodes, or the previous run's peers, which count as lost members."""
-        follower = self._context.follower
+        """Record addresses to probe: newly discovered nodes, or the peers that this node saved in its previous run."""
         if isinstance(update, PeersDiscovered):
             self._discovery_enabled = True
-            follower.set_discovered(update.addresses)
+            self._context.follower.set_discovered(update.addresses)
         elif update.addresses:
-            # This cluster had other members. If a seed was among them, this is also the seed's cluster.
-            self._multi_node_cluster_id = self._context.state.cluster_id
-            had_seed_as_peer = not set(self.seeds).isdisjoint(update.addresses)
-            self._seed_cluster_id = self._multi_node_cluster_id if had_seed_as_peer else None
-            follower.lost_addresses |= {
-                address: None for address in update.addresses if address not in follower.link.seeds
-            }
+            self._restore_peers(update.addresses)
+
+    def _restore_peers(self, addresses: tuple[str, ...]) -> None:
+        """Treat the previous run's peers as lost members to probe, and note what they show about this cluster."""
+        follower = self._context.follower
+        cluster_id = self._context.state.cluster_id
+        self._multi_node_cluster_id = cluster_id  # the cluster had other members, so it does not count as unused
+        was_seed_a_member = not set(self.seeds).isdisjoint(addresses)
+        self._seed_cluster_id = cluster_id if was_seed_a_member else None  # the cluster last seen at a seed
+        already_probed = follower.link.seeds  # the seeds, and the members in the log
+        follower.lost_addresses |= dict.fromkeys(address for address in addresses if address not in already_probed)
 
     def probe_other_master(self, address: str) -> None:
-        """Probe another cluster's master again after its `Hello`, since the merge decision may have changed."""
+        """Schedule a new probe of another cluster's master at `address`, if this node may merge into that cluster.
+
+        Nothing is sent here. Later ticks probe each discovered address that is not in `contacted`.
+        """
         follower = self._context.follower
         if self.can_merge_with(address):
             follower.link.contacted.discard(address)
-            follower.set_discovered(tuple(dict.fromkeys((*follower.discovered_addresses, address))))
+            unique_addresses = dict.fromkeys((*follower.discovered_addresses, address))
+            follower.set_discovered(tuple(unique_addresses))
 
     @property
     def is_cluster_unused(self) -> bool:
-        """Whether the cluster never had another node or an instance, has no cordons and is not strict."""
+        """Whether this cluster has only ever had this node, and has no instances or settings for a merge to lose."""
         state = self._context.state
-        is_used = state.instances or state.past_instances or state.cordons or state.is_strict
-        had_other_members = state.cluster_id == self._multi_node_cluster_id
-        return not had_other_members and not is_used and state.is_sole_member(self._context.node_id)
+        has_had_instances = state.instances or state.past_instances
+        has_operator_settings = state.cordons or state.is_strict  # a cordoned node, or the quorum-only mode
+        had_other_members = state.cluster_id == self._multi_node_cluster_id  # the last cluster with several members
+        is_used = had_other_members or has_had_instances or has_operator_settings
+        return not is_used and state.is_sole_member(self._context.node_id)
 
     def can_merge_with(self, address: str) -> bool:
         """Return whether this node may abandon its cluster for the one at `address`."""
@@ -217,20 +262,25 @@ class ClusterMerger:
         context = self._context
         if welcome.cluster_id == context.cluster_id or not self.can_merge_with(address):
             return False
-        peer_refuses_to_merge = welcome.stays is True
-        return peer_refuses_to_merge or welcome.master < context.node_id  # of two unused clusters, the lower ID stays
+        if welcome.stays:  # the other cluster refuses to be abandoned, so this cluster is the one that must move
+            return True
+        return welcome.master < context.node_id  # either cluster could move, so the master with the lower ID stays
 
     def can_join(self, welcome: Welcome, address: str) -> bool:
-        """Return whether this follower may join the cluster in `welcome`. A cluster in use is left only for a seed."""
+        """Return whether this follower may join the cluster of the peer at `address`, which sent `welcome`."""
         context = self._context
         own_cluster_id = context.state.cluster_id
         if own_cluster_id == "":  # this node has no cluster to leave
             return True
-        if welcome.cluster_id in {own_cluster_id, context.cluster_id}:  # its own cluster, or the one it is joining
+        target_cluster_id = context.cluster_id  # the cluster that this node has begun to join, or else its own
+        if welcome.cluster_id in {own_cluster_id, target_cluster_id}:
             return True
-        # Once this node has joined the seed's cluster, a different cluster at that address is unrelated.
-        is_join_requested = address in self.seeds and own_cluster_id != self._joined_seed_cluster_id
-        return is_join_requested or self.can_merge_with(address)
+        # With `--peer`, the operator asks this node to join the seed's cluster. That request is honored only once, so
+        # the node does not move again if another cluster later appears at the seed's address.
+        has_joined_seed_cluster = own_cluster_id == self._joined_seed_cluster_id
+        if address in self.seeds and not has_joined_seed_cluster:
+            return True
+        return self.can_merge_with(address)
 
     def record_seed_cluster(self, welcome: Welcome, address: str) -> None:
         if address in self.seeds:
@@ -242,26 +292,31 @@ class ClusterMerger:
         self._transitions.step_down("", now, effects)
 
     def tick(self, now: Now, effects: Effects) -> None:
-        self._remember_shared_cluster()
+        self._record_cluster_history()
         if self._merge_started_at is not None and now.seconds - self._merge_started_at >= MERGE_TIMEOUT_SECONDS:
             self._merge_started_at = None
             self._abandon_merge(now, effects)
 
-    def _remember_shared_cluster(self) -> None:
-        """Record that this cluster has other members, if so, and whether it is the one that a seed led this node to."""
+    def _record_cluster_history(self) -> None:
+        """While this cluster has several members, record the facts that later keep this node from abandoning it."""
         state = self._context.state
-        if len(state.nodes) > 1:
-            self._multi_node_cluster_id = state.cluster_id
-            if self._context.is_member and state.cluster_id == self._seed_cluster_id:
-                self._joined_seed_cluster_id = self._seed_cluster_id
+        if len(state.nodes) <= 1:
+            return
+        self._multi_node_cluster_id = state.cluster_id  # this cluster never counts as unused again
+        is_seed_in_this_cluster = state.cluster_id == self._seed_cluster_id
+        if self._context.is_member and is_seed_in_this_cluster:
+            self._joined_seed_cluster_id = state.cluster_id  # the join that `--peer` asked for is done
 
     def _abandon_merge(self, now: Now, effects: Effects) -> None:
         """Drop the link to the cluster that this node failed to join, and resume as master of its own."""
         context = self._context
         link = context.follower.link
-        if context.is_master or link.cluster_id in {"", context.state.cluster_id}:
-            return  # no join of another cluster is pending
+        is_linked_to_other_cluster = bool(link.cluster_id) and link.cluster_id != context.state.cluster_id
+        if context.is_master or not is_linked_to_other_cluster:
+            return
+        # Journal why this node goes on with its own cluster.
         effects.journal.append(JournalEntry("goes on", {"why": f"cluster {link.cluster_id} cannot be joined"}))
         effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
+        # `Follower.step_down` changes no role. It only resets the link, which forgets the other cluster's master.
         context.follower.step_down(peers={}, next_index=context.state.index + 1)
         self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)

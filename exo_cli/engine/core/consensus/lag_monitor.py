@@ -14,17 +14,17 @@ LAG_SECONDS = 15.0
 
 @dataclass(slots=True)
 class _Lag:
-    """A follower's log position, and for how long its heartbeats have shown it there although the log is longer."""
+    """For how many `seconds` a follower that is behind has been stuck at the same log position."""
 
     position: tuple[int, int] | None  # None for a rival master, whose own records are no progress
     seconds: float = 0.0
     grace_seconds: float = 0.0
 
     def add_time(self, seconds: float, is_alive: bool) -> None:
-        """Add time without progress. A follower's first `LOST_SECONDS` of silence count as a pause, not as lag.
+        """Add time without progress to the lag, unless the follower may just be paused.
 
-        Later silence does count: a follower whose connection keeps stalling is silent most of the time, but never long
-        enough to be lost.
+        `is_alive` is false while the follower misses heartbeats. That time goes into `grace_seconds` instead, until all
+        such pauses add up to `LOST_SECONDS`. The cap ensures that a follower that stalls repeatedly is still reported.
         """
         if is_alive or self.grace_seconds >= LOST_SECONDS:
             self.seconds += seconds
@@ -33,7 +33,10 @@ class _Lag:
 
 
 class LagMonitor:
-    """Watches the peers of a master, including those that it has removed or that have yet to join."""
+    """Watches the peers of a master, including those that it has removed or that have yet to join.
+
+    A peer that acts as a rival master writes its own log. It therefore always counts as behind, and never advances.
+    """
 
     def __init__(self, node_id: str, membership: FailureDetector) -> None:
         self._node_id = node_id
@@ -49,11 +52,9 @@ class LagMonitor:
         self._lags = {}  # Only the peers that are still behind are added again.
         logged_as_lagging = {item.node_id for item in state.conditions if item.kind is ConditionKind.LOG_LAGGING}
         for node_id, peer in self._membership.peers.items():
-            is_rival_master = peer.follower_count != 0  # Its own records are no progress in this master's log.
-            position = None if is_rival_master else (peer.term, peer.head)
-            is_caught_up = position is not None and position >= (state.term, state.index)
-            if is_caught_up or not _is_watched(peer, now):
+            if _is_caught_up(peer, state) or not _should_monitor(peer, now):
                 continue
+            position = _replicated_position(peer)
             # A lag that a previous master logged stays in force until the follower makes progress.
             initial_seconds = LAG_SECONDS if node_id in logged_as_lagging else 0.0
             lag = previous_lags.get(node_id)
@@ -62,7 +63,8 @@ class LagMonitor:
             elif lag.position != position:
                 lag = _Lag(position)  # progress restarts the timer
             else:
-                lag.add_time(elapsed, is_alive=self._membership.is_alive(node_id, now))
+                has_recent_heartbeat = self._membership.is_alive(node_id, now)
+                lag.add_time(elapsed, is_alive=has_recent_heartbeat)  # a short silence does not count as lag
             self._lags[node_id] = lag
             if lag.seconds >= LAG_SECONDS:
                 yield Condition(
@@ -74,7 +76,18 @@ class LagMonitor:
                 )
 
 
-def _is_watched(peer: PeerStatus, now: float) -> bool:
+def _replicated_position(peer: PeerStatus) -> tuple[int, int] | None:
+    """Return the (term, index) of a follower's last record, or None for a rival master, which has its own log."""
+    is_rival_master = peer.follower_count != 0  # only a master has followers
+    return None if is_rival_master else (peer.term, peer.head)
+
+
+def _is_caught_up(peer: PeerStatus, state: State) -> bool:
+    position = _replicated_position(peer)
+    return position is not None and position >= (state.term, state.index)
+
+
+def _should_monitor(peer: PeerStatus, now: float) -> bool:
     """Return whether a peer sends heartbeats, and does not already report an unwritable log as the cause of its lag."""
     is_lost = now - peer.seen_at > LOST_SECONDS
     if is_lost or peer.conditions is None:  # They are None until its first heartbeat.

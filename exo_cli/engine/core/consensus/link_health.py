@@ -3,7 +3,8 @@
 A path is one address of a peer. A bad link can stop heartbeats, the log and joining, so the diagnosis needs none of
 them. Lost peers and the addresses that the node tries to join are probed too. A *greeting* is a small request that
 shows this node to be alive to a peer that does not receive its heartbeats. A *black hole* is a path that drops
-full-size packets but delivers small ones (`LINK_MTU`).
+full-size packets but delivers small ones (`LINK_MTU`). A *sign of life* is any evidence that a peer is running: a
+heartbeat, a greeting, a discovery beacon or another member's word. A *condition* is a fault as reported to the cluster.
 
 On each poll, call `update` and `record_heartbeats`, send the due probes and greetings, and pass what arrives to
 `record` and `record_contact`. The `faults` then mark the edges of the `LinkTracker`, and `list_conditions` has one for
@@ -32,7 +33,8 @@ UNKNOWN_NODE = "unknown"
 GREETING_SECONDS = 2.0
 CONTACT_SECONDS = 20.0
 """How long a sign of life keeps a peer's faults reported."""
-_FORGET_SECONDS = 60.0
+_KEEP_PROBING_SECONDS = 60.0
+"""How long a peer that is not a member is still probed after its last sign of life."""
 _INDIRECT_DELAY_SECONDS = SUSPECT_SECONDS + HEARTBEAT_INTERVAL_SECONDS
 """How long another member may still report a peer as reachable after it has died."""
 _MAX_PEERS = 256
@@ -67,26 +69,28 @@ class _Peer:
     def record_sign_of_life(self, at: float, valid_seconds: float = CONTACT_SECONDS) -> None:
         self.contact_at = max(self.contact_at, at)
         self.alive_until = at + valid_seconds
-        self.probe_until = max(self.alive_until, at + _FORGET_SECONDS)
+        self.probe_until = max(self.alive_until, at + _KEEP_PROBING_SECONDS)
 
     def record_connection(self, now: float) -> None:
         self.connected_at = now
         self.record_sign_of_life(now)
 
     def record_inbound_black_hole(self, now: float) -> None:
-        """Start or extend this node's report of a black hole that the peer has found toward it."""
+        """Start or extend a report that the peer's full-size packets do not reach this node, as the peer has found."""
         if self.find_fault(now) is not None:
             return  # this node reports what its own probes have found instead
         is_already_reported = now < self.inbound_black_hole_until
-        # Heartbeats carry the peer's own conditions, so a report starts only once they have stopped.
+        # Normally the peer reports the fault itself, in its heartbeats. A heartbeat expires after `LOST_SECONDS`, so
+        # this node takes over the report when the peer's heartbeats have been missing for half that time.
         lacks_heartbeats = now - self.heartbeat_at > LOST_SECONDS / 2
         if is_already_reported or lacks_heartbeats:
             self.inbound_black_hole_until = now + LOST_SECONDS
 
     def list_faults(self, now: float) -> dict[str, LinkFault]:
-        """Return the faults by address. A peer with no recent sign of life may just be down, so they are omitted.
+        """Return the faults to report, by address.
 
-        The exception is a black hole, which may itself block every sign of life.
+        A peer with no recent sign of life may just be down, so its faults are omitted. A black hole (`LINK_MTU`) is
+        reported even then, because the black hole may be what blocks the signs of life.
         """
         return {
             address: path.fault
@@ -102,10 +106,12 @@ class _Peer:
             for address in addresses
             if address_host(address) not in own_hosts and not address.startswith("127.")
         )
-        # Keep the healthy paths, and those whose fault is still reported. A path whose fault has expired starts afresh,
-        # so that the fault does not come back when the peer does.
-        reported = self.list_faults(now)
-        kept_paths = {address: path for address, path in self.paths.items() if not path.fault or address in reported}
+        # A fault stops being reported when the peer seems to be down. Replace the diagnosis of such a path with a new
+        # one, so that the old fault does not reappear when the peer returns.
+        reported_faults = self.list_faults(now)  # by address
+        kept_paths = {
+            address: path for address, path in self.paths.items() if not path.fault or address in reported_faults
+        }
         self.paths = {address: kept_paths.get(address) or PathDiagnosis(address) for address in remote_addresses}
 
     def find_fault(self, now: float) -> tuple[str, LinkFault] | None:
@@ -147,7 +153,7 @@ class LinkHealth:
             endpoints = candidate_endpoints(state, self._node_id, node_id)
             peer.addresses = tuple(entry.address for entry in endpoints) or member.facts.all_addresses
             peer.name = member.facts.name
-            peer.probe_until = now + _FORGET_SECONDS
+            peer.probe_until = now + _KEEP_PROBING_SECONDS
         if membership.is_alive(node_id, now):
             peer.heartbeat_at = now
             peer.record_connection(now)  # A heartbeat proves both that the peer is alive and that the link works.
@@ -161,32 +167,39 @@ class LinkHealth:
         for peer in self._peers.values():
             peer.update_paths(own_hosts, now)
             had_heartbeats = peer.has_heartbeats
-            peer.has_heartbeats = peer.heartbeat_at == now  # `_update_peer` has just set this for each live peer
+            # The caller has just set `heartbeat_at` to `now` for each peer whose heartbeats are arriving.
+            peer.has_heartbeats = peer.heartbeat_at == now
             if had_heartbeats != peer.has_heartbeats:
                 for path in peer.paths.values():
                     path.recheck()
             are_members = self._node_id in state.nodes and peer.node_id in state.nodes
-            if are_members and membership.is_reachable_from(peer.node_id, self._node_id, now):
-                peer.next_greeting_at = inf  # the peer receives this node's heartbeats, so it needs no greeting
+            peer_hears_this_node = are_members and membership.is_reachable_from(peer.node_id, self._node_id, now)
+            if peer_hears_this_node:
+                peer.next_greeting_at = inf
             else:
                 peer.next_greeting_at = min(peer.next_greeting_at, now + GREETING_SECONDS)
 
     def _get_peer(self, node_id: str, now: float) -> _Peer:
         if node_id not in self._peers:
-            self._peers[node_id] = _Peer(node_id, "", now + _FORGET_SECONDS)
+            self._peers[node_id] = _Peer(node_id, "", now + _KEEP_PROBING_SECONDS)
         return self._peers[node_id]
 
     def _update_unknown_peers(self, sought: Iterable[str], now: float) -> None:
-        """Forget the peers whose probing has ended, and keep a placeholder for each sought address of no known peer."""
+        """Forget the known peers whose probing has ended, and rebuild the placeholders for unknown peers.
+
+        `sought` has the addresses that this node tries to reach. Each one that belongs to no known peer gets a
+        placeholder. In `_peers`, a known peer is keyed by its node ID, and a placeholder by its address.
+        """
         previous = self._peers
-        self._peers = {
-            key: peer for key, peer in previous.items() if peer.node_id != UNKNOWN_NODE and now < peer.probe_until
-        }
+        known_peers = (peer for peer in previous.values() if peer.node_id != UNKNOWN_NODE)
+        self._peers = {peer.node_id: peer for peer in known_peers if now < peer.probe_until}
         known_addresses = {address for peer in self._peers.values() for address in peer.addresses}
         for address in sought:
             if address and address not in known_addresses and len(self._peers) < _MAX_PEERS:
-                peer = previous.get(address) or _Peer(UNKNOWN_NODE, "", now + _FORGET_SECONDS, addresses=(address,))
-                self._peers[address] = peer
+                # Reuse an existing placeholder even if its probing has ended, so that the probing does not start over.
+                self._peers[address] = previous.get(address) or _Peer(
+                    node_id=UNKNOWN_NODE, name="", probe_until=now + _KEEP_PROBING_SECONDS, addresses=(address,)
+                )
 
     def _iter_paths(self) -> Iterator[PathDiagnosis]:
         return (path for peer in self._peers.values() for path in peer.paths.values())
@@ -205,13 +218,15 @@ class LinkHealth:
             if path is None:
                 continue
             path.record(probe, sample, now)
-            if peer.find_fault(now) is None:
-                path.postpone(now)  # if this path is faulty, probe it less often while another works
+            may_have_working_path = peer.find_fault(now) is None
+            if may_have_working_path:
+                path.postpone(now)  # this call only affects a faulty path, which is then probed less often
             else:
-                peer.inbound_black_hole_until = -inf  # this node's own probes now tell when the fault ends
+                # The fault that this node has found supersedes any black hole that the peer has reported to this node.
+                peer.inbound_black_hole_until = -inf
             if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
-                # Keep probing: a black hole may block the signs of life that would extend this time.
-                peer.probe_until = now + _FORGET_SECONDS
+                # Probing normally ends when a peer stays silent. A black hole may cause that silence, so keep probing.
+                peer.probe_until = now + _KEEP_PROBING_SECONDS
 
     def suspect(self, host: str, now: float) -> None:
         """Probe the paths to a host thoroughly, because real traffic to it is slow or is being retransmitted."""
@@ -243,7 +258,11 @@ class LinkHealth:
         return {address_host(path.address) for path in self._iter_paths()}
 
     def has_delivered(self, node_id: str) -> bool:
-        """Return whether a full-size packet has reached a peer, or this machine has no path to it that it can test."""
+        """Return whether full-size packets can be assumed to reach a peer.
+
+        This is true once a probe has delivered such a packet. It is also true if no path to the peer can be tested, as
+        when the peer is on the same machine. It is false for a peer that is not tracked yet.
+        """
         if (peer := self._peers.get(node_id)) is None:
             return False
         paths = peer.paths.values()
@@ -252,32 +271,38 @@ class LinkHealth:
     # Signs of life
 
     def pop_due_greetings(self, now: float) -> list[tuple[str, LinkProbe]]:
-        """Return the (address, greeting) pairs to send now. A greeting says whether the path is a black hole."""
+        """Return the (address, greeting) pairs to send now, and schedule the next greetings.
+
+        A greeting is a `LinkProbe` that shows this node to be alive. A peer gets the same greeting on every path that
+        accepts connections. Its `is_black_hole` flag says that even the best path drops full-size packets.
+        """
         greetings = list[tuple[str, LinkProbe]]()
         for peer in self._peers.values():
             if now >= peer.next_greeting_at:
                 peer.next_greeting_at = now + GREETING_SECONDS
-                _, fault = peer.find_fault(now) or (None, None)
-                is_black_hole = fault is not None and fault.kind is ConditionKind.LINK_MTU
+                is_black_hole = False
+                if best_faulty_path := peer.find_fault(now):
+                    _address, fault = best_faulty_path
+                    is_black_hole = fault.kind is ConditionKind.LINK_MTU
                 greeting = self._greeting.model_copy(update={"is_black_hole": is_black_hole})
                 greetings += [(address, greeting) for address, path in peer.paths.items() if path.is_connectable]
         return greetings
 
     def record_contact(self, node_id: str, probe: LinkProbe, now: float) -> None:
-        """Record a `LinkProbe` from a peer as a sign of life, with any name, address and black hole that it reports.
+        """Record that a peer has sent or answered a `LinkProbe`, and update the peer's name and address from `probe`.
 
-        When a peer answers this node's greeting, pass a probe that has the greeted address.
+        For an answer, the caller passes a `probe` that holds only the address at which the peer answered.
         """
         if node_id == self._node_id:
             return
         is_new = node_id not in self._peers
         if is_new and (not probe.address or len(self._peers) >= _MAX_PEERS):
-            return
+            return  # there is no address to probe, or no room for another peer
         peer = self._get_peer(node_id, now)
         peer.record_connection(now)
         peer.name = probe.name or peer.name
         _update_primary_address(peer, probe.address)
-        if probe.is_black_hole:
+        if probe.is_black_hole:  # the peer has found that its full-size packets do not reach this node
             peer.record_inbound_black_hole(now)
 
     def record_beacon(self, address: str, now: float, valid_seconds: float) -> None:
@@ -308,41 +333,51 @@ class LinkHealth:
     def list_conditions(self, now: float) -> list[Condition]:
         """Return one condition for each peer to which no path is healthy, or that reports a black hole to this node."""
         conditions = list[Condition]()
-        own_id = self._node_id
         for peer in self._peers.values():
-            first_address = next(iter(peer.addresses), "")
-            peer_name = (peer.name or address_host(first_address))[:128]
             if best_faulty_path := peer.find_fault(now):
                 address, fault = best_faulty_path
-                # A live peer greets this node. If it has missed two greetings, it cannot connect to this node either.
-                seconds_alive_without_connecting = peer.contact_at - peer.connected_at
-                is_mutual = seconds_alive_without_connecting > 2 * GREETING_SECONDS
-                conditions.append(
-                    Condition(
-                        kind=fault.kind,
-                        node_id=peer.node_id,
-                        observer_id=own_id,
-                        peer_id=own_id,
-                        subject=address if peer.node_id == UNKNOWN_NODE else "",
-                        detail=fault.detail[:MAX_DETAIL_CHARS],
-                        host=peer_name,
-                        peer_host=self._greeting.name or "",
-                        is_mutual=is_mutual and fault.kind is ConditionKind.LINK_REFUSED,
-                    )
-                )
+                conditions.append(self._build_outbound_condition(peer, address, fault))
             elif now < peer.inbound_black_hole_until:
-                conditions.append(
-                    Condition(
-                        kind=ConditionKind.LINK_MTU,
-                        node_id=own_id,
-                        observer_id=own_id,
-                        peer_id=peer.node_id,
-                        detail="only small packets arrive",
-                        host=self._greeting.name or "",
-                        peer_host=peer_name,
-                    )
-                )
+                conditions.append(self._build_inbound_black_hole_condition(peer))
         return conditions
+
+    def _build_outbound_condition(self, peer: _Peer, address: str, fault: LinkFault) -> Condition:
+        """Describe a fault on the path from this node to `peer` at `address`.
+
+        In a `Condition`, `node_id` and `host` name the receiving end, and `peer_id` and `peer_host` the sending end.
+        """
+        # A live peer connects to this node to greet it. If other signs of life continue for two greeting intervals
+        # after the peer's last connection, then the peer cannot connect to this node either.
+        peer_cannot_connect = peer.contact_at - peer.connected_at > 2 * GREETING_SECONDS
+        return Condition(
+            kind=fault.kind,
+            node_id=peer.node_id,
+            observer_id=self._node_id,
+            peer_id=self._node_id,
+            subject=address if peer.node_id == UNKNOWN_NODE else "",  # only the address tells unknown peers apart
+            detail=fault.detail[:MAX_DETAIL_CHARS],
+            host=_display_name(peer),
+            peer_host=self._greeting.name or "",
+            is_mutual=peer_cannot_connect and fault.kind is ConditionKind.LINK_REFUSED,  # neither end can connect
+        )
+
+    def _build_inbound_black_hole_condition(self, peer: _Peer) -> Condition:
+        """Describe a black hole from `peer` to this node. `node_id` and `host` name the receiving end, this node."""
+        return Condition(
+            kind=ConditionKind.LINK_MTU,
+            node_id=self._node_id,
+            observer_id=self._node_id,
+            peer_id=peer.node_id,
+            detail="only small packets arrive",
+            host=self._greeting.name or "",
+            peer_host=_display_name(peer),
+        )
+
+
+def _display_name(peer: _Peer) -> str:
+    """Return a peer's name, or else the host in its first address, cut to the length that a `Condition` allows."""
+    first_address = next(iter(peer.addresses), "")
+    return (peer.name or address_host(first_address))[:128]
 
 
 def _update_primary_address(peer: _Peer, address: str | None) -> None:
