@@ -1,4 +1,7 @@
-"""Llama 4's forward pass in a form that can be captured. mlx-lm's computes masks and scales from Python integers."""
+"""Llama 4's forward pass in a form that can be captured as a graph and replayed.
+
+mlx-lm's implementation computes masks and scales from Python integers, which a capture would freeze as constants.
+"""
 
 from typing import Any
 
@@ -14,7 +17,8 @@ _GLOBAL_INTERVAL = 4
 
 
 def install_chunked_attention(model: Any) -> None:
-    """Override Llama 4's layer loop and its attention without RoPE. The overrides act only during a graph capture."""
+    """Override Llama 4's layer loop, and the attention of those layers that have no RoPE, during graph captures."""
+    # `innermost=True` replaces just mlx-lm's own method, so that any other override of that method still runs first.
     for module in model.modules():
         if not type(module).__module__.endswith("mlx_lm.models.llama4"):
             continue

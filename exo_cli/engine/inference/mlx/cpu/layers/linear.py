@@ -1,10 +1,11 @@
 """Run MLX linear, expert and embedding layers on the CPU matmul kernels.
 
 Results are float32 and, unlike MLX operations, are computed eagerly.
+Shapes: I = input features, O = output features.
 """
 
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from functools import cache
 from typing import Any
 
@@ -14,7 +15,7 @@ import numpy as np
 
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array
-from exo_cli.engine.inference.mlx.cpu.gemm.grouped_matmul import gather_matmul
+from exo_cli.engine.inference.mlx.cpu.gemm import grouped_matmul
 from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import use_huge_pages
 from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix, matmul, precompile_kernels, supports_module
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
@@ -26,8 +27,11 @@ nn: Any = mlx.nn  # mlx.nn has no type annotations.
 def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precompile: bool = True) -> bool:
     """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched.
 
-    `int8` rounds the inputs of large matrices: to int8 for quantized weights, and to bfloat16 for bfloat16 weights
-    if the CPU can multiply those. With it, a position's result does not depend on the other positions.
+    `int8` has two effects:
+
+    - Large matrices are interleaved in place, for faster kernels that round the activations. Activations are rounded to
+      int8 for quantized weights, and to bfloat16 for bfloat16 weights if the CPU can multiply bfloat16.
+    - BLAS is not used. Its rounding would make a position's result depend on the number of positions in the batch.
     """
     # Deduplicate, because some models reference a module twice.
     modules = {id(module): module for _, module in model.named_modules()}.values()
@@ -37,10 +41,10 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     fuser = _MatmulFuser()
     pool.set_thread_count(cores)
     use_huge_pages(extent for matrix in matrices for extent in matrix.extents)
-    n_modules_by_address = Counter(matrix.bases[0] for matrix in matrices)
-    for module, matrix in zip(supported, matrices, strict=True):
-        matrix.uses_blas = not int8  # The rounding of BLAS depends on the number of positions.
-        weight_address = matrix.bases[0]
+    weight_addresses = [matrix.bases[0] for matrix in matrices]  # `bases` locates the weight, scales and biases.
+    n_modules_by_address = Counter(weight_addresses)
+    for module, matrix, weight_address in zip(supported, matrices, weight_addresses, strict=True):
+        matrix.uses_blas = not int8
         if int8 and n_modules_by_address[weight_address] == 1:  # Shared weights cannot be rearranged in place.
             matrix.interleave(module)
         module.cpu_matmul = ModuleMatmul(matrix, fuser)
@@ -61,35 +65,45 @@ def _override_methods(module: Any) -> None:
 class _MatmulFuser:
     """Fuses consecutive matmuls on the same input, such as the Q, K and V projections.
 
-    The matrices that followed a matrix last time are computed together with it, which gives the thread pool more work
-    per round. Inputs are compared by identity, so a model must not modify one in place (`x += y`) between matmuls. No
-    mlx-lm model does.
+    The first matrix to get an input (Q) is the *leader*. The later matrices that get the same input (K and V) are its
+    *followers*. The next time that the leader gets an input, its followers are computed in the same call, which gives
+    the thread pool more work at once. Inputs are compared by identity, so a model must not modify an input in place
+    (`x += y`) between matmuls. No mlx-lm model does.
     """
 
     def __init__(self) -> None:
-        self._x: mx.array | None = None
-        self._x_array: Array | None = None
-        self._successors: list[WeightMatrix] = []
-        self._successors_by_matrix: dict[WeightMatrix, list[WeightMatrix]] = {}
-        self._precomputed: dict[WeightMatrix, Array] = {}
+        self._input: mx.array | None = None  # The most recent input.
+        self._input_rows: Array | None = None  # The same input in NumPy, as float32 [positions, I].
+        self._leader: WeightMatrix | None = None  # The first matrix that got this input.
+        self._precomputed: dict[WeightMatrix, Array] = {}  # Followers' results for this input, until they are used.
+        self._followers_by_leader: defaultdict[WeightMatrix | None, list[WeightMatrix]] = defaultdict(list)
 
     def matmul(self, matrix: WeightMatrix, x: mx.array) -> Array:
-        """Multiply x [..., I] by the matrix and return [P, O]. Its successors are those that last shared its input."""
-        if x is self._x and self._x_array is not None:  # This matrix succeeds the first one that had this input.
-            if matrix in self._precomputed:
-                return self._precomputed.pop(matrix)
-            if matrix not in self._successors:  # Fuse it next time.
-                self._successors.append(matrix)
-            return matmul((matrix,), self._x_array)[0]
+        """Multiply x [..., I] by the matrix and return [positions, O], with the leading axes of x flattened."""
+        if x is self._input and self._input_rows is not None:
+            return self._multiply_follower(matrix, self._input_rows)
+        return self._multiply_leader(matrix, x)
 
-        self._x, self._x_array = x, np.asarray(x.astype(mx.float32)).reshape(-1, matrix.columns)
-        # Stop precomputing results that the previous input left unused. `_successors_by_matrix` shares this list.
-        self._successors[:] = [successor for successor in self._successors if successor not in self._precomputed]
-        # Multiply the new input by this matrix and its successors at once, and keep their results.
-        self._successors = self._successors_by_matrix.setdefault(matrix, [])
-        fused = (matrix, *self._successors)
-        self._precomputed = dict(zip(fused, matmul(fused, self._x_array), strict=True))
-        return self._precomputed.pop(matrix)
+    def _multiply_follower(self, follower: WeightMatrix, input_rows: Array) -> Array:
+        """Return a follower's precomputed result. If there is none, compute it now, and fuse the follower next time."""
+        if follower in self._precomputed:
+            return self._precomputed.pop(follower)
+        followers = self._followers_by_leader[self._leader]
+        if follower not in followers:
+            followers.append(follower)
+        return matmul((follower,), input_rows)[0]
+
+    def _multiply_leader(self, leader: WeightMatrix, x: mx.array) -> Array:
+        """Multiply a new input by `leader` and its followers. Return the leader's result, and keep the others."""
+        self._input, self._input_rows = x, np.asarray(x.astype(mx.float32)).reshape(-1, leader.columns)
+        # A result that is still in `_precomputed` was never asked for. Stop fusing its matrix with the previous leader.
+        previous_followers = self._followers_by_leader[self._leader]
+        previous_followers[:] = [follower for follower in previous_followers if follower not in self._precomputed]
+
+        self._leader = leader
+        fused = (leader, *self._followers_by_leader[leader])
+        self._precomputed = dict(zip(fused, matmul(fused, self._input_rows), strict=True))
+        return self._precomputed.pop(leader)
 
 
 class ModuleMatmul:
@@ -110,15 +124,21 @@ class ModuleMatmul:
         return ModuleMatmul(WeightMatrix(module), self._fuser)
 
     def gather_matmul(self, x: mx.array, indices: mx.array) -> mx.array:
-        """Multiply each position of x [..., 1, I] by the expert that `indices` [...] selects. Return [..., 1, O]."""
-        if indices.shape[:-1] != x.shape[:-3]:  # DeepSeek V4.1 has one row of indices for all positions.
-            indices = mx.broadcast_to(indices, np.broadcast_shapes(indices.shape, x.shape[:-2]))
-        # x is [..., 1, 1, I] if the K experts of a position share its input, and [..., K, 1, I] if each has its own.
-        experts_per_row = indices.shape[-1] if x.shape[-3] == 1 else 1
-        inputs = mx.broadcast_to(x.astype(mx.float32), (*indices.shape[:-1], *x.shape[-3:]))
-        rows = np.asarray(inputs).reshape(-1, self.matrix.columns)
-        experts_by_row = np.asarray(indices).reshape(-1, experts_per_row)
-        out = gather_matmul(self.matrix, rows, experts_by_row)
+        """Multiply each position of x by the K experts that `indices` [..., K] selects. Return [..., K, 1, O].
+
+        x is [..., 1, 1, I] if the K experts of a position share one input, and [..., K, 1, I] if each has its own.
+        """
+        leading_shape, position_shape = x.shape[:-3], x.shape[-3:]  # [...] and [1 or K, 1, I]
+        inputs_per_position = x.shape[-3]
+        if indices.shape[:-1] != leading_shape:  # DeepSeek V4.1 has one row of indices for all positions, so repeat it.
+            common_shape = np.broadcast_shapes(indices.shape, (*leading_shape, inputs_per_position))
+            indices = mx.broadcast_to(indices, common_shape)
+        experts_per_input = indices.shape[-1] if inputs_per_position == 1 else 1
+        # Give x the same leading axes as `indices`, and then flatten both to one row per input.
+        inputs = mx.broadcast_to(x.astype(mx.float32), (*indices.shape[:-1], *position_shape))
+        input_rows = np.asarray(inputs).reshape(-1, self.matrix.columns)
+        experts_by_input = np.asarray(indices).reshape(-1, experts_per_input)
+        out = grouped_matmul.gather_matmul(self.matrix, input_rows, experts_by_input)
         return mx.array(out.reshape(*indices.shape, 1, -1))
 
     def gather_rows(self, indices: mx.array) -> mx.array:

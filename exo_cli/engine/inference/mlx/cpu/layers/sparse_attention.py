@@ -1,8 +1,14 @@
 """DeepSeek Sparse Attention (DeepSeek V3.2, GLM-5): an indexer selects the K cached positions that a query attends to.
 
 A query's score for a key is `sum over heads of weight * relu(query . key)`. Equal scores go to the earlier position.
-The selected latents are copied together, in order, and each query then attends to its copies as if it decoded alone.
+A query's selected latents and RoPE keys are gathered from the cache into a contiguous buffer, its *copies*. The query
+then attends to its copies as if it decoded alone. Its *bounds* are four integers that locate its keys in a cache.
 Shapes: B = batch size, L = new positions, H = heads, D = features.
+
+A *task* is one call of a kernel, and a *round* is a set of tasks that run in parallel. `build_tasks` makes a round from
+the kernel's arguments: an array has one value per task, and an integer is shared by all tasks. A kernel's only pointer
+argument is a *table* with the address and strides of its arrays, and `StridedArray(emitter, i)` is the i-th array.
+In a kernel, `a.at_least(b)` is the maximum, `a.at_most(b)` the minimum, and `a.replace(c, b)` is `b if c else a`.
 """
 
 import math
@@ -32,23 +38,27 @@ from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKi
 from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import CachedAttention
 
 _SELECTING_QUERIES, _ATTENDING_QUERIES = 32, 4
-"""The queries of one round, which bounds the memory for their scores, and for their copies and partial results."""
+"""The queries handled at once, which bounds the memory for their scores, and for their copies and partial results."""
 _TILE_KEYS, _TASK_COPIES, _TASKS_PER_THREAD = 4, 128, 4
 _MAX_LANES, _MIN_INT32 = 16, -(1 << 31)
 _QUERIES, _HEAD_WEIGHTS, _SELECTED_OUT, _BOUNDS, _SCORES, _INDEXER_KEYS = 0, 1, 2, 4, 5, 6
 """Rows of `_Selection.table`, through which its kernels find their arrays. Bounds are each query's range of keys."""
 _SELECTED_IN, _COPIES, _COPY_BOUNDS, _LATENTS, _ROPE_KEYS = 1, 5, 6, 8, 11
 """Rows of `_SparseAttention.table`, which has its `_BOUNDS` in the same row."""
+_N_BOUNDS = 4
+_ONLY_KV_HEAD = 0  # The caches and the copies all have a single KV head.
 _UNUSED_OUTPUT: ArraySpec = ((1,), mx.int32)
 
 
 def has_sparse_kernels(leaf: Any) -> bool:
-    """Return whether these kernels can use a cache: during a graph capture, or if cache and CPU support float16."""
-    if capture.record is not None:
+    """Return whether the sparse kernels can read `leaf`, which is an indexer's KV cache. They need float16 keys."""
+    is_capturing_graph = capture.record is not None
+    if is_capturing_graph:  # Graphs are captured only for models with float16 caches, on CPUs that support float16.
         return True
     keys = getattr(leaf, "keys", None)
-    is_float16 = getattr(leaf, "is_float16", False) if keys is None else keys.dtype == mx.float16
-    return is_float16 and converts_float16()
+    will_store_float16 = getattr(leaf, "is_float16", False)  # An empty cache has no keys yet, and only this flag.
+    is_float16_cache = will_store_float16 if keys is None else keys.dtype == mx.float16
+    return is_float16_cache and converts_float16()  # The CPU must also have instructions to convert float16.
 
 
 def install_indexer(indexer: Any) -> None:
@@ -56,20 +66,27 @@ def install_indexer(indexer: Any) -> None:
     patches.override_method(indexer, "__call__", _select_keys, innermost=True)
 
 
-def _select_keys(self: Any, inner: patches.Method, x: mx.array, latents: mx.array, mask: Any, cache: Any = None) -> Any:
-    """Append to the indexer's cache, and return the K best positions for each query, [B, L, K]."""
+def _select_keys(
+    indexer: Any, original: patches.Method, x: mx.array, compressed_queries: mx.array, mask: Any, cache: Any = None
+) -> Any:
+    """Append the new keys to the indexer's cache, and return the K best positions for each query, [B, L, K].
+
+    This function is patched in for the indexer's `__call__`, and falls back to that `original` method. Only the
+    fallback reads `mask`, because the kernels apply the causal mask and the cache's left padding by themselves.
+    """
     if not has_sparse_kernels(cache):
-        return inner(x, latents, mask, cache)
+        return original(x, compressed_queries, mask, cache)
     batch_size, length, _ = x.shape
-    queries = self.wq_b(latents).reshape(batch_size, length, self.n_heads, self.head_dim).swapaxes(1, 2)
-    keys = self.k_norm(self.wk(x))[:, None]
-    queries = self.rope(queries, offset=cache.offset)
-    keys = self.rope(keys, offset=cache.offset)
-    # The keys also stand in for the values that mlx-lm's cache needs. The head weights are left unscaled, because a
-    # positive factor does not change which keys score highest.
-    inputs = [queries.transpose(0, 2, 3, 1), keys, keys, self.weights_proj(x)]  # The queries become [B, L, D, H].
-    selected_spec = (batch_size, length, self.index_topk), mx.int32
-    return _Selection(_describe_indexer_cache(self.head_dim)).run(inputs, [selected_spec, _UNUSED_OUTPUT], cache)
+    queries = indexer.wq_b(compressed_queries).reshape(batch_size, length, indexer.n_heads, indexer.head_dim)
+    queries = queries.swapaxes(1, 2)  # [B, H, L, D]
+    keys = indexer.k_norm(indexer.wk(x))[:, None]  # [B, 1, L, D]
+    queries = indexer.rope(queries, offset=cache.offset)
+    keys = indexer.rope(keys, offset=cache.offset)
+    values = keys  # mlx-lm's cache needs values, although the indexer never reads them.
+    # The queries become [B, L, D, H]. The head weights are left unscaled, which does not change the order of scores.
+    inputs = [queries.transpose(0, 2, 3, 1), keys, values, indexer.weights_proj(x)]
+    selection = _Selection(_describe_indexer_cache(indexer.head_dim))
+    return selection.run(inputs, cache, out_spec=((batch_size, length, indexer.index_topk), mx.int32))
 
 
 def _describe_indexer_cache(width: int) -> AttentionKind:
@@ -79,42 +96,57 @@ def _describe_indexer_cache(width: int) -> AttentionKind:
 def attend_to_selected(
     queries: mx.array, latents: mx.array, rope_keys: mx.array, selected: mx.array, caches: Any, *, scale: float
 ) -> mx.array:
-    """Append latents and RoPE keys [B, 1, L, *] to a layer's cache, and attend to the `selected` positions.
+    """Append latents and RoPE keys [B, 1, L, *] to a layer's cache, and attend to the `selected` positions [B, L, K].
 
-    `caches` holds the latent cache, then the indexer's. The queries are [B, H, L, D].
+    `caches` holds the latent cache, then the indexer's. The queries are [B, H, L, D], and the result has their layout.
     """
-    if capture.record is not None:
+    is_capturing_graph = capture.record is not None
+    if is_capturing_graph:  # The graph must advance the indexer's cache even if this layer has no indexer of its own.
         _capture_dummy_keys(indexer_cache=caches[1])
     batch_size, n_heads, length, _ = queries.shape
     width = latents.shape[3]  # The latents serve as both keys and values.
-    top_k = selected.shape[2]
     kind = AttentionKind(
         n_heads, key_width=width, rope_width=rope_keys.shape[3], value_width=width, kv_dtype="float16", scale=scale
     )
-    # The buffers other than the output hold only the few queries of one round.
-    queries_per_round = min(_ATTENDING_QUERIES, batch_size * length)
-    _, partials_spec = _CopyAttention(kind, top_k).output_specs(queries=mx.zeros((queries_per_round, n_heads, 1, 1)))
-    copies_spec = (queries_per_round, 1, top_k, kind.query_width), mx.float16
-    copy_bounds_spec = (queries_per_round, 1, 4), mx.int32
     out_spec = (batch_size, length, n_heads, width), mx.float32
+    scratch_specs = _describe_attention_scratch(kind, n_queries=batch_size * length, top_k=selected.shape[2])
     inputs = [queries.swapaxes(1, 2), latents, rope_keys, selected]
-    out = _SparseAttention(kind).run(inputs, [out_spec, partials_spec], caches[0], [copies_spec, copy_bounds_spec])
+    out = _SparseAttention(kind).run(inputs, cache=caches[0], out_spec=out_spec, scratch_specs=scratch_specs)
     return out.swapaxes(1, 2)
 
 
+def _describe_attention_scratch(kind: AttentionKind, n_queries: int, top_k: int) -> list[ArraySpec]:
+    """Return the shapes and types of the scratch buffers of `_SparseAttention`, which hold one chunk of queries."""
+    chunk_size = min(_ATTENDING_QUERIES, n_queries)
+    # `output_specs` reads only the batch size, heads and length of its queries. Each query is a sequence of length 1.
+    example_queries = mx.zeros((chunk_size, kind.group_size, 1, 1))
+    _out_spec, partial_results_spec = _CopyAttention(kind, top_k).output_specs(example_queries)
+    copies_spec = (chunk_size, 1, top_k, kind.query_width), mx.float16
+    copy_bounds_spec = (chunk_size, 1, _N_BOUNDS), mx.int32
+    return [partial_results_spec, copies_spec, copy_bounds_spec]
+
+
 def _capture_dummy_keys(indexer_cache: Any) -> None:
-    """Make a captured program append the dummy keys that a layer stores if it reuses another layer's selection."""
-    if indexer_cache.is_bound:
-        return  # The layer has run an indexer of its own, which appends real keys.
+    """During a graph capture, record the append of dummy keys to the indexer cache of a layer that has no indexer.
+
+    Such a layer reuses an earlier layer's selection. It stores dummy keys and values of width 1, so that its indexer
+    cache stays as long as its latent cache.
+    """
+    if indexer_cache.is_bound:  # The graph already appends to this cache, so the layer has an indexer of its own.
+        return
+    # During a capture, `update_and_fetch` only remembers its arguments, as the `new` arrays in `fetched`.
     keys, values = (array.new for array in indexer_cache.fetched)
-    append = _CacheReader(_describe_indexer_cache(width=1))
-    append.run([keys, keys, values], [_UNUSED_OUTPUT] * 2, indexer_cache)  # The keys also stand in for the queries.
+    unused_queries = keys
+    append = _CacheReader(_describe_indexer_cache(width=1))  # Without a subclass, this operation only appends.
+    append.run([unused_queries, keys, values], indexer_cache, out_spec=_UNUSED_OUTPUT)
 
 
 class _CacheReader(CachedAttention):
-    """Appends to a cache like its base class. Subclasses replace the attention, and get a fourth input as `extra`.
+    """Appends keys and values to a KV cache. Subclasses then read the cache, in the rounds of their `plan_attention`.
 
-    `bind` puts the cache's keys in the fourth row from the end of `table`, and its values in the last.
+    The inputs are the queries, the new keys and values [B, 1, L, *], and optionally one more array, which
+    `plan_attention` gets after the queries. `bind` puts the cache's keys in the fourth row from the end of `table`, and
+    its values in the last.
     """
 
     accepts_strides = False
@@ -126,15 +158,16 @@ class _CacheReader(CachedAttention):
         return type(self).__name__.lstrip("_")
 
     def run(
-        self, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], leaf: Any, scratch: Sequence[ArraySpec] = ()
+        self, inputs: Sequence[mx.array], cache: Any, out_spec: ArraySpec, scratch_specs: Sequence[ArraySpec] = ()
     ) -> mx.array:
-        """Apply this operation to a cache, and return the first of its two `outputs`.
-
-        The operation also gets a third output for each query's range of keys [B, L, 4], and then the `scratch` buffers.
-        """
-        batch_size, _, length, _ = inputs[1].shape
+        """Apply this operation to a KV cache, and return its result, whose shape and type are `out_spec`."""
+        new_keys = inputs[1]
+        batch_size, _, length, _ = new_keys.shape
         arrays = [array if array.dtype == mx.int32 else array.astype(mx.float32) for array in inputs]
-        return apply(self, arrays, [*outputs, ((batch_size, length, 4), mx.int32), *scratch], leaf)[0]
+        # The base class writes each query's bounds to the third output, so a scratch buffer or a dummy must be second.
+        second_spec, *later_specs = scratch_specs or [_UNUSED_OUTPUT]
+        bounds_spec = (batch_size, length, _N_BOUNDS), mx.int32
+        return apply(self, arrays, [out_spec, second_spec, bounds_spec, *later_specs], cache)[0]
 
     def plan_attention(
         self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
@@ -144,33 +177,40 @@ class _CacheReader(CachedAttention):
 
 
 class _Selection(_CacheReader):
-    """Takes queries [B, L, D, H], keys, values and weights [B, L, H].
+    """Takes queries [B, L, D, H], keys, values and head weights [B, L, H].
 
     It returns up to K positions per query, [B, L, K], in ascending order and counted from the query's first key.
     """
 
     def plan_attention(
-        self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
+        self, queries: Array, weights: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
-        """Plan two rounds for each group of queries: one scores their keys in splits, and one picks the top K."""
-        rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
-        batch_size, length, width, n_heads = queries.shape
+        """Plan two rounds for each chunk of queries: the first scores their keys, and the second picks the top K."""
+        super().plan_attention(queries, weights, outputs, visible, *kv)  # This only lists the arrays in `self.table`.
+        batch_size, length, _, _ = queries.shape
         top_k = outputs[0].shape[2]
-        table = buffer_address(self.table)
         n_queries = batch_size * length
-        for first in range(0, n_queries, _SELECTING_QUERIES):
-            group_size = min(_SELECTING_QUERIES, n_queries - first)
-            n_splits = math.ceil(_TASKS_PER_THREAD * pool.thread_count / group_size)
-            # Scoring has a task for each query and split. A query's index in its group is its row of scores.
-            score_rows, splits = index_grid(range(group_size), range(n_splits))
-            rows, positions = divmod(first + score_rows, length)
-            kernel = _compile_scores(width, n_heads)
-            rounds.append(build_tasks(kernel, table, rows, positions, score_rows, top_k, splits, n_splits))
-            # Picking has a task for each query.
-            score_rows = np.arange(group_size)
-            rows, positions = divmod(first + score_rows, length)
-            rounds.append(build_tasks(_compile_top_k(), table, rows, positions, score_rows, top_k))
+        rounds: list[Step] = []
+        for first_query in range(0, n_queries, _SELECTING_QUERIES):
+            chunk = range(first_query, min(first_query + _SELECTING_QUERIES, n_queries))
+            rounds += [self._plan_scores(queries, chunk, top_k), self._plan_top_k(chunk, length, top_k)]
         return rounds
+
+    def _plan_scores(self, queries: Array, chunk: range, top_k: int) -> Step:
+        """Plan a task for each query of a chunk and each split of its keys. `chunk` indexes the B * L queries."""
+        _, length, n_features, n_heads = queries.shape
+        n_splits = math.ceil(_TASKS_PER_THREAD * pool.thread_count / len(chunk))
+        indices_in_chunk, splits = index_grid(range(len(chunk)), range(n_splits))
+        sequences, positions = divmod(chunk.start + indices_in_chunk, length)
+        kernel = _compile_scores(n_features, n_heads)
+        table_address = buffer_address(self.table)
+        return build_tasks(kernel, table_address, sequences, positions, indices_in_chunk, top_k, splits, n_splits)
+
+    def _plan_top_k(self, chunk: range, length: int, top_k: int) -> Step:
+        """Plan a task for each query of a chunk, which picks its top K keys. `chunk` indexes the B * L queries."""
+        indices_in_chunk = np.arange(len(chunk))
+        sequences, positions = divmod(chunk.start + indices_in_chunk, length)
+        return build_tasks(_compile_top_k(), buffer_address(self.table), sequences, positions, indices_in_chunk, top_k)
 
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
         super().bind(cache, n_fillers)
@@ -193,113 +233,144 @@ def _load_key_range(bounds: StridedArray, row: Value, position: Value) -> tuple[
 
 
 @cache
-def _compile_scores(width: int, n_heads: int) -> CompiledKernel:
-    """Compile a kernel that scores one split of a query's keys, unless the query has at most K.
+def _compile_scores(n_features: int, n_heads: int) -> CompiledKernel:
+    """Compile a kernel that scores one of `n_splits` equal ranges of a query's keys.
 
-    It takes the table, a batch row, a position, its row of scores, K, a split and the number of splits.
+    The scores buffer has a row for each query of a chunk. A query with K keys or fewer selects them all, so the kernel
+    computes no scores for that query.
     """
-    key_lanes = vector_lanes(width)
+    lanes = vector_lanes(n_features)
 
-    @jit(1, 6)
+    @jit(n_pointers=1, n_integers=6)
     def kernel(emitter: Emitter) -> None:
-        row, position, score_row, top_k, split, n_splits = emitter.integers
-        query, weights = (StridedArray(emitter, index).at(row, position) for index in (_QUERIES, _HEAD_WEIGHTS))
-        scores = StridedArray(emitter, _SCORES, "int32").at(score_row)
+        sequence, position, index_in_chunk, top_k, split, n_splits = emitter.integers
+        query = StridedArray(emitter, _QUERIES).at(sequence, position)
+        weights = StridedArray(emitter, _HEAD_WEIGHTS).at(sequence, position)
+        scores = StridedArray(emitter, _SCORES, "int32").at(index_in_chunk)
         keys = StridedArray(emitter, _INDEXER_KEYS, "float16")
-        first, n_keys = _load_key_range(StridedArray(emitter, _BOUNDS, "int32"), row, position)
+        first_key, n_keys = _load_key_range(StridedArray(emitter, _BOUNDS, "int32"), sequence, position)
         start = n_keys * split // n_splits
         end = n_keys * (split + 1) // n_splits
-        with emitter.when(top_k.less_than(n_keys)), emitter.loop_between(start, end, _TILE_KEYS) as tile:
+        with emitter.when(top_k.less_than(n_keys)), emitter.loop_between(start, end, step=_TILE_KEYS) as tile_start:
             # Convert a tile of keys to float32 in scratch memory. A partial tile repeats the split's last key.
-            indices = [(tile + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
-            tile_keys = [emitter.scratch + offset * width for offset in range(_TILE_KEYS)]
-            with emitter.loop(width, key_lanes) as column:
+            indices = [(tile_start + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
+            tile_keys = [emitter.scratch + offset * n_features for offset in range(_TILE_KEYS)]
+            with emitter.loop(n_features, step=lanes) as feature:
                 for index, key in zip(indices, tile_keys, strict=True):
-                    (key + column).store((keys.at(row, 0, first + index) + column).load(key_lanes))
-            totals = _emit_head_sums(emitter, query, weights, tile_keys, width, n_heads)
-            # Store each score as an int32 that sorts like the float, by flipping the magnitude bits of negative ones.
-            for index, total in zip(indices, totals, strict=True):
-                bits = total.value.reduce(operator.add).view(INT, 0)
+                    (key + feature).store((keys.at(sequence, _ONLY_KV_HEAD, first_key + index) + feature).load(lanes))
+            lane_sums_by_key = _emit_head_sums(emitter, query, weights, tile_keys, n_features, n_heads)
+            for index, lane_sums in zip(indices, lane_sums_by_key, strict=True):
+                score = lane_sums.value.reduce(operator.add)  # Add up the lanes.
+                # Store an int32 that sorts like the float: the same bits, with the magnitude flipped if negative.
+                bits = score.view(INT, lanes=0)  # 0 lanes means a scalar.
                 (scores + index).store(bits.replace(bits.less_than(0), bits ^ 0x7FFFFFFF))
 
     return kernel
 
 
 def _emit_head_sums(
-    emitter: Emitter, query: Pointer, weights: Pointer, keys: Sequence[Pointer], width: int, n_heads: int
+    emitter: Emitter, query: Pointer, weights: Pointer, keys: Sequence[Pointer], n_features: int, n_heads: int
 ) -> list[Variable]:
-    """Emit the sum over heads of `weight * relu(query . key)` for each key, as a vector whose lanes add up to it.
+    """Emit the sum over heads of `weight * relu(query . key)` for each key, as a vector of partial sums."""
+    lanes = vector_lanes(n_heads)
+    n_groups = n_heads // lanes  # Heads are handled in groups, with one head in each SIMD lane.
+    unroll = 2 if n_groups % 2 == 0 else 1  # Unroll the loop to two groups per iteration, if the groups pair up.
+    totals = [emitter.accumulator(lanes) for _ in keys]
+    with emitter.loop(n_heads, step=unroll * lanes) as first_head:
+        group_starts = [first_head + group * lanes for group in range(unroll)]
+        dots_by_key = _emit_dot_products(emitter, query, keys, group_starts, n_features, n_heads)
+        for total, dots in zip(totals, dots_by_key, strict=True):
+            for group_start, dot in zip(group_starts, dots, strict=True):
+                relu = dot.value.at_least(0.0)
+                total.value = relu.multiply_add((weights + group_start).load(lanes), total.value)
+    return totals
 
-    The query is [D, H], so a vector holds one feature of several heads.
+
+def _emit_dot_products(
+    emitter: Emitter, query: Pointer, keys: Sequence[Pointer], group_starts: list[Value], n_features: int, n_heads: int
+) -> list[list[Variable]]:
+    """Emit `query . key` for each key and group of heads. Return vectors as [key][group], with one head in each lane.
+
+    The query is [n_features, n_heads]. `group_starts` has the first head of each group.
     """
     lanes = vector_lanes(n_heads)
-    vectors_per_step = 2 if (n_heads // lanes) % 2 == 0 else 1
-    totals = [emitter.accumulator(lanes) for _ in keys]
-    with emitter.loop(n_heads, vectors_per_step * lanes) as first_head:
-        heads = [first_head + vector * lanes for vector in range(vectors_per_step)]  # The first head of each vector.
-        dots_by_key = [[emitter.accumulator(lanes) for _ in heads] for _ in keys]
-        with emitter.loop(width) as column:  # dot += query[column, head] * key[column]
-            features = [(query + column * n_heads + head).load(lanes) for head in heads]
-            for key, dots in zip(keys, dots_by_key, strict=True):
-                for feature, dot in zip(features, dots, strict=True):
-                    dot.value = feature.multiply_add((key + column).load(), dot.value)
-        for total, dots in zip(totals, dots_by_key, strict=True):
-            for head, dot in zip(heads, dots, strict=True):
-                relu = dot.value.at_least(0.0)
-                total.value = relu.multiply_add((weights + head).load(lanes), total.value)
-    return totals
+    dots_by_key = [[emitter.accumulator(lanes) for _ in group_starts] for _ in keys]
+    with emitter.loop(n_features) as feature:  # dot += query[feature, heads of the group] * key[feature]
+        query_vectors = [(query + feature * n_heads + start).load(lanes) for start in group_starts]
+        for key, dots in zip(keys, dots_by_key, strict=True):
+            for query_vector, dot in zip(query_vectors, dots, strict=True):
+                dot.value = query_vector.multiply_add((key + feature).load(), dot.value)
+    return dots_by_key
 
 
 @cache
 def _compile_top_k() -> CompiledKernel:
-    """Compile a kernel that stores the positions of a query's K highest scores, or all if there are at most K.
+    """Compile a kernel that stores the positions of a query's K highest scores, or all positions if there are fewer.
 
-    It takes the table, a batch row, a position, its row of scores and K.
+    The scores buffer has a row for each query of a chunk. The scores are int32 values that sort like the float scores.
     """
 
-    @jit(1, 4)
+    @jit(n_pointers=1, n_integers=4)
     def kernel(emitter: Emitter) -> None:
-        row, position, score_row, top_k = emitter.integers
-        selected = StridedArray(emitter, _SELECTED_OUT, "int32").at(row, position)
-        scores = StridedArray(emitter, _SCORES, "int32").at(score_row)
-        _, n_keys = _load_key_range(StridedArray(emitter, _BOUNDS, "int32"), row, position)
-        zeros = emitter.constant([0] * _MAX_LANES, INT)
-
-        def count_above(threshold: Value) -> Value:
-            total = Variable(zeros)
-            with emitter.loop(n_keys, _MAX_LANES) as index:
-                total.value += zeros.like(threshold).less_than((scores + index).load(_MAX_LANES)).convert("zext", INT)
-            return total.value.reduce(operator.add).convert("zext", LONG)
-
-        # With at most K keys, select them all.
-        with emitter.when(n_keys.less_than(top_k + 1)), emitter.loop_between(0, n_keys) as index:
+        sequence, position, index_in_chunk, top_k = emitter.integers
+        selected = StridedArray(emitter, _SELECTED_OUT, "int32").at(sequence, position)
+        scores = StridedArray(emitter, _SCORES, "int32").at(index_in_chunk)
+        _, n_keys = _load_key_range(StridedArray(emitter, _BOUNDS, "int32"), sequence, position)
+        has_at_most_k_keys = n_keys.less_than(top_k + 1)
+        with emitter.when(has_at_most_k_keys), emitter.loop_between(0, n_keys) as index:
             (selected + index).store(index.convert("trunc", INT))
         with emitter.when(top_k.less_than(n_keys)):
-            (scores + n_keys).store(zeros.like(_MIN_INT32))  # Pads the last vector for `count_above`.
-            # Find the K-th highest score bit by bit: keep each step that leaves at least K scores at or above the
-            # threshold. The first step, -2**31 + -2**31, wraps around to 0.
-            lowest = Value(emitter.builder, INT(_MIN_INT32))
-            threshold, step = Variable(lowest), Variable(lowest)
-            with emitter.loop(32):
-                candidate = threshold.value + step.value
-                is_too_high = count_above(candidate - 1).less_than(top_k)
-                threshold.value = candidate.replace(is_too_high, threshold.value)
-                step.value >>= 1
-            # Select the scores above the threshold, and as many of the earliest ties as K still allows.
-            n_ties_left = Variable(top_k - count_above(threshold.value))
-            n_selected = Variable(emitter.integer(0))
-            with emitter.loop(n_keys) as index:
-                score = (scores + index).load()
-                is_above = threshold.value.less_than(score)
-                is_below = score.less_than(threshold.value)
-                is_tie = (is_below | is_above) ^ 1  # `^ 1` is a logical not.
-                has_room_for_tie = emitter.integer(0).less_than(n_ties_left.value)
-                with emitter.when(is_above | (is_tie & has_room_for_tie)):
-                    (selected + n_selected.value).store(index.convert("trunc", INT))
-                    n_selected.value += 1
-                    n_ties_left.value -= is_tie.convert("zext", LONG)
+            # The search reads whole SIMD vectors, so pad the scores with the lowest value.
+            (scores + n_keys).store(emitter.constant([_MIN_INT32] * _MAX_LANES, INT))
+            threshold = _find_kth_highest(emitter, scores, n_keys, top_k)
+            _store_top_positions(emitter, scores, n_keys, top_k, threshold, out=selected)
 
     return kernel
+
+
+def _count_above(emitter: Emitter, scores: Pointer, n_scores: Value, threshold: Value) -> Value:
+    """Count the int32 scores that exceed `threshold`. The scores must be padded to whole vectors with `_MIN_INT32`."""
+    lane_counts = Variable(emitter.constant([0] * _MAX_LANES, INT))
+    with emitter.loop(n_scores, step=_MAX_LANES) as index:
+        counts = lane_counts.value
+        is_above = threshold.broadcast(_MAX_LANES).less_than((scores + index).load(_MAX_LANES))
+        lane_counts.value = counts + is_above.convert("zext", INT)
+    return lane_counts.value.reduce(operator.add).convert("zext", LONG)
+
+
+def _find_kth_highest(emitter: Emitter, scores: Pointer, n_scores: Value, top_k: Value) -> Variable:
+    """Find the K-th highest int32 score by binary search.
+
+    A threshold starts at the lowest int32, and tries to rise by steps of 2**31, 2**30, ..., 1. It takes a step if at
+    least K scores are still at or above the new threshold.
+    """
+    threshold = Variable(Value(emitter.builder, INT(_MIN_INT32)))
+    step = Variable(Value(emitter.builder, INT(_MIN_INT32)))  # The unsigned 2**31 has the same bits as `_MIN_INT32`.
+    with emitter.loop(32):
+        candidate = threshold.value + step.value
+        n_at_or_above = _count_above(emitter, scores, n_scores, threshold=candidate - 1)
+        is_too_high = n_at_or_above.less_than(top_k)
+        threshold.value = candidate.replace(is_too_high, threshold.value)  # Keep the old threshold if too high.
+        step.value >>= 1  # A `Value` shifts as an unsigned integer.
+    return threshold
+
+
+def _store_top_positions(
+    emitter: Emitter, scores: Pointer, n_scores: Value, top_k: Value, threshold: Variable, out: Pointer
+) -> None:
+    """Store K positions in ascending order: those that score above `threshold`, and the earliest that tie with it."""
+    n_ties_left = Variable(top_k - _count_above(emitter, scores, n_scores, threshold.value))
+    n_stored = Variable(emitter.integer(0))
+    with emitter.loop(n_scores) as position:
+        score = (scores + position).load()
+        is_above = threshold.value.less_than(score)
+        is_below = score.less_than(threshold.value)
+        is_tie = (is_below | is_above) ^ 1  # `^ 1` is a logical not.
+        has_room_for_tie = emitter.integer(0).less_than(n_ties_left.value)
+        with emitter.when(is_above | (is_tie & has_room_for_tie)):
+            (out + n_stored.value).store(position.convert("trunc", INT))
+            n_stored.value += 1
+            n_ties_left.value -= is_tie.convert("zext", LONG)
 
 
 class _CopyAttention(AttentionOperation):
@@ -311,64 +382,77 @@ class _CopyAttention(AttentionOperation):
 
 
 class _SparseAttention(_CacheReader):
-    """Takes queries [B, L, H, D], latents, RoPE keys and the selection. Its scratch is the copies and their bounds."""
+    """Attention to selected positions. It takes queries [B, L, H, D], latents, RoPE keys and the selection [B, L, K].
+
+    Its outputs are the result, scratch for the decode kernel's partial results, each query's bounds in the cache, the
+    copies of one chunk of queries [chunk size, 1, K, D], and the bounds of those copies.
+    """
 
     def plan_attention(
-        self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
+        self, queries: Array, selected: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
-        """Plan rounds that copy the selected latents of a few queries at a time, and attend to those copies."""
-        rounds = super().plan_attention(queries, extra, outputs, visible, *kv)
-        out, partials, _, copies, copy_bounds = outputs
+        """For each chunk of queries, plan a round that gathers their copies, and rounds that attend to the copies."""
+        super().plan_attention(queries, selected, outputs, visible, *kv)  # This only lists the arrays in `self.table`.
+        out, partial_results, _cache_bounds, copies, copy_bounds = outputs
         kind = self.kind
         length = queries.shape[1]
-        # Each query becomes a batch row of one position, as if it decoded alone.
+        # Each of the B * L queries becomes a sequence of one position, as if it decoded alone.
         queries = queries.reshape(-1, kind.group_size, 1, kind.query_width)
         out = out.reshape(-1, 1, *out.shape[2:])
-        queries_per_round, _, top_k, _ = copies.shape
+        chunk_size, _, top_k, _ = copies.shape
         latents = copies[..., : kind.key_width]
         rope_keys = copies[..., kind.key_width :]
         copied_kv = latents, latents, rope_keys  # The latents are both keys and values.
-        kernel = _compile_copy(kind.key_width, kind.rope_width)
-        table = buffer_address(self.table)
+        no_bias = no_sinks = None
+        visible_copies: KeyRanges = copy_bounds, no_bias
         self._attentions: list[AttentionOperation] = []  # Kept alive, because tasks point to their tables.
-        for first in range(0, len(queries), queries_per_round):
-            chunk = slice(first, first + queries_per_round)
-            # A task copies up to `_TASK_COPIES` positions for one query.
-            copy_rows, first_copies = index_grid(range(len(queries[chunk])), range(0, top_k, _TASK_COPIES))
-            rows, positions = divmod(first + copy_rows, length)
-            rounds.append(build_tasks(kernel, table, rows, positions, copy_rows, top_k, first_copies))
+        rounds: list[Step] = []
+        for first_query in range(0, len(queries), chunk_size):
+            chunk = slice(first_query, first_query + chunk_size)
+            rounds.append(self._plan_copies(first_query, len(queries[chunk]), length, top_k))
             attention = _CopyAttention(kind, top_k)
             self._attentions.append(attention)
-            chunk_outputs = out[chunk], partials
-            rounds += attention.plan_attention(queries[chunk], None, chunk_outputs, (copy_bounds, None), *copied_kv)
+            chunk_outputs = out[chunk], partial_results
+            rounds += attention.plan_attention(queries[chunk], no_sinks, chunk_outputs, visible_copies, *copied_kv)
         return rounds
+
+    def _plan_copies(self, first_query: int, n_queries: int, length: int, top_k: int) -> Step:
+        """Plan tasks that each gather up to `_TASK_COPIES` copies for one of the `n_queries` queries of a chunk."""
+        indices_in_chunk, starts = index_grid(range(n_queries), range(0, top_k, _TASK_COPIES))
+        sequences, positions = divmod(first_query + indices_in_chunk, length)
+        kernel = _compile_copy(self.kind.key_width, self.kind.rope_width)
+        return build_tasks(kernel, buffer_address(self.table), sequences, positions, indices_in_chunk, top_k, starts)
 
 
 @cache
 def _compile_copy(latent_width: int, rope_width: int) -> CompiledKernel:
-    """Compile a kernel that gathers a query's selected latents and RoPE keys. Its first task also stores their bounds.
+    """Compile a kernel that gathers a query's selected latents and RoPE keys from the cache into the `copies` buffer.
 
-    It takes the table, a batch row, a position, its row of copies, K and a first copy.
+    That buffer has room for K keys for each query of a chunk. One task copies up to `_TASK_COPIES` of a query's
+    selected keys, beginning at index `task_start` of the selection.
     """
 
-    @jit(1, 5)
+    @jit(n_pointers=1, n_integers=5)
     def kernel(emitter: Emitter) -> None:
-        row, position, copy_row, top_k, first_copy = emitter.integers
-        selected, bounds, copy_bounds = (
-            StridedArray(emitter, i, "int32") for i in (_SELECTED_IN, _BOUNDS, _COPY_BOUNDS)
-        )
+        sequence, position, index_in_chunk, top_k, task_start = emitter.integers
+        selected = StridedArray(emitter, _SELECTED_IN, "int32")
+        cache_bounds = StridedArray(emitter, _BOUNDS, "int32")
+        copy_bounds = StridedArray(emitter, _COPY_BOUNDS, "int32")
         copies, latents, rope_keys = (StridedArray(emitter, i, "int16") for i in (_COPIES, _LATENTS, _ROPE_KEYS))
-        first_key, n_keys = _load_key_range(bounds, row, position)
+        first_key, n_keys = _load_key_range(cache_bounds, sequence, position)
         n_selected = n_keys.at_most(top_k)
-        with emitter.when(first_copy.less_than(1)):
-            # The four bounds are the first key, the end, the index that wraps to 0, and the sequence's first position.
-            for field, value in enumerate((emitter.integer(0), n_selected, top_k, emitter.integer(0))):
-                (copy_bounds.at(copy_row) + field).store(value.convert("trunc", INT))
-        with emitter.loop_between(first_copy, n_selected.at_most(first_copy + _TASK_COPIES)) as index:
-            cache_index = first_key + (selected.at(row, position) + index).load().convert("zext", LONG)
+        is_first_task = task_start.less_than(1)
+        with emitter.when(is_first_task):
+            # The attention kernel will read the copies like a cache. Describe it as K slots, filled from slot 0.
+            first_slot = sequence_start = emitter.integer(0)
+            end_slot, capacity = n_selected, top_k
+            for field, value in enumerate((first_slot, end_slot, capacity, sequence_start)):
+                (copy_bounds.at(index_in_chunk) + field).store(value.convert("trunc", INT))
+        with emitter.loop_between(task_start, n_selected.at_most(task_start + _TASK_COPIES)) as index:
+            cache_index = first_key + (selected.at(sequence, position) + index).load().convert("zext", LONG)
             # A copy is the latent followed by the RoPE key, at two bytes per feature.
             for array, offset, width in ((latents, 0, latent_width), (rope_keys, latent_width, rope_width)):
-                target = copies.at(copy_row, 0, index) + offset
-                target.copy_from(array.at(row, 0, cache_index), size_bytes=emitter.integer(2 * width))
+                target = copies.at(index_in_chunk, _ONLY_KV_HEAD, index) + offset
+                target.copy_from(array.at(sequence, _ONLY_KV_HEAD, cache_index), size_bytes=emitter.integer(2 * width))
 
     return kernel

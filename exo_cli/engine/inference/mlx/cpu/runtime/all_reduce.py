@@ -2,6 +2,9 @@
 
 MLX's ring passes each all-reduce through several threads and needs 2 (N - 1) hops. This one stays on the calling thread
 and needs N - 1, because it gathers every rank's whole buffer.
+
+A *task* is one call of native code, and a *round* is a NumPy array of tasks from `build_tasks`. The thread pool runs
+rounds in order, without returning to Python. A failed task stores an errno in the all-reduce's `_status` array.
 """
 
 import ctypes
@@ -216,12 +219,17 @@ class SocketAllReduce:
         return rounds
 
     def _plan_hop(self, source: Array, target: Array) -> list[Array]:
-        """Return the rounds that send `source` to the next rank, and fill `target` from the previous one."""
-        sockets = self._outgoing.fileno(), self._incoming.fileno()
-        # The task takes the end of each buffer, and counts down the bytes that remain before it.
-        ends = buffer_address(source) + source.nbytes, buffer_address(target) + source.nbytes
+        """Return the rounds that send `source` to the next rank, and fill `target` from the previous rank.
+
+        Both buffers have the same size. This class needs only one round, and the encrypting subclass adds two more.
+        """
+        outgoing_fd, incoming_fd = self._outgoing.fileno(), self._incoming.fileno()
+        size_bytes = source.nbytes
+        # The task takes the end of each buffer, and counts down the bytes that remain before that end.
+        source_end, target_end = buffer_address(source) + size_bytes, buffer_address(target) + size_bytes
         status = buffer_address(self._status)
-        return [build_tasks(_compile_exchange(), status, *sockets, *ends, source.nbytes, self._spin_nanoseconds)]
+        arguments = status, outgoing_fd, incoming_fd, source_end, target_end, size_bytes, self._spin_nanoseconds
+        return [build_tasks(_compile_exchange(), *arguments)]
 
     def finish(self) -> float:
         """Return the seconds spent exchanging data since the last call. Raises OSError if a sum is invalid."""
@@ -237,29 +245,33 @@ class SocketAllReduce:
 
 
 class SealedAllReduce(SocketAllReduce):
-    """An encrypted all-reduce of small vectors. It sends a `TensorChannel`'s messages, so ranks can mix the two."""
+    """An encrypted all-reduce of small vectors, over the connections of a `TensorChannel`.
+
+    Its messages have the channel's format, so one rank can use this class while another uses the channel directly.
+    """
 
     def __init__(self, channel: tensor_channel.TensorChannel, library: ctypes.CDLL) -> None:
         super().__init__(channel.rank, channel.size, channel.incoming, channel.outgoing)
         self._sealer = NativeCipher(library, channel.sealer, seals=True)
         self._opener = NativeCipher(library, channel.opener, seals=False)
-        self._messages = np.zeros((2, tensor_channel.MAX_GATHER_BYTES + tensor_channel.TAG_BYTES), np.uint8)
+        max_message_bytes = tensor_channel.MAX_GATHER_BYTES + tensor_channel.TAG_BYTES
+        self._send_buffer, self._receive_buffer = np.zeros((2, max_message_bytes), np.uint8)
 
     def is_efficient(self, size_bytes: int) -> bool:
         return size_bytes <= tensor_channel.MAX_GATHER_BYTES
 
     def _plan_hop(self, source: Array, target: Array) -> list[Array]:
         """Return the rounds that encrypt `source`, exchange ciphertexts, and decrypt into `target`."""
-        sent, received = self._messages[:, : source.nbytes + tensor_channel.TAG_BYTES]
-        return [
-            self._sealer.plan(self._status, source, sent, source.nbytes),
-            *super()._plan_hop(sent, received),
-            self._opener.plan(self._status, received, target, source.nbytes),
-        ]
+        message_bytes = source.nbytes + tensor_channel.TAG_BYTES  # The ciphertext and its authentication tag.
+        sent, received = self._send_buffer[:message_bytes], self._receive_buffer[:message_bytes]
+        encrypt = self._sealer.plan(self._status, source=source, target=sent, size_bytes=source.nbytes)
+        exchange = super()._plan_hop(source=sent, target=received)
+        decrypt = self._opener.plan(self._status, source=received, target=target, size_bytes=source.nbytes)
+        return [encrypt, *exchange, decrypt]
 
 
 @cache
-def _open_sealed(channel: tensor_channel.TensorChannel) -> SealedAllReduce | None:
+def _get_encrypted_all_reduce(channel: tensor_channel.TensorChannel) -> SealedAllReduce | None:
     """Return the native all-reduce for an encrypted channel, or report a fallback and return None."""
     if (library := load_openssl()) is None:
         remedy = Hint.advice("use --strategy pipeline, or install exo with a Python that links OpenSSL dynamically")
@@ -269,7 +281,7 @@ def _open_sealed(channel: tensor_channel.TensorChannel) -> SealedAllReduce | Non
 
 
 class _AllSum(Operation):
-    """Sums a float32 array across a group: natively if that is possible, else through its channel."""
+    """Sums a float32 array across a group of ranks, which is an encrypted `TensorChannel` or an MLX group."""
 
     is_collective = True
 
@@ -278,21 +290,22 @@ class _AllSum(Operation):
         self._group = group
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        """Plan native rounds if they are efficient at this size, or else a Python step on the channel or MLX's ring.
+        """Plan the native all-reduce if there is one and it is efficient at this size, or else call the group's own.
 
-        A Python step is preceded by `finish`, which raises any error of the earlier native rounds.
+        The group's own all-reduce runs in Python. `finish` runs first, to raise any error from earlier native sums.
         """
         [x] = inputs
         [out] = outputs
         if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):
-            copy = plan_function("AsType", [x], out)  # The all-reduce works in place.
+            # The all-reduce works in place, so copy x to `out` first. A cast from float32 to float32 is a plain copy.
+            copy = plan_function("AsType", [x], out)
             return [copy, *self._all_reduce.plan(out.reshape(-1))]
         if isinstance(self._group, tensor_channel.TensorChannel):
             return [self.finish, self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
 
         def sum_with_mlx() -> None:
             with rank_timer.waiting():
-                total = tensor_channel.all_sum(mx.array(x), group=self._group)
+                total = tensor_channel.all_sum(mx.array(x), group=self._group)  # For an MLX group, this calls MLX.
                 mx.eval(total)
             out[...] = np.asarray(total)
 
@@ -304,9 +317,14 @@ class _AllSum(Operation):
 
 
 def all_sum(x: mx.array, *, group: Any, all_reduce: SocketAllReduce | None) -> mx.array:
-    """Compute `mx.distributed.all_sum` as a native operation, so that ranks with and without a program match."""
-    if x.dtype != mx.float32:
+    """Compute `mx.distributed.all_sum` as an operation that can run at once or be captured in a native program.
+
+    A rank that replays a program therefore sends the same messages as a rank that runs the model's Python code.
+    `all_reduce` is the native all-reduce for an MLX group, or None to use MLX's own. An encrypted `TensorChannel` group
+    ignores that argument, and gets a native all-reduce that encrypts.
+    """
+    if x.dtype != mx.float32:  # The native all-reduce adds only float32.
         return tensor_channel.all_sum(x, group=group)
-    if isinstance(group, tensor_channel.TensorChannel):
-        all_reduce = _open_sealed(group)
-    return apply(_AllSum(all_reduce, group), [x], [(x.shape, x.dtype)])[0]
+    is_encrypted = isinstance(group, tensor_channel.TensorChannel)
+    native_all_reduce = _get_encrypted_all_reduce(group) if is_encrypted else all_reduce
+    return apply(_AllSum(native_all_reduce, group), inputs=[x], outputs=[(x.shape, x.dtype)])[0]

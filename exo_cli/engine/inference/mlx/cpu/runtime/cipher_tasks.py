@@ -31,13 +31,15 @@ def load_openssl() -> ctypes.CDLL | None:
 def _compile(*, seals: bool) -> TaskFunction:
     """Compile a task that encrypts a message if `seals`, or else decrypts it, and advances the nonce.
 
-    It takes the status, context, nonce, source, target, plaintext size and `_TASK_FUNCTIONS`. The authentication tag
-    follows the ciphertext.
+    The task takes the address of an error code (`status`), OpenSSL's cipher context, the nonce, the source, the target,
+    the plaintext size, and the addresses of OpenSSL's functions. The authentication tag follows the ciphertext.
     """
-    # Encryption gets the tag after the final step. Decryption sets it before that step, which verifies it.
     tag_command = _EVP_CTRL_GCM_GET_TAG if seals else _EVP_CTRL_GCM_SET_TAG
-    transfer_tag = f"%tag_ok = call i32 %control(ptr %context, i32 {tag_command}, i32 {TAG_BYTES}, ptr %tag)"
-    names = "status", "context", "nonce", "source", "target", "size", "init", "update", "final", "control"
+    tag_call = f"%tag_ok = call i32 %EVP_CIPHER_CTX_ctrl(ptr %context, i32 {tag_command}, i32 {TAG_BYTES}, ptr %tag)"
+    final_call = "%final_ok = call i32 %EVP_CipherFinal_ex(ptr %context, ptr %scratch, ptr %written)"
+    # Encryption gets the tag after finalizing. Decryption sets the tag first, because finalizing verifies the tag.
+    last_calls = "\n  ".join([final_call, tag_call] if seals else [tag_call, final_call])
+    names = "status", "context", "nonce", "source", "target", "size", *_TASK_FUNCTIONS
     unpack = "\n  ".join(f"%{name} = extractvalue %Args %args, {index}" for index, name in enumerate(names))
     return compile_task(f"""
 %Args = type {{ptr, ptr, ptr, ptr, ptr, i64, ptr, ptr, ptr, ptr}}
@@ -47,18 +49,19 @@ define void @task(ptr %args_ptr, ptr %scratch) {{
   {unpack}
   %length = trunc i64 %size to i32
   %tag = getelementptr i8, ptr {"%target" if seals else "%source"}, i64 %size
-  %init_ok = call i32 %init(ptr %context, ptr null, ptr null, ptr null, ptr %nonce, i32 -1)
+  ; Set only the nonce. The nulls keep the context's cipher, engine and key, and -1 keeps its direction.
+  %init_ok = call i32 %EVP_CipherInit_ex(ptr %context, ptr null, ptr null, ptr null, ptr %nonce, i32 -1)
   atomicrmw add ptr %nonce, i64 1 monotonic
-  %update_ok = call i32 %update(ptr %context, ptr %target, ptr %written, ptr %source, i32 %length)
-  {"" if seals else transfer_tag}
-  %final_ok = call i32 %final(ptr %context, ptr %scratch, ptr %written)
-  {transfer_tag if seals else ""}
+  %update_ok = call i32 %EVP_CipherUpdate(ptr %context, ptr %target, ptr %written, ptr %source, i32 %length)
+  ; These two calls define %final_ok and %tag_ok. Each OpenSSL function returns 1 on success.
+  {last_calls}
   %started = and i32 %init_ok, %update_ok
   %finished = and i32 %final_ok, %tag_ok
   %all = and i32 %started, %finished
   %is_ok = icmp eq i32 %all, 1
   br i1 %is_ok, label %end, label %fail
 fail:
+  ; Store the error code, unless an earlier task has already stored one.
   cmpxchg ptr %status, i64 0, i64 {errno.EBADMSG} monotonic monotonic
   br label %end
 end:

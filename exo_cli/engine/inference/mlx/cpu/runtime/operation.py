@@ -39,7 +39,8 @@ class Operation:
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         """Return the steps that fill the contiguous `outputs`. The contents of all buffers are still undefined.
 
-        A program may plan several shallow copies of an operation, and keeps each copy for as long as its steps.
+        If the steps point to an extra array, keep that array alive in an attribute. The caller keeps this object alive.
+        Allocate such an array anew in each call, because the caller may also plan shallow copies of this object.
         """
         raise NotImplementedError
 

@@ -1,7 +1,8 @@
 """A spin-waiting thread pool for JIT kernels.
 
-Each token needs hundreds of rounds of tasks, and waking a thread takes longer than a task. Workers therefore spin for a
-few milliseconds after their last task before they sleep. They run native code without holding the GIL.
+A *task* is one call of a kernel, and a *round* is an array of tasks that may run in parallel. Each token needs hundreds
+of rounds, and waking a thread takes longer than a task. Workers therefore spin for a few milliseconds after their last
+task before they sleep. They run native code without holding the GIL.
 
 A round is dealt out like cards, starting with its last task, so planners put long tasks last. Each thread's *range* has
 its own cache line. A thread runs its range and then steals from the others, so a slow or absent one delays no task that
@@ -194,7 +195,10 @@ class Program:
     """Rounds of tasks that run in one native call. The task arrays may be modified in place between runs."""
 
     def __init__(self, rounds: Sequence[Array]) -> None:
-        """Index at least one contiguous, non-empty array from `build_tasks`."""
+        """Build the table of (address, number of tasks) pairs through which native code finds the rounds.
+
+        There must be at least one round. Each round must be a contiguous, non-empty array from `build_tasks`.
+        """
         self.rounds = rounds
         self._table = np.array([(buffer_address(tasks), len(tasks)) for tasks in rounds], np.int64)
         self.address = buffer_address(self._table)
@@ -208,16 +212,13 @@ class ThreadPool:
         """Create a pool with no workers, so that tasks run on the calling thread."""
         # The keywords give the number of arguments of each IR function.
         self._run_rounds, self._run_tasks = compile_functions(_SCHEDULER_IR, run_rounds=5, run_tasks=4)
-        control_words = _LINE_WORDS * (_FIRST_RANGE_LINE + _MAX_THREADS)  # The header lines, and a range per thread.
-        self._control = aligned_zeros(2 * control_words)  # It allocates float32, two per word.
-        # Start with a thread count of 1, because a new worker may steal before the first round has set it.
-        self._control.view(np.int64)[_THREADS_LINE * _LINE_WORDS] = 1
+        self._control = _allocate_control_block()
         self._scratch = aligned_zeros(SCRATCH_FLOATS)
         self._addresses = buffer_address(self._control), buffer_address(self._scratch)
         self._workers: list[_Worker] = []
-        self._n_threads_in_use = 0
+        self._n_threads_in_use = 0  # The threads that must stay awake for the running program, or 0 between programs.
         self.thread_count = 1
-        """The number of threads to plan for, including the caller. Fewer run while `thread_limit` is lower."""
+        """The number of threads to plan for, including the caller. Fewer may run while other models share the CPU."""
 
     def set_thread_count(self, count: int) -> None:
         """Set `thread_count`. Each worker starts when a program first needs it."""
@@ -246,6 +247,21 @@ class ThreadPool:
 
     def _is_needed(self, thread: int) -> bool:
         return thread < self._n_threads_in_use
+
+
+def _allocate_control_block() -> Array:
+    """Allocate the shared memory through which the native scheduler coordinates the threads.
+
+    The block is a table of int64 with one field per *line* (row), so that no two fields share a cache line. The fields
+    are the number of unfinished tasks, the task array's address, the thread count, and then each thread's task range.
+    """
+    n_lines = _FIRST_RANGE_LINE + _MAX_THREADS
+    floats_per_int64 = 2  # `aligned_zeros` counts in float32 values.
+    control = aligned_zeros(n_lines * _LINE_WORDS * floats_per_int64)
+    lines = control.view(np.int64).reshape(n_lines, _LINE_WORDS)
+    # Start with a thread count of 1, because a new worker may try to steal tasks before the scheduler sets the count.
+    lines[_THREADS_LINE, 0] = 1
+    return control
 
 
 def build_tasks(kernel: TaskFunction, *args: int | Array) -> Array:

@@ -1,6 +1,10 @@
 """Scaled dot-product attention on the CPU kernels, with masks, sinks, soft caps and latent keys.
 
-Shapes: B = batch size, H = query heads, L = query positions, S = keys.
+Shapes: B = batch size, H = query heads, L = query positions, S = keys, Dk and Dv = key and value width.
+
+A *task* is one call of a kernel on the thread pool. `build_tasks` takes the kernel's arguments in order: an array has
+one value per task, and an integer is shared by all tasks. A kernel's first argument is the address of a *table*, which
+lists the address and strides of each array that the kernel reads or writes.
 """
 
 import math
@@ -40,7 +44,11 @@ and that of its sequence's first position, which is negative once a sliding wind
 
 
 class AttentionOperation(Operation):
-    """Attention for queries [B, H, L, Dk]. Decode divides the keys into `_n_parts` parts, and merges their results."""
+    """Attention for queries [B, H, L, Dk].
+
+    The keys are divided into `_n_parts` *parts*, each with an online softmax of its own. Decode computes these partial
+    results in parallel, and a second kernel merges them. Prefill uses the same parts, so that it rounds like decode.
+    """
 
     accepts_strides = True
 
@@ -66,47 +74,57 @@ class AttentionOperation(Operation):
     ) -> list[Step]:
         """Plan the decode and merge kernels for a few query positions, or the prefill kernel for more.
 
-        `kv` is the keys, the values, and any RoPE keys or quantization scales. They become the last rows of
-        `self.table`, through which the kernels find their arrays.
+        `outputs` starts with the two arrays of `output_specs`. `visible` says which keys each query sees. `kv` is the
+        keys, the values, and any RoPE keys or quantization scales. The kernels find all arrays through `self.table`.
         """
         batch_size, n_heads, length, _ = queries.shape
-        out, partials, *_ = outputs
+        out, partial_results = outputs[:2]
+        key_bounds, score_bias = visible
         sink_column = (_NO_SINKS if sinks is None else sinks)[:, None]
         out_by_head = out.swapaxes(1, 2)  # [B, H, L, Dv], like the queries
-        self.table = describe_arrays(queries, out_by_head, sink_column, partials, *visible, *kv)
-        table = buffer_address(self.table)
+        # The table has one row per array, in the order that the kernels' `AttentionOperands` expects.
+        self.table = describe_arrays(queries, out_by_head, sink_column, partial_results, key_bounds, score_bias, *kv)
+        table_address = buffer_address(self.table)
         if length > MAX_DECODE_POSITIONS:
-            return [self._plan_prefill(table, batch_size, n_heads, length)]
-        return [self._plan_decode(table, batch_size, length), self._plan_merge(table, batch_size, n_heads, length)]
+            return [self._plan_prefill(table_address, batch_size, n_heads, length)]
+        decode = self._plan_decode(table_address, batch_size, length)
+        merge = self._plan_merge(table_address, batch_size, n_heads, length)
+        return [decode, merge]
 
-    def _plan_decode(self, table: int, batch_size: int, length: int) -> Step:
-        """Plan tasks that each take some parts of one KV head's keys."""
+    def _plan_decode(self, table_address: int, batch_size: int, length: int) -> Step:
+        """Plan tasks that each compute the partial results for some parts of the keys of one sequence and KV head."""
         min_tasks = _TASKS_PER_THREAD * pool.thread_count
-        tasks_per_head = min(self._n_parts, _round_up_to_power_of_two(min_tasks / (batch_size * self.n_kv_heads)))
-        row, kv_head, task = index_grid(range(batch_size), range(self.n_kv_heads), range(tasks_per_head))
+        min_tasks_per_head = min_tasks / (batch_size * self.n_kv_heads)
+        # The tasks of a head must divide its parts evenly, and the number of parts is a power of two.
+        tasks_per_head = min(self._n_parts, _round_up_to_power_of_two(min_tasks_per_head))
+        sequences, kv_heads, task_indices = index_grid(range(batch_size), range(self.n_kv_heads), range(tasks_per_head))
         kernel = compile_decode_attention(self.kind)
-        return build_tasks(kernel, table, row, kv_head, task, tasks_per_head, self._n_parts, length)
+        per_task_args = sequences, kv_heads, task_indices
+        return build_tasks(kernel, table_address, *per_task_args, tasks_per_head, self._n_parts, length)
 
-    def _plan_merge(self, table: int, batch_size: int, n_heads: int, length: int) -> Step:
-        """Plan tasks that each merge the parts of a range of heads at one position."""
+    def _plan_merge(self, table_address: int, batch_size: int, n_heads: int, length: int) -> Step:
+        """Plan tasks that each merge the partial results of a range of heads, at one position of one sequence."""
         heads_per_thread = math.ceil(batch_size * length * n_heads / pool.thread_count)
         floats_per_head = self._n_parts * self.kind.value_width
         heads_per_task = max(heads_per_thread, _MERGE_TASK_FLOATS // floats_per_head)  # Avoid tiny tasks.
-        row, position, first_head = index_grid(range(batch_size), range(length), range(0, n_heads, heads_per_task))
-        end_head = np.minimum(first_head + heads_per_task, n_heads)
+        task_starts = range(0, n_heads, heads_per_task)
+        sequences, positions, first_heads = index_grid(range(batch_size), range(length), task_starts)
+        end_heads = np.minimum(first_heads + heads_per_task, n_heads)
         kernel = compile_merge_parts(self.kind)
-        return build_tasks(kernel, table, row, position, first_head, end_head, self._n_parts, length)
+        return build_tasks(kernel, table_address, sequences, positions, first_heads, end_heads, self._n_parts, length)
 
-    def _plan_prefill(self, table: int, batch_size: int, n_heads: int, length: int) -> Step:
-        """Plan tasks that each take a range of the queries that share a KV head."""
+    def _plan_prefill(self, table_address: int, batch_size: int, n_heads: int, length: int) -> Step:
+        """Plan tasks that each take a range of one sequence's queries that share a KV head."""
         min_tasks = _TASKS_PER_THREAD * pool.thread_count
-        rounded_share = math.ceil(n_heads * length / (min_tasks * _QUERY_MULTIPLE)) * _QUERY_MULTIPLE
-        queries_per_task = min(rounded_share, MAX_TASK_QUERIES)
-        n_queries = length * self.kind.group_size  # per KV head
-        task_starts = range(0, n_queries, queries_per_task)
-        first, row, kv_head = index_grid(task_starts, range(batch_size), range(self.n_kv_heads))
-        count = np.minimum(queries_per_task, n_queries - first)
-        return build_tasks(compile_prefill_attention(self.kind), table, row, kv_head, first, count, self._n_parts)
+        # Divide a sequence's queries among `min_tasks` tasks, rounding up to a multiple of `_QUERY_MULTIPLE`.
+        n_multiples = math.ceil(n_heads * length / (min_tasks * _QUERY_MULTIPLE))
+        queries_per_task = min(n_multiples * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
+        queries_per_kv_head = length * self.kind.group_size
+        task_starts = range(0, queries_per_kv_head, queries_per_task)
+        first_queries, sequences, kv_heads = index_grid(task_starts, range(batch_size), range(self.n_kv_heads))
+        query_counts = np.minimum(queries_per_task, queries_per_kv_head - first_queries)
+        per_task_args = sequences, kv_heads, first_queries, query_counts
+        return build_tasks(compile_prefill_attention(self.kind), table_address, *per_task_args, self._n_parts)
 
 
 def _round_up_to_power_of_two(number: float) -> int:
@@ -160,16 +178,21 @@ def quantized_attention(
 
 
 def _attend(
-    kind: AttentionKind, queries: mx.array, kv: list[mx.array], mask: Any, sinks: mx.array | None = None
+    config: AttentionKind, queries: mx.array, kv: list[mx.array], mask: Any, sinks: mx.array | None = None
 ) -> mx.array:
-    """Run the attention kernel for `kind` on the key and value arrays `kv`, and return [B, H, L, Dv]."""
+    """Run attention with the kernel configuration `config`, and return [B, H, L, Dv].
+
+    `kv` is the keys, the values, and then optionally the RoPE keys, or the quantization scales of the keys and values.
+    """
     batch_size, n_heads, length, width = queries.shape
-    _, n_kv_heads, kv_len, _ = kv[0].shape
-    if (n_heads, width) != (n_kv_heads * kind.group_size, kind.query_width):
-        raise ValueError(f"queries of shape {queries.shape} do not match keys of shape {kv[0].shape}")
-    visible = key_ranges(mask, (batch_size, n_heads, length, kv_len))
-    _, bias = visible
-    operation = _MaskedAttention(kind._replace(has_bias=bias is not None), n_kv_heads, visible)
+    keys = kv[0]
+    _, n_kv_heads, kv_len, _ = keys.shape
+    if (n_heads, width) != (n_kv_heads * config.group_size, config.query_width):
+        raise ValueError(f"queries of shape {queries.shape} do not match keys of shape {keys.shape}")
+    # The mask becomes a range of keys per query, plus a bias for the scores if ranges alone cannot express the mask.
+    key_bounds, score_bias = key_ranges(mask, (batch_size, n_heads, length, kv_len))
+    config = config._replace(has_bias=score_bias is not None)
+    operation = _MaskedAttention(config, n_kv_heads, visible=(key_bounds, score_bias))
     inputs = [queries.astype(mx.float32), *kv, mx.array(_NO_SINKS) if sinks is None else sinks.astype(mx.float32)]
     out = apply(operation, inputs, operation.output_specs(queries))[0]  # [B, L, H, Dv]. The other output is scratch.
     return out.swapaxes(1, 2)
@@ -180,25 +203,28 @@ _ranges_by_mask: dict[tuple[int, int], KeyRanges] = {}
 
 
 def key_ranges(mask: Any, shape: tuple[int, int, int, int]) -> KeyRanges:
-    """Return the keys that each query sees under a mask. The result for an array is cached while the array exists.
+    """Convert a mask to a pair: the bounds of the keys that each query sees, and a bias to add to the scores.
 
-    The mask is None, "causal", or a boolean or additive array that broadcasts to `shape`, which is [B, H, L, S].
+    The bias is None if the bounds alone express the mask. The mask is None, "causal", or a boolean or additive array
+    that broadcasts to `shape`, which is [B, H, L, S]. The result for an array is cached while the array exists.
     """
     length, kv_len = shape[2:]
+    no_bias = None
     if mask is None:
-        return _bound_all_keys(kv_len), None
+        return _bound_all_keys(kv_len), no_bias
     if isinstance(mask, str):  # Causal: the queries are the last L positions, and each sees up to itself.
-        positions = np.arange(kv_len - length, kv_len)
-        return _stack_bounds(first=0, end=[positions + 1], kv_len=kv_len), None
-    if capture.record is not None:  # A recorded program would replay this call's mask in later calls.
+        positions = np.arange(kv_len - length, kv_len)[None]  # [1, L], which broadcasts over the batch.
+        return _stack_bounds(first=0, end=positions + 1, kv_len=kv_len), no_bias
+    is_capturing_graph = capture.record is not None
+    if is_capturing_graph:  # Every replay of the graph would reuse this call's mask.
         raise CaptureError("attention with an explicit mask")
     if np.broadcast_shapes(mask.shape, shape) != shape:
         raise ValueError(f"a mask of shape {mask.shape} does not broadcast to {shape}")
-    key = id(mask), kv_len
-    if key not in _ranges_by_mask:
-        _ranges_by_mask[key] = _convert_mask(mask, kv_len)
-        weakref.finalize(mask, _ranges_by_mask.pop, key)
-    return _ranges_by_mask[key]
+    memo_key = id(mask), kv_len
+    if memo_key not in _ranges_by_mask:
+        _ranges_by_mask[memo_key] = _convert_mask(mask, kv_len)
+        weakref.finalize(mask, _ranges_by_mask.pop, memo_key)
+    return _ranges_by_mask[memo_key]
 
 
 def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:

@@ -6,7 +6,11 @@ in order. Dot products add their terms in order, and a key that a query cannot s
 does not depend on the other queries of a pass, on where the cache stores a position, or on the division into tasks.
 
 With a float16 or quantized cache on x86, the operands are rounded to scaled 16-bit integers. That is about as precise
-as float16, and one instruction multiplies a pair of them, which halves the time. A *word* is one float32 or two int16.
+as float16, and one instruction multiplies a pair of them, which halves the time. A *row* is one query, key or
+value. A rounded row times its *scale* gives the original row again. *Packing* copies rows to scratch memory as 32-bit
+*words*, each of which holds one float32 or two int16.
+
+In emitted code, `a.at_least(b)` is the maximum, `a.at_most(b)` the minimum, and `a.like(1.0)` a constant of a's type.
 """
 
 import math
@@ -47,6 +51,7 @@ _TINY = 1e-18
 _LINE_ELEMENTS = 32
 """The float16 values in a cache line."""
 _LINE_WORDS = 16
+_MAX_STRIP_VECTORS = 4
 _MULTIPLY_PAIRS = {4: "llvm.x86.sse2.pmadd.wd", 8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.512"}
 
 Progress = Callable[[int], None]
@@ -73,18 +78,23 @@ class Scratch:
 
 
 class WordFormat(NamedTuple):
-    """How a kind of attention packs its operands. A vector of `lanes` words divides every row."""
+    """How attention packs its operands into 32-bit words, each of which holds two int16 values or one float32.
+
+    `lanes` is the number of words in a SIMD vector. It is chosen so that every row fills a whole number of vectors.
+    """
 
     is_int16: bool
     lanes: int
 
     @classmethod
     def select(cls, kind: AttentionKind) -> "WordFormat":
-        """Use int16 words for a float16 or quantized cache on AVX2, if all widths allow it, and else float32."""
+        """Choose int16 for a float16 or quantized cache on AVX2, if the row widths allow it, and otherwise float32."""
         widths = kind.key_width, kind.rope_width, kind.value_width
-        if kind.kv_dtype != "float32" and "avx2" in host_features() and math.gcd(*widths) % 8 == 0:
-            return cls(True, vector_lanes(*(width // 2 for width in widths)))
-        return cls(False, vector_lanes(*widths))
+        min_int16_vector = 8  # The narrowest multiply instruction takes this many int16 values.
+        if kind.kv_dtype != "float32" and "avx2" in host_features() and math.gcd(*widths) % min_int16_vector == 0:
+            widths_in_words = [width // 2 for width in widths]
+            return cls(is_int16=True, lanes=vector_lanes(*widths_in_words))
+        return cls(is_int16=False, lanes=vector_lanes(*widths))
 
     @property
     def per_word(self) -> int:
@@ -94,12 +104,17 @@ class WordFormat(NamedTuple):
 class BlockEmitter:
     """Emits the steps that both kernels take on a block. Only this class and its subclass read the cache.
 
-    A `key` argument is an index in the block that was last selected.
+    The arguments `key`, `low` and `high` are indices in the block that was last selected, for both keys and values.
+    A `progress` argument is a callback from `prefetch`. A loop calls it with the number of elements that one iteration
+    reads, and the callback emits prefetches of another block at the same pace.
 
     Attributes:
-        key_scales: The factor that restores each packed key of the block.
-        value_scales: The same for the values, if they are rounded.
-        strip: The number of features that `pack_values` takes at a time.
+        lanes: The number of 32-bit words in a SIMD vector.
+        per_word: The number of elements in a word: 2 for int16, or 1 for float32.
+        key_words: The number of words in a packed key or query.
+        key_scales: The scale of each packed key of the block.
+        value_scales: The scale of each value of the block, if values are rounded to int16.
+        strip: The number of value features that `pack_values` takes at a time.
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch) -> None:
@@ -110,19 +125,26 @@ class BlockEmitter:
         self.is_int16 = word_format.is_int16
         self.lanes = word_format.lanes
         self.per_word = word_format.per_word
-        self.key_words = kind.query_width // self.per_word
-        self.strip = math.gcd(4 * self.lanes, kind.value_width)
+        self.key_words = kind.query_width // self.per_word  # With its RoPE features, a key is as wide as a query.
+        self.strip = math.gcd(_MAX_STRIP_VECTORS * self.lanes, kind.value_width)  # It must divide the value width.
+        # Each of these arrays has one entry for each position of the block.
         self.key_scales = scratch.allocate(KEY_BLOCK)
         self.value_scales = scratch.allocate(KEY_BLOCK)
-        self._value_inverses = scratch.allocate(KEY_BLOCK)
-        self._slots = scratch.allocate(KEY_BLOCK).cast("int32")
+        self._inverse_value_scales = scratch.allocate(KEY_BLOCK)
+        self._cache_slots = scratch.allocate(KEY_BLOCK).cast("int32")  # Where the KV cache stores each position.
 
     def select_block(self, start: Value, first: Value, end: Value) -> None:
-        """Store the cache slot of each key of the block at position `start`, clamping it to `range(first, end)`."""
-        with self._emitter.loop(KEY_BLOCK, 8) as key:
-            positions = self._emitter.constant(range(8), INT) + (start + key).convert("trunc", INT)
-            clamped = positions.at_least(first.convert("trunc", INT)).at_most((end - 1).convert("trunc", INT))
-            (self._slots + key).store(self._operands.find_slot(clamped))
+        """Store the KV cache slot of each position in the block that begins at position `start`.
+
+        `range(first, end)` is the positions that the queries can see. The cache may not hold the other positions, so
+        those get the slot of the nearest position in the range. Their scores are masked later.
+        """
+        keys_per_vector = 8
+        lane_offsets = self._emitter.constant(range(keys_per_vector), INT)
+        with self._emitter.loop(KEY_BLOCK, step=keys_per_vector) as key:
+            positions = lane_offsets + _to_int32(start + key)
+            clamped = positions.at_least(_to_int32(first)).at_most(_to_int32(end - 1))
+            (self._cache_slots + key).store(self._operands.find_slot(clamped))
 
     def key_rows(self, key: Value, count: int) -> RowParts:
         return self._operands.key_parts([self._slot(key + index) for index in range(count)])
@@ -131,28 +153,30 @@ class BlockEmitter:
         return self._operands.value(self._slot(key))
 
     def _slot(self, key: Value) -> Value:
-        return (self._slots + key).load().convert("zext", LONG)
+        return (self._cache_slots + key).load().convert("zext", LONG)
 
     def prefetch(self, row: Row, passes: int, extra_passes: Value | int = 0) -> Progress:
-        """Return a callback that prefetches the block of keys or values at `row`, a little further on each call.
+        """Return a callback that gradually prefetches the block of keys or values that starts at `row`.
 
-        The kernel calls it while it reads another block `passes + extra_passes` times, and the prefetches are spread
-        evenly over those passes. A quantized block's scales are prefetched at once.
+        Meanwhile, the kernel reads another block `passes + extra_passes` times over, and reports its reads to the
+        callback. With 4 passes, for example, a read of 128 elements prefetches the next 32. `passes` is known at
+        compile time, and `extra_passes` only at run time. A quantized block's scales are prefetched at once.
         """
-        offset = Variable(self._emitter.integer(0))
+        n_prefetched = Variable(self._emitter.integer(0))  # All offsets count 16-bit units.
         all_passes = self._emitter.integer(passes) + extra_passes
         if isinstance(row, QuantizedRow):
-            n_groups = max(self._kind.key_width, self._kind.value_width) // KV_GROUP_SIZE
-            with self._emitter.loop(KEY_BLOCK * n_groups, _LINE_ELEMENTS) as line:
-                (row.scales + line).prefetch(level=2)
-        start = row.data.cast("int16") if isinstance(row, QuantizedRow) else row
+            scales_per_row = max(self._kind.key_width, self._kind.value_width) // KV_GROUP_SIZE
+            with self._emitter.loop(KEY_BLOCK * scales_per_row, step=_LINE_ELEMENTS) as scale_offset:
+                (row.scales + scale_offset).prefetch(level=2)
+        block_start = row.data.cast("int16") if isinstance(row, QuantizedRow) else row
+        bits_per_element = self._kind.bits or 16  # `bits` is 0 if the cache is not quantized.
 
-        def advance(features: int) -> None:
-            elements = features * (self._kind.bits or 16) // 16  # A quantized row is counted in 16-bit elements too.
-            # `all_passes` is known only at run time, so emit enough prefetches for its minimum, `passes`.
-            for line in range(0, math.ceil(elements / passes), _LINE_ELEMENTS):
-                (start + offset.value + line).prefetch(level=2)
-            offset.value += (all_passes + (elements - 1)) // all_passes  # ceil(elements / all_passes)
+        def advance(n_elements_read: int) -> None:
+            n_units_read = n_elements_read * bits_per_element // 16
+            # The number of prefetch instructions is fixed at compile time, so emit enough for `extra_passes == 0`.
+            for line_offset in range(0, math.ceil(n_units_read / passes), _LINE_ELEMENTS):
+                (block_start + n_prefetched.value + line_offset).prefetch(level=2)
+            n_prefetched.value += (all_passes + (n_units_read - 1)) // all_passes  # ceil(n_units_read / all_passes)
 
         return advance
 
@@ -165,100 +189,113 @@ class BlockEmitter:
         """Pack `lanes` keys as [key, word], or with a `tile` as [word, tile], and store their scales."""
         (self.key_scales + key).store(self._pack_rows(self.key_rows(key, self.lanes), target, tile, progress))
 
-    def _pack_rows(self, parts: RowParts, target: Pointer, tile: int, progress: Progress) -> Value:
-        """Pack `lanes` rows into words at `target`, and return the scale that restores each row (1 for float32)."""
+    def _pack_rows(self, segments: RowParts, target: Pointer, tile: int, progress: Progress) -> Value:
+        """Pack `lanes` rows into words at `target`. Return a vector of the rows' scales, which are 1 for float32.
+
+        A segment is a range of features of all the rows. There are two segments if RoPE features are stored separately.
+        `tile` selects the layout of the target, as `_store_words` describes.
+        """
         lanes = self.lanes
-        scales = self._measure_rows(parts, progress) if self.is_int16 else self._emitter.constant([1.0] * lanes)
-        inverse_scales = scales.like(1.0) / scales
-        for rows, offset, width in parts:
-            with self._emitter.loop(width, lanes * self.per_word) as column:
-                progress(lanes * lanes * self.per_word)
+        features_per_vector = lanes * self.per_word
+        ones = self._emitter.constant([1.0] * lanes)
+        scales = self._measure_rows(segments, progress) if self.is_int16 else ones
+        inverse_scales = ones / scales
+        for rows, first_feature, n_features in segments:
+            with self._emitter.loop(n_features, step=features_per_vector) as feature:
+                progress(lanes * features_per_vector)  # Prefetch in step with the reads of this iteration.
                 vectors = []
-                for lane, row in enumerate(rows):
-                    inverse = inverse_scales.shuffle([lane] * lanes)  # Broadcast this row's factor.
-                    # An int16 word pairs a feature with the one `lanes` further on. float32 uses only the first.
-                    vectors.append(self._pack([(row + column, inverse), (row + column + lanes, inverse)]))
-                self._store_words(vectors, target, column + offset, tile)
+                for index, row in enumerate(rows):
+                    inverse_scale = inverse_scales.shuffle([index] * lanes)  # Broadcast this row's entry.
+                    # For int16, two consecutive runs of `lanes` features fill the low and high halves of the words.
+                    # For float32, `_pack` ignores the second run.
+                    first_run, second_run = row + feature, row + feature + lanes
+                    vectors.append(self._pack([(first_run, inverse_scale), (second_run, inverse_scale)]))
+                self._store_words(vectors, target, feature + first_feature, tile)
         return scales
 
-    def _measure_rows(self, parts: RowParts, progress: Progress) -> Value:
-        """Return the scale that rounds each of `lanes` rows to int16, from its L2 norm."""
+    def _measure_rows(self, segments: RowParts, progress: Progress) -> Value:
+        """Return a vector with the int16 scale of each of `lanes` rows. A segment is a range of the rows' features.
+
+        The scale brings a row's L2 norm to `_MAX_INT16`. A dot product is at most the product of two norms, so the dot
+        product of a rounded query and a rounded key cannot overflow int32.
+        """
         lanes = self.lanes
-        squares = [self._emitter.accumulator(lanes) for _ in range(lanes)]
-        for rows, _, width in parts:
-            with self._emitter.loop(width, lanes) as column:
-                progress(lanes * lanes)
-                for row, total in zip(rows, squares, strict=True):
+        sums_of_squares = [self._emitter.accumulator(lanes) for _ in range(lanes)]  # One for each row.
+        for rows, _first_feature, n_features in segments:
+            with self._emitter.loop(n_features, step=lanes) as column:
+                progress(lanes * lanes)  # Prefetch in step with this iteration, which reads a vector from each row.
+                for row, total in zip(rows, sums_of_squares, strict=True):
                     features = (row + column).load(lanes)
                     total.value = features.multiply_add(features, total.value)
-        norms = sum_each([total.value for total in squares]).math("sqrt")
+        norms = sum_each([total.value for total in sums_of_squares]).math("sqrt")
         return norms.at_least(_TINY) * (1 / _MAX_INT16)
 
-    def _store_words(self, vectors: list[Value], target: Pointer, column: Value, tile: int) -> None:
-        """Store a vector of words from each of `lanes` rows, which start at feature `column`."""
-        word_stride = tile or 1
-        start = target + column // self.per_word * word_stride
-        if tile:  # The target is [word, row], with `tile` rows.
+    def _store_words(self, vectors: list[Value], target: Pointer, first_feature: Value, tile_rows: int) -> None:
+        """Store one vector of packed 32-bit words for each of `lanes` rows. The vectors begin at `first_feature`.
+
+        If `tile_rows` is 0, the target is row-major: [row, word]. Otherwise it is transposed: [word, tile_rows].
+        """
+        is_transposed = tile_rows != 0
+        first_word = first_feature // self.per_word
+        word_stride = tile_rows if is_transposed else 1
+        start = target + first_word * word_stride
+        if is_transposed:
             for word, vector in enumerate(transpose(vectors)):
-                (start + word * tile).store(vector)
-        else:  # The target is [row, word].
+                (start + word * word_stride).store(vector)
+        else:
             for row, vector in enumerate(vectors):
                 (start + row * self.key_words).store(vector)
 
     def measure_values(self, low: Value, high: Value) -> None:
-        """Store the scale that rounds each value row to int16, and its inverse, from the row's largest magnitude.
+        """Store the int16 scale of each value at the block's indices `range(low, high)`, and the inverse of that scale.
 
-        It covers the keys from `low` to `high`, whose number is a multiple of `lanes`. float32 words need no scales.
+        The scale brings a value's largest magnitude to `MAX_VALUE`. `high - low` must be a multiple of `lanes`.
         """
-        if not self.is_int16:
+        if not self.is_int16:  # Values that are packed as float32 are not scaled.
             return
-        with self._emitter.loop_between(low, high, self.lanes) as key:
-            rows = [self.value_row(key + index) for index in range(self.lanes)]
+        ones = self._emitter.constant([1.0] * self.lanes)
+        with self._emitter.loop_between(low, high, step=self.lanes) as index:
+            rows = [self.value_row(index + lane) for lane in range(self.lanes)]
             magnitudes = self._find_max_magnitudes(rows)
-            (self.value_scales + key).store(magnitudes.at_least(1e-8) * (1 / MAX_VALUE))
-            (self._value_inverses + key).store(magnitudes.like(1.0) / (self.value_scales + key).load(self.lanes))
+            (self.value_scales + index).store(magnitudes.at_least(1e-8) * (1 / MAX_VALUE))  # A scale must not be 0.
+            (self._inverse_value_scales + index).store(ones / (self.value_scales + index).load(self.lanes))
 
     def _find_max_magnitudes(self, rows: Sequence[Row]) -> Value:
-        """Return a float32 vector with the largest absolute value in each of `lanes` float16 rows."""
-        lanes = self.lanes
-        maxima = [Variable(self._emitter.constant([0] * 2 * lanes, SHORT)) for _ in rows]
-        with self._emitter.loop(self._kind.value_width, 2 * lanes) as column:
+        """Return a float32 vector whose lane i is the largest absolute value in `rows[i]`. The rows are float16."""
+        int16_lanes = 2 * self.lanes  # A vector holds twice as many 16-bit values as 32-bit ones.
+        maxima = [Variable(self._emitter.constant([0] * int16_lanes, SHORT)) for _ in rows]
+        with self._emitter.loop(self._kind.value_width, step=int16_lanes) as column:
             for row, maximum in zip(rows, maxima, strict=True):
                 assert isinstance(row, Pointer)
-                # Without their sign bits, float16 values are ordered like int16 values.
-                maximum.value = maximum.value.at_least((row + column).cast("int16").load(2 * lanes) & 0x7FFF)
-
-        def max_int16(left: Value, right: Value) -> Value:
-            return left.view(SHORT, 2 * lanes).at_least(right.view(SHORT, 2 * lanes)).view(INT, lanes)
-
-        # Reduce each row to one word, and then to the larger of that word's two halves.
-        max_pairs = reduce_each([maximum.value.view(INT, lanes) for maximum in maxima], max_int16)
-        max_bits = max_int16(max_pairs, max_pairs >> 16).convert("trunc", SHORT)
-        return max_bits.view(IR_TYPES["float16"], lanes).convert("fpext", FLOAT)
+                # Without their sign bits, float16 values are ordered like int16 values, so compare them as integers.
+                maximum.value = maximum.value.at_least((row + column).cast("int16").load(int16_lanes) & 0x7FFF)
+        max_bits = _max_of_each_int16_vector(maxima)
+        return max_bits.view(IR_TYPES["float16"], self.lanes).convert("fpext", FLOAT)
 
     def pack_values(
         self, low: Value, high: Value, column: Value, target: Pointer, progress: Progress = ignore_progress
     ) -> None:
-        """Pack `strip` features from `column` of the values from `low` to `high`. `measure_values` must run first.
+        """Pack `values[low:high, column : column + self.strip]` of the block into words at `target`.
 
-        The target is [vector, word, lane], where a lane is a feature and an int16 word holds two adjacent keys.
+        An int16 word holds the same feature of two adjacent values. Each value is first divided by its scale, so
+        `measure_values` must already have stored the inverse scales. `locate_values` gives the layout of the target.
         """
-        with self._emitter.loop_between(low, high, self.per_word) as key:
-            progress(self.strip * self.per_word)
-            rows = [  # The keys that share a word, each with its inverse scale.
-                (self.value_row(key + index) + column, (self._value_inverses + key + index).load())
-                for index in range(self.per_word)
+        with self._emitter.loop_between(low, high, step=self.per_word) as index:
+            progress(self.strip * self.per_word)  # Prefetch in step with the reads of this iteration.
+            rows_and_inverse_scales = [  # The one or two values that share a word.
+                (self.value_row(index + offset) + column, (self._inverse_value_scales + index + offset).load())
+                for offset in range(self.per_word)
             ]
+            features = range(0, self.strip, self.lanes)  # The first feature of each vector, within the strip.
             vectors = [
-                self._pack([(row + feature, inverse) for row, inverse in rows])
-                for feature in range(0, self.strip, self.lanes)
+                self._pack([(row + feature, inverse_scale) for row, inverse_scale in rows_and_inverse_scales])
+                for feature in features
             ]
-            for index, vector in enumerate(vectors):
-                strip_column = key.like(index * self.lanes)  # A constant of the same type as `key`.
-                self.locate_values(target, strip_column, key).store(vector)
+            for feature, vector in zip(features, vectors, strict=True):
+                self.locate_values(target, self._emitter.integer(feature), index).store(vector)
 
     def locate_values(self, values: Pointer, column: Value, key: Value) -> Pointer:
-        """Return the address of the packed vector that starts at a feature."""
+        """Return the address of the packed vector that starts at a feature. The layout is [vector, word, lane]."""
         return values + column * (KEY_BLOCK // self.per_word) + key * (self.lanes // self.per_word)
 
     def _pack(self, sources: Sequence[tuple[Row, Value]]) -> Value:
@@ -276,9 +313,11 @@ class BlockEmitter:
         depth: Value | int,
         progress: Progress = ignore_progress,
     ) -> list[list[Value]]:
-        """Emit a register-tiled matmul, and return its float32 results as [scalar][vector].
+        """Emit a register-tiled matmul of packed words, and return its float32 result vectors as [scalar][vector].
 
-        Each result is `sum(vector[k * strides[0]] * scalar[k * strides[1]] for k in range(depth))`.
+        Each result is `sum(vector[k * strides[0]] * scalar[k * strides[1]] for k in range(depth))`. A vector operand is
+        `lanes` words, and a scalar operand is one word that is broadcast. If the words are int16 pairs, the product of
+        two words is the dot product of the pairs: `(a, b) * (c, d) = a * c + b * d`.
         """
         vector_stride, scalar_stride = strides
         emitter = self._emitter
@@ -286,10 +325,10 @@ class BlockEmitter:
         zero = emitter.constant([0] * lanes, INT) if self.is_int16 else emitter.constant([0.0] * lanes)
         accumulators = [[Variable(zero) for _ in vectors] for _ in scalars]
         with emitter.loop(depth) as step:
-            progress(len(vectors) * lanes * self.per_word)
-            loaded_vectors = [(vector.cast(dtype) + step * vector_stride).load(lanes) for vector in vectors]
-            for scalar, row in zip(scalars, accumulators, strict=True):
-                word = (scalar.cast(dtype) + step * scalar_stride).load().broadcast(lanes)
+            progress(len(vectors) * lanes * self.per_word)  # Prefetch in step with the elements that are read below.
+            loaded_vectors = [(pointer.cast(dtype) + step * vector_stride).load(lanes) for pointer in vectors]
+            for scalar_pointer, row in zip(scalars, accumulators, strict=True):
+                word = (scalar_pointer.cast(dtype) + step * scalar_stride).load().broadcast(lanes)
                 for vector, accumulator in zip(loaded_vectors, row, strict=True):
                     if self.is_int16:  # pmaddwd multiplies the int16 halves of two words and adds both products.
                         left = vector.view(SHORT, 2 * lanes)
@@ -306,22 +345,49 @@ class BlockEmitter:
         return scores + bias.load(scores.lanes) * LOG2_E if self._kind.has_bias else scores
 
 
+def _to_int32(value: Value) -> Value:
+    return value.convert("trunc", INT)
+
+
+def _max_of_each_int16_vector(vectors: Sequence[Variable]) -> Value:
+    """Given N vectors of 2 * N int16 values, return one int16 vector whose lane i is the maximum of `vectors[i]`.
+
+    `reduce_each` needs N vectors of N lanes, so two neighboring int16 values travel together as one int32 *pair*.
+    """
+    n_pairs = len(vectors)
+
+    def max_of_pairs(left: Value, right: Value) -> Value:
+        """Compute `(max(a, c), max(b, d))` for the pairs `(a, b)` and `(c, d)` in each lane."""
+        return left.view(SHORT, 2 * n_pairs).at_least(right.view(SHORT, 2 * n_pairs)).view(INT, n_pairs)
+
+    # Reduce each vector to a single pair. Lane i of `pairs` is the result for `vectors[i]`.
+    pairs = reduce_each([vector.value.view(INT, n_pairs) for vector in vectors], max_of_pairs)
+    # Compare the low half of each pair with its high half, and keep only the low half, which is now the larger one.
+    high_halves = pairs >> 16
+    return max_of_pairs(pairs, high_halves).convert("trunc", SHORT)
+
+
 class WeightSums:
-    """Turns a block's scores into weights, and accumulates what normalizes and rounds them, lane by lane."""
+    """Turns a block's scores into softmax weights, and keeps running sums of the weights in each SIMD lane."""
 
     def __init__(self, emitter: Emitter, blocks: BlockEmitter, lanes: int) -> None:
         self._is_int16 = blocks.is_int16
         self.total, self.scaled_total, self.largest = (emitter.accumulator(lanes) for _ in range(3))
 
     def add(self, exponents: Value, value_scales: Value) -> Value:
-        """Add the softmax weights 2**exponents to the sums, and return them, times the scales of any int16 values."""
+        """Add the softmax weights 2**exponents to `total`, and return the weights by which to multiply the values.
+
+        Values that are packed as int16 have been divided by `value_scales`, so their weights are multiplied by those
+        scales. These scaled weights are later rounded to int16 too. Their sum and maximum determine how to round them.
+        """
         weights = softmax_weight(exponents)
         self.total.value += weights
-        if self._is_int16:
-            weights *= value_scales
-            self.scaled_total.value += weights
-            self.largest.value = self.largest.value.at_least(weights)
-        return weights
+        if not self._is_int16:
+            return weights
+        scaled_weights = weights * value_scales
+        self.scaled_total.value += scaled_weights
+        self.largest.value = self.largest.value.at_least(scaled_weights)
+        return scaled_weights
 
 
 class Softmax(NamedTuple):
