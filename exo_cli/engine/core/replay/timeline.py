@@ -97,6 +97,7 @@ class TimelineBuilder:
     """A replay observer that collects spans from `from_index` to `to_index`, inclusive; None is unbounded.
 
     It retains all open spans and up to MAX_CLOSED_SPANS closed ones. The oldest are evicted and counted in `n_omitted`.
+    `first_index` is where the timeline actually starts. It is None until `_open_initial_spans` sets it.
     """
 
     from_index: int | None = None
@@ -115,20 +116,22 @@ class TimelineBuilder:
     def observe(self, state: State, entry: IndexedEvent) -> None:
         """Update the spans for an event within the range. `state` is the state before the event."""
         if self.from_index is not None and entry.index < self.from_index:
-            if type(entry.event) is NodeTimedOut:
+            if type(entry.event) is NodeTimedOut:  # The timeline also shows the nodes that were lost earlier.
                 self._remember_absence(entry, entry.event)
             return
-        if self.first_index is None:  # The range starts with this event.
+        is_first_event = self.first_index is None
+        if is_first_event:
             self._open_initial_spans(state, entry.index)
             self.first_at = entry.at
             self._last_state = state
         if self.to_index is not None and entry.index > self.to_index:
             return
-        if state is not self._last_state:  # The fold mutates its state, so a new object is an installed snapshot.
+        # Events update the state in place. A different state object means that the replay has loaded a snapshot.
+        if state is not self._last_state:
             self._install_snapshot(state, entry)
             self._last_state = state
         self.last_at = entry.at
-        if type(entry.event) in _TIMELINE_EVENTS:  # fast path: `match` tests its cases one by one
+        if type(entry.event) in _TIMELINE_EVENTS:  # Skipping the other events here saves time.
             self._update_lanes(state, entry)
 
     def _remember_absence(self, entry: IndexedEvent, event: NodeTimedOut) -> None:
@@ -315,13 +318,16 @@ class TimelineBuilder:
         return [span_id for _, _, span_id in sorted(sort_keys)]
 
     def _find_latest_runner_starts(self) -> dict[str, float]:
-        """Map each instance to the start index of its runners' newest span, or to infinity while one is open."""
+        """Map each instance ID to the latest index at which a span of any of its runners starts.
+
+        A span that is still open counts as starting at infinity, so that the instance's spans are evicted last.
+        """
         starts: dict[str, float] = {}
         for runner_id in self._list_lane_ids("runner"):
             if (instance_id := self._instance_by_runner.get(runner_id)) is not None:
                 newest = self._lanes["runner", runner_id][-1]
                 start = math.inf if newest.to_index is None else newest.from_index
-                starts[instance_id] = max(start, starts.get(instance_id, -math.inf))
+                starts[instance_id] = max(start, starts.get(instance_id, start))
         return starts
 
     def _list_lane_ids(self, entity_type: str) -> list[str]:

@@ -24,6 +24,7 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 
 DRAIN_GRACE_SECONDS = 2.0
 """How long a replaced instance must be idle before deletion, so that every node learns of its replacement."""
+_NEVER_PLANNED = -1
 
 
 # Command handlers
@@ -176,7 +177,7 @@ class DrainTracker:
     def __init__(self) -> None:
         """Track, per instance, when it became idle and the log index of the last placement attempt."""
         self._idle_since: dict[str, float] = {}
-        self._last_planned_index: dict[str, int] = {}
+        self._planned_at_log_index: dict[str, int] = {}
 
     def due_commands(
         self, state: State, get_busy: Callable[[], Collection[str]], now: float, at: datetime
@@ -184,36 +185,41 @@ class DrainTracker:
         """Yield a migration step for each draining instance that is due for one.
 
         A step is due if the drain is overdue, a replacement can be placed, or the replacement serves and the original
-        has been idle for the grace period. `now` is monotonic seconds; `at` is the master's wall-clock time.
+        has been idle for the grace period. `now` (monotonic seconds) times the grace period, and `at` (the master's
+        wall clock) times the drain deadline. Exhaust the iterator, because the idle times are saved at the end.
         """
         if not state.cordons and not any(instance.replaces for instance in state.instances.values()):
             self._idle_since = {}
-            self._last_planned_index = {}
+            self._planned_at_log_index = {}
             return
         draining = [instance for instance in state.instances.values() if is_draining(state, instance)]
         busy_ids = get_busy() if draining else ()
-        # Forget the instances that no longer drain. Index -1 stands for no placement attempt yet.
-        self._last_planned_index = {
-            instance.instance_id: self._last_planned_index.get(instance.instance_id, -1) for instance in draining
-        }
-        still_idle = dict[str, float]()  # It replaces `_idle_since`, so a busy instance restarts its grace period.
+        self._track_planning_of(draining)
+        new_idle_since = dict[str, float]()  # A busy instance gets no entry, which restarts its grace period.
         for instance in draining:
             instance_id = instance.instance_id
             replacement = find_replacement(state, instance_id)
-            is_due = is_drain_overdue(state, instance, at)
+            is_overdue = is_drain_overdue(state, instance, at)
+            can_advance = False
             if replacement is None:
-                is_due |= self._try_planning_replacement(state, instance)
+                can_advance = self._try_planning_replacement(state, instance)
             elif is_serving(state, replacement) and not is_in_use(state, instance, busy_ids):
-                still_idle[instance_id] = self._idle_since.get(instance_id, now)
-                idle_seconds = now - still_idle[instance_id]
-                is_due |= idle_seconds >= DRAIN_GRACE_SECONDS
-            if is_due:
+                new_idle_since[instance_id] = self._idle_since.get(instance_id, now)
+                can_advance = now - new_idle_since[instance_id] >= DRAIN_GRACE_SECONDS
+            if is_overdue or can_advance:
                 yield MoveInstance(instance_id=instance_id, at=at)
-        self._idle_since = still_idle
+        self._idle_since = new_idle_since
+
+    def _track_planning_of(self, draining: list[Instance]) -> None:
+        """Keep track of when a replacement was last planned for each draining instance, and forget other instances."""
+        self._planned_at_log_index = {
+            instance.instance_id: self._planned_at_log_index.get(instance.instance_id, _NEVER_PLANNED)
+            for instance in draining
+        }
 
     def _try_planning_replacement(self, state: State, instance: Instance) -> bool:
         """Return whether a replacement fits, or False for a stopped instance or a log index that was already tried."""
-        if has_failed_permanently(state, instance) or self._last_planned_index[instance.instance_id] == state.index:
+        if has_failed_permanently(state, instance) or self._planned_at_log_index[instance.instance_id] == state.index:
             return False
-        self._last_planned_index[instance.instance_id] = state.index
+        self._planned_at_log_index[instance.instance_id] = state.index
         return isinstance(plan_replacement(state, instance), Plan)

@@ -1,8 +1,10 @@
 """Explain, for each planner rule, why it does or does not fire for a runner.
 
-The planner itself determines whether a rule fires; this module supplies the reason when it does not. With `upstream`,
-it models upstream exo's planner, which never restarts a runner in a stale process group and so deadlocks when a sibling
-restarts.
+The planner itself determines whether a rule fires; this module supplies the reason when it does not. A runner is the
+process of one rank, and its siblings are the other ranks of its instance. Its attempt number changes when it restarts.
+
+Upstream exo is a separate project whose logs this one can also replay. The `upstream` flag models that project's
+planner, which does not kill a runner when a sibling restarts, and so deadlocks.
 """
 
 from collections.abc import Callable, Iterator
@@ -56,11 +58,14 @@ class _RunnerContext:
         status = "not in the state" if runner is None else f"{runner.status.type} since record {runner.since_index}"
         return f"{shard.runner_id} on node {shard.node_id}{connective} is {status}"
 
-    def describe_blocker(self, allowed: frozenset[str]) -> str | None:
-        """Describe the first sibling whose status is not in `allowed`, or return None if there is none."""
+    def describe_blocker(self, allowed_statuses: frozenset[str]) -> str | None:
+        """Describe the first sibling whose status is not in `allowed_statuses`, or return None if there is none.
+
+        For example: "waits for r1 on node n2, which is RunnerLoading since record 42".
+        """
         for sibling in self.siblings():
-            if self.view.runner_status(sibling.runner_id) not in allowed:
-                return f"waits for {self.describe_rank(sibling, ', which')}"
+            if self.view.runner_status(sibling.runner_id) not in allowed_statuses:
+                return f"waits for {self.describe_rank(sibling, connective=', which')}"
         return None
 
 
@@ -82,7 +87,7 @@ def _evaluate_rule(context: _RunnerContext, rule: str, *, upstream: bool) -> Rul
     """Return whether a rule yields an action for this runner or its whole instance, or else why it does not."""
     actions = RULES[rule](context.view)
     action = next(filter(context.is_target_of, actions), None)
-    # Upstream kills a runner only after a rank has failed.
+    # `upstream` models the planner of the upstream exo project, which kills a runner only after a rank has failed.
     is_skipped_upstream = rule == "kill runner" and upstream and not _has_failed_rank(context)
     if action is None or is_skipped_upstream:
         return RuleVerdict(rule, fires=False, reason=_EXPLAINERS[rule](context))
@@ -122,12 +127,16 @@ def _infer_local_state(state: State, node_id: str, at: datetime | None) -> Local
 
 
 def _infer_group_attempts(state: State, instance: Instance, runner: Runner) -> dict[str, int | None]:
-    """Return the attempt of each rank that `runner` connected to, or None for a rank that has reported since."""
+    """Infer the attempt number that each rank of the instance had when `runner` connected to the process group.
+
+    A rank whose status was logged after `runner`'s may have restarted in between, so its entry is None (unknown).
+    """
     attempts: dict[str, int | None] = {}
     for member_id in instance.runner_ids:
         member = state.runners.get(member_id)
         if member is not None:
-            attempts[member_id] = member.attempt if member.since_index <= runner.since_index else None
+            has_newer_status = member.since_index > runner.since_index
+            attempts[member_id] = None if has_newer_status else member.attempt
     return attempts
 
 
@@ -182,14 +191,20 @@ def _explain_no_create(context: _RunnerContext) -> str:
 
 
 def _explain_no_download(context: _RunnerContext) -> str:
+    """Say why no download starts.
+
+    A download starts if files are missing, the runner exists and has not begun to load the model, and no earlier
+    download is running or waiting for a retry.
+    """
     model_id = context.instance.model_card.model_id
     node_id = context.shard.node_id
     progress = context.view.state.downloads.get(node_id, {}).get(model_id)
     if context.view.has_files(context.instance, node_id):
         return f"{model_id} is on node {node_id}"
-    if context.shard.runner_id not in context.view.local.runners:
+    runner_exists = context.shard.runner_id in context.view.local.runners
+    if not runner_exists:
         return f"runner is {context.status_name}"
-    if progress is None:  # Files are missing and no download has begun, so only the status can hold the rule back.
+    if progress is None:  # There is no earlier download, so the only reason left is the runner's status.
         return f"runner is {context.status_name}, past the download phase"
     return _describe_download(context, node_id)
 
@@ -206,15 +221,19 @@ def _describe_download(context: _RunnerContext, node_id: str) -> str:
 
 
 def _explain_no_connect(context: _RunnerContext) -> str:
+    """Say why the runner does not connect to its process group: its own status, a sibling's status, or rank order."""
     if context.shard.world_size == 1:
         return "a single rank needs no group"
     if context.status_name != "RunnerIdle":
         return f"runner is {context.status_name}, not RunnerIdle"
-    if blocker := context.describe_blocker(frozenset({"RunnerIdle", "RunnerConnecting"})):
+    if blocker := context.describe_blocker(allowed_statuses=frozenset({"RunnerIdle", "RunnerConnecting"})):
         return blocker
+    # Every rank is idle or connecting, so assume that this runner is waiting for its turn.
     if context.instance.transport == "rdma":
         return "rank 0 connects first, because it coordinates the RDMA group"
-    return f"the last rank connects last: {context.describe_blocker(frozenset({'RunnerConnecting'}))}"
+    # With other transports, only the last rank has to wait. It waits until all its siblings are connecting.
+    blocker = context.describe_blocker(allowed_statuses=frozenset({"RunnerConnecting"}))
+    return f"the last rank connects last: {blocker}"
 
 
 def _explain_no_load(context: _RunnerContext) -> str:
@@ -264,7 +283,11 @@ _EXPLAINERS: dict[str, Callable[[_RunnerContext], str]] = {
 
 
 def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream: bool = False) -> bool:
-    """Return whether an instance is deadlocked: it is not serving, nothing is in progress and no rule fires."""
+    """Return whether an instance is deadlocked: it is not serving, nothing is in progress and no rule fires.
+
+    `at` is the time at which restart backoffs are evaluated, or None to ignore them. `upstream` applies the rules of
+    the upstream exo project's planner instead of this project's.
+    """
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     statuses = [runner.status.type if runner is not None else None for runner in runners]
     failures = state.failures.get(instance.instance_id)
@@ -290,7 +313,8 @@ def explain_matching_runners(
     """Return the rule verdicts, as JSON values, for each placed runner that matches `prefix`.
 
     The prefix is matched against the runner, instance, model and node IDs and the node name. `node` is a prefix that
-    the node ID must also have.
+    the node ID must also have. `at` is the time at which restart backoffs are evaluated, or None to ignore them.
+    `upstream` applies the rules of the upstream exo project's planner instead of this project's.
     """
     rows: list[rpc.Reason] = []
     for instance in state.instances.values():

@@ -1,4 +1,7 @@
-"""Node constraints by host name, so that `--nodes` and `--layers` follow a host that rejoins with a new node ID."""
+"""Node constraints by host name, so that `--nodes` and `--layers` follow a host that rejoins with a new node ID.
+
+A placement is pending while it has lost its instance. A member is a node that is in the cluster now.
+"""
 
 from collections.abc import Sequence
 
@@ -20,20 +23,27 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
 
 
 def _find_new_ids(state: State, pending: PendingPlacement, placement: Placement) -> dict[str, str]:
-    """Map the ID of each absent node of a pending placement to that of the member that now has its name."""
-    lost = pending.instance
+    """Map the old ID of each absent node of a pending placement to the ID of the member that now has its host name."""
     ids_by_name = _members_by_name(state)
-    # A rank's host name may have been ambiguous all along, so only a node that joined after the loss can inherit it.
-    lost_at_index = state.past_instances.get(lost.instance_id, state.index)
-    joined_names = {name for name, node_id in ids_by_name.items() if state.nodes[node_id].since_index > lost_at_index}
-    rank_names = zip(lost.node_ids, pending.node_names, strict=False)
-    successors: dict[str, str] = {old_id: ids_by_name[name] for old_id, name in rank_names if name in joined_names}
-    # Any member can inherit the name of a node that the placement is constrained to.
-    constraint_names = zip(placement.nodes, placement.node_names, strict=False)
-    successors |= {old_id: ids_by_name[name] for old_id, name in constraint_names if name in ids_by_name}
+    new_ids = _match_lost_ranks(state, pending, ids_by_name)
+    # Also match the nodes that the user listed in `--nodes`. Their saved names were unique, so any member may match.
+    for old_id, name in zip(placement.nodes, placement.node_names, strict=False):
+        if name in ids_by_name:
+            new_ids[old_id] = ids_by_name[name]
+    used_ids = {*placement.nodes, *pending.instance.node_ids}  # A member that is already used cannot replace another.
+    return {old: new for old, new in new_ids.items() if old not in state.nodes and new not in used_ids}
 
-    used_ids = {*placement.nodes, *lost.node_ids}  # A node that already has a part cannot take over another.
-    return {old: new for old, new in successors.items() if old not in state.nodes and new not in used_ids}
+
+def _match_lost_ranks(state: State, pending: PendingPlacement, ids_by_name: dict[str, str]) -> dict[str, str]:
+    """Map each node ID of the lost instance to the member with the same name, if that member joined after the loss.
+
+    A member that joined before the loss may be a different host that happens to have the same name.
+    """
+    # `past_instances` has the log index of each deletion. Without an entry, assume that the loss has just happened.
+    lost_at_index = state.past_instances.get(pending.instance.instance_id, state.index)
+    joined_names = {name for name, node_id in ids_by_name.items() if state.nodes[node_id].since_index > lost_at_index}
+    old_ids_and_names = zip(pending.instance.node_ids, pending.node_names, strict=False)
+    return {old_id: ids_by_name[name] for old_id, name in old_ids_and_names if name in joined_names}
 
 
 def follow_hosts(state: State, pending: PendingPlacement) -> Instance:

@@ -66,9 +66,10 @@ def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
 
 
 def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
-    """Return the command with the default context length filled in, which never causes a further eviction.
+    """Return the command with the default context length filled in.
 
-    Return it unchanged if it has a context length, if an instance already satisfies it, or if the model does not fit.
+    The length is chosen to fit the memory that is free after any evictions that the model needs anyway. Return the
+    command unchanged if it has a context length, if an instance already satisfies it, or if the model does not fit.
     """
     if command.context_tokens is not None or find_existing_instance(state, command):
         return command
@@ -112,15 +113,18 @@ def _build_placement(state: State, command: PlaceInstance, instance: Instance) -
 
 
 def _raise_min_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
-    """Return the event, if one is needed, that makes an instance's replacements keep the command's context length."""
+    """Return the event, if one is needed, that raises an instance's minimum context length to what a user asked for.
+
+    When exo has to place an instance again, it may shorten a default context, but never below this minimum.
+    """
     placement = instance.placement
     if placement is None or not placement.default_context_tokens:
-        return ()  # A replacement may shorten the context only if exo chose it.
-    required_tokens = 0 if command.is_default_context else (command.context_tokens or 0)  # Only a user's choice binds.
-    if required_tokens <= placement.min_context_tokens:
+        return ()  # The instance does not have a default context, so exo never shortens its context.
+    user_requested_tokens = 0 if command.is_default_context else (command.context_tokens or 0)
+    if user_requested_tokens <= placement.min_context_tokens:
         return ()
-    updated = copy_with(placement, {"min_context_tokens": required_tokens})
-    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)
+    updated = copy_with(placement, {"min_context_tokens": user_requested_tokens})
+    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)  # This overwrites the placement.
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
@@ -190,11 +194,17 @@ def _reject_unknown_instance(instance_id: str) -> Rejection:
 
 
 def decide_delete(state: State, command: DeleteInstance) -> Decision:
-    """Return the events that delete an instance and its placement; none if it is already shutting down."""
-    if (instance := placement_status(state, command.instance_id).latest_instance) is not None:
-        return placement_deletion_events(state, instance.placement_id)
-    has_runners_left = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
-    return () if has_runners_left else _reject_unknown_instance(command.instance_id)
+    """Return the events that delete an instance's placement, together with the instances that the placement has now.
+
+    Return no events if the instance is already deleted and still shutting down, and a rejection if it is not found.
+    """
+    # The named instance may have been replaced since, in which case this finds its replacement.
+    latest_instance = placement_status(state, command.instance_id).latest_instance
+    if latest_instance is not None:
+        return placement_deletion_events(state, latest_instance.placement_id)
+    # The runners of a deleted instance stay in the state until they have shut down.
+    is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
+    return () if is_shutting_down else _reject_unknown_instance(command.instance_id)
 
 
 def placement_deletion_events(state: State, placement_id: str) -> tuple[Event, ...]:

@@ -1,9 +1,11 @@
 """Diagnosis of one network path from TCP probes: when to probe it, and what the samples prove.
 
 The peer's kernel answers a probe and its times are lower bounds, so a busy node or CPU cannot look like a bad link.
-A routine probe is one handshake and one full-size segment. A thorough one, sent only on suspicion, has enough
-handshakes to estimate loss, and a packet train to estimate speed. A symptom is what one sample points to; it becomes
-the path's fault once further samples confirm it.
+A routine probe makes one handshake, and then sends a small segment and a full-size segment. A thorough probe, sent only
+on suspicion, adds enough handshakes to estimate loss, and a packet train to estimate speed.
+
+A sample is the result of a probe. A symptom is the problem that one sample points to, and it becomes the path's fault
+once further samples confirm it. A contact is any sign of life from the peer, such as a heartbeat.
 """
 
 from dataclasses import dataclass
@@ -19,18 +21,22 @@ _UNUSED_PATH_CHECK_SECONDS = 15.0
 THOROUGH_HANDSHAKES = 32
 SLOW_BYTES_PER_SECOND = 50_000
 _LOSSY_HANDSHAKES = 3  # of 32: reached in 97% of probes at 20% loss, and in 0.4% at 1%
+_BORDERLINE_LOST_HANDSHAKES = _LOSSY_HANDSHAKES - 1
+_RECOVERED_BYTES_PER_SECOND = 1.5 * SLOW_BYTES_PER_SECOND
+_IDLE_BYTES_PER_SECOND = SLOW_BYTES_PER_SECOND
 _BUSY_BYTES_PER_SECOND = 500_000  # a transfer this fast can cause loss by itself
 _QUEUE_SECONDS = 0.05
 _DELAY_SECONDS = 0.005
 _RETRANSMIT_SECONDS = 0.15
 _CONFIRMATIONS, _REFUTATIONS = 3, 2
 _CONTACT_SPAN_SECONDS = 2.0  # longer than a stopped peer still counts as alive
-_MIN_BACKOFF_SECONDS = 4.0
+_RECONNECT_SECONDS = 0.5
+_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 4.0, 600.0
 # The longest backoff between thorough probes, by the strength of the suspicion.
-_LOSS_BACKOFF_SECONDS, _DELAY_BACKOFF_SECONDS, _JITTER_BACKOFF_SECONDS = 8.0, 20.0, 600.0
-_CALM_PROBES = 3
+_LOSS_BACKOFF_SECONDS, _DELAY_BACKOFF_SECONDS, _JITTER_BACKOFF_SECONDS = 8.0, 20.0, _MAX_BACKOFF_SECONDS
+_CLEAN_PROBES_TO_SHRINK_BACKOFF = 3
 _ETHERNET_BYTES = 1500
-_N_PORTS, _PUBLISH_PORT = 3, 1
+_N_PORTS, _HEARTBEAT_PORT_OFFSET = 3, 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,32 +91,44 @@ def classify_sample(sample: PathSample, min_rtt_seconds: float) -> LinkFault | N
     """Return the fault that one sample points to, or None. `min_rtt_seconds` is the round trip without queueing."""
     if sample.error:
         return LinkFault(ConditionKind.LINK_REFUSED, sample.error)
-    # A full queue drops packets too, and large ones first.
     is_congested = sample.rtt_seconds > min_rtt_seconds + _QUEUE_SECONDS
-    traffic_rate = sample.traffic_bytes_per_second
-    if sample.lost >= _LOSSY_HANDSHAKES and not is_congested:
-        if traffic_rate >= _BUSY_BYTES_PER_SECOND:  # The traffic itself may have caused the loss.
+    if is_congested:  # A full queue drops packets even on a sound path, so judge only the speed.
+        return _classify_speed(sample)
+    if sample.lost >= _LOSSY_HANDSHAKES:
+        if sample.traffic_bytes_per_second >= _BUSY_BYTES_PER_SECOND:  # The traffic itself may have caused the loss.
             return None
         return LinkFault(ConditionKind.LINK_LOSSY, f"{sample.lost / sample.handshakes:.0%} of round trips failed")
-    is_small_delivered = sample.small_seconds < inf
-    if is_small_delivered and not sample.is_delivered and not is_congested:
+    small_segment_arrived = sample.small_seconds < inf  # The time is infinite if no acknowledgment came.
+    full_segment_arrived = sample.is_delivered
+    if small_segment_arrived and not full_segment_arrived:
         detail = f"small packets arrive, but TCP segments of {sample.segment_bytes} bytes do not"
         return LinkFault(ConditionKind.LINK_MTU, detail)
-    # Only a thorough probe measures speed. A lost segment says nothing about speed, unless a queue explains it.
-    if sample.is_thorough and (is_congested or sample.is_delivered):
-        rate = max(sample.bytes_per_second or 1, traffic_rate)  # Other traffic also proves that much capacity.
-        if rate < SLOW_BYTES_PER_SECOND:
-            return LinkFault(ConditionKind.LINK_SLOW, f"it carries about {format_bit_rate(rate)}", rate)
+    return _classify_speed(sample) if full_segment_arrived else None
+
+
+def _classify_speed(sample: PathSample) -> LinkFault | None:
+    """Return a fault if a sample shows that the path is slow, or else None. Only a thorough probe measures speed."""
+    if not sample.is_thorough:
+        return None
+    probe_rate = sample.bytes_per_second or 1  # Report a stalled path as 1, because callers read 0 as "not measured".
+    rate = max(probe_rate, sample.traffic_bytes_per_second)  # Other traffic also proves that much capacity.
+    if rate < SLOW_BYTES_PER_SECOND:
+        return LinkFault(ConditionKind.LINK_SLOW, f"it carries about {format_bit_rate(rate)}", rate)
     return None
 
 
 def _refutes(sample: PathSample, kind: ConditionKind) -> bool:
-    """Return whether a sample is clearly free of a fault. The margins keep a borderline path from flapping."""
-    if kind is ConditionKind.LINK_LOSSY:
-        return sample.is_thorough and sample.lost < _LOSSY_HANDSHAKES - 1
+    """Return whether a sample shows that a fault of this kind is gone.
+
+    Loss and speed must be clearly better than the thresholds for a fault, so that a borderline path does not flap.
+    """
+    if kind is ConditionKind.LINK_LOSSY:  # Only a thorough probe has enough handshakes to estimate loss.
+        return sample.is_thorough and sample.lost < _BORDERLINE_LOST_HANDSHAKES
     if kind is ConditionKind.LINK_SLOW:
-        return (sample.bytes_per_second or 0) >= 1.5 * SLOW_BYTES_PER_SECOND
-    return sample.is_delivered if kind is ConditionKind.LINK_MTU else not sample.error
+        return (sample.bytes_per_second or 0) >= _RECOVERED_BYTES_PER_SECOND
+    if kind is ConditionKind.LINK_MTU:
+        return sample.is_delivered  # This is true if the full-size segment arrived.
+    return not sample.error  # The remaining kind is LINK_REFUSED, which any successful connection refutes.
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,50 +142,64 @@ class PathProbe:
 
 
 class PathDiagnosis:
-    """Schedules the probes of one address. Its `fault` begins after three samples agree, and ends after two."""
+    """Schedules the probes of one address. Its `fault` begins after three samples agree, and ends after two.
+
+    The probes take turns among the peer's ports, which are given as offsets from the port in `address`.
+
+    Attributes:
+        has_delivered: Whether a full-size segment has ever reached the peer.
+        is_testable: Whether this machine could send the latest probe.
+        is_connectable: Whether the latest sample made a connection.
+        is_settled: Whether the diagnosis is complete for now, so that no immediate probe is needed.
+    """
 
     def __init__(self, address: str) -> None:
         self.address = address
         self.fault: LinkFault | None = None
         self.has_delivered = False
         self.is_testable = True
-        """Whether this machine could send the latest probe."""
         self.is_connectable = True
         self.is_settled = False
-        """Whether a sample since the last `recheck` has left nothing to confirm."""
-        self._next_probe_at = -inf  # infinite while a probe is in flight
+        self._next_probe_at = -inf  # This is +inf while a probe is in flight.
         self._last_thorough_at = -inf
         self._is_thorough_due = False
-        self._port_offset = _PUBLISH_PORT
+        self._port_offset = _HEARTBEAT_PORT_OFFSET
         self._min_rtt_seconds = inf
-        self._symptom: ConditionKind | None = None
+        self._symptom_kind: ConditionKind | None = None
         self._symptom_since = 0.0
-        self._first_contact_at = inf  # since the symptom began
-        self._confirmations = self._refutations = self._calm_probes = 0
-        self._backoff_seconds = 0.0
+        self._first_contact_at = inf  # The time of the peer's first sign of life after `_symptom_since`.
+        self._confirmations = 0  # The number of consecutive samples that showed the symptom.
+        self._refutations = 0  # The number of consecutive samples that were free of the fault.
+        self._n_clean_probes = 0  # The number of recent routine probes without loss or delay.
+        self._backoff_seconds = 0.0  # The wait between thorough probes of a healthy path.
 
     @property
     def _is_probe_in_flight(self) -> bool:
         return self._next_probe_at == inf
 
     def take_due(self, contact_at: float, now: float) -> PathProbe | None:
-        """Return the probe to send now, if any. The next is due only after `record`."""
+        """Return the probe to send now, if any. No further probe is due until `record` receives this probe's result.
+
+        `contact_at` is when the peer last showed a sign of life, which `record` uses to tell whether the peer is down.
+        A probe is thorough if `suspect`, `recheck` or `record` has asked for that.
+        """
         if now < self._next_probe_at:
             return None
         handshakes = THOROUGH_HANDSHAKES if self._is_thorough_due else 1
         self._next_probe_at = inf
         self._is_thorough_due = False
-        return PathProbe(self.address, self._port_offset, handshakes, contact_at)
+        return PathProbe(self.address, port_offset=self._port_offset, handshakes=handshakes, contact_at=contact_at)
 
     def recheck(self) -> None:
-        """Make a probe due now, unless one is in flight."""
+        """Mark the diagnosis as not settled, and make a probe due now unless one is in flight."""
         self.is_settled = False
         if self._is_probe_in_flight:
             return
         self._next_probe_at = -inf
-        if self.is_connectable:  # Start with the heartbeat port, unless another one is failing.
-            self._port_offset = _PUBLISH_PORT
-        if self.fault is not None and not self.fault.is_fatal:  # Only a thorough probe can refute loss or low speed.
+        if self.is_connectable:  # If the last probe could not connect, keep testing the port that failed instead.
+            self._port_offset = _HEARTBEAT_PORT_OFFSET
+        is_lossy_or_slow = self.fault is not None and not self.fault.is_fatal
+        if is_lossy_or_slow:  # Only a thorough probe measures loss and speed.
             self._is_thorough_due = True
 
     def suspect(self, now: float, max_backoff_seconds: float = _LOSS_BACKOFF_SECONDS) -> None:
@@ -186,30 +218,43 @@ class PathDiagnosis:
 
     def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
         """Update the fault from a probe's `sample` (None if it could not be sent), and schedule the next probe."""
-        # Assume a routine probe comes next. `_schedule_next_probe` overrides both fields if there is more to find out.
-        self._next_probe_at = now + CHECK_SECONDS
-        self.is_settled = True
         self.is_testable = sample is not None
+        self._schedule_routine_probe(sample, now)
         if sample is None:
             return
+        self._record_observations(probe, sample, now)
+        self._update_fault(probe, sample, now)
+        self._schedule_follow_up(probe, sample, now)  # This may replace the routine probe with a different probe.
+
+    def _schedule_routine_probe(self, sample: PathSample | None, now: float) -> None:
+        """Schedule the next probe at the routine interval, and mark the diagnosis as settled."""
+        self.is_settled = True
+        self._next_probe_at = now + CHECK_SECONDS
+        uses_jumbo_frames = sample is not None and sample.is_delivered and sample.segment_bytes > _ETHERNET_BYTES
+        if uses_jumbo_frames:  # Each probe then sends more bytes, so probe less often.
+            self._next_probe_at += CHECK_SECONDS / 2
+
+    def _record_observations(self, probe: PathProbe, sample: PathSample, now: float) -> None:
+        """Store what a sample shows about the path, and choose the port for the next probe."""
         self.is_connectable = not sample.error
         self.has_delivered |= sample.is_delivered
         if sample.is_thorough:
             self._last_thorough_at = now
-        if self.is_connectable:  # A firewall may close only one port, so stay on one that fails.
-            self._port_offset = (probe.port_offset + 1) % _N_PORTS
         if sample.lost < sample.handshakes:  # At least one handshake was timed.
             self._min_rtt_seconds = min(self._min_rtt_seconds, sample.rtt_seconds)
-        if sample.is_delivered and sample.segment_bytes > _ETHERNET_BYTES:
-            self._next_probe_at += CHECK_SECONDS / 2  # jumbo frames cost more
+        # Move on to the next port only after a success, because a firewall may block just one of the ports.
+        if self.is_connectable:
+            self._port_offset = (probe.port_offset + 1) % _N_PORTS
+
+    def _update_fault(self, probe: PathProbe, sample: PathSample, now: float) -> None:
+        """End the fault once enough samples refute it, and begin a fault once enough samples show the same symptom."""
         symptom = classify_sample(sample, self._min_rtt_seconds)
         self._end_fault_if_refuted(sample)
-        is_borderline_loss = self._symptom is ConditionKind.LINK_LOSSY and sample.lost == _LOSSY_HANDSHAKES - 1
-        if not is_borderline_loss:  # Loss just under the threshold neither confirms nor resets the symptom.
-            self._count_symptom(probe, symptom.kind if symptom else None, now)
-            if symptom is not None and self._confirmations >= _CONFIRMATIONS:
-                self._begin_fault(probe, symptom)
-        self._schedule_next_probe(probe, sample, now)
+        if self._symptom_kind is ConditionKind.LINK_LOSSY and sample.lost == _BORDERLINE_LOST_HANDSHAKES:
+            return  # Loss just under the threshold neither confirms nor resets the symptom.
+        self._count_symptom(probe, symptom.kind if symptom else None, now)
+        if symptom is not None and self._confirmations >= _CONFIRMATIONS:
+            self._begin_fault(probe, symptom)
 
     def _end_fault_if_refuted(self, sample: PathSample) -> None:
         if self.fault is None:
@@ -221,8 +266,8 @@ class PathDiagnosis:
 
     def _count_symptom(self, probe: PathProbe, kind: ConditionKind | None, now: float) -> None:
         """Count the consecutive samples with one symptom, and note the peer's first sign of life since it began."""
-        if kind != self._symptom:
-            self._symptom = kind
+        if kind != self._symptom_kind:
+            self._symptom_kind = kind
             self._symptom_since = now
             self._confirmations = 0
             self._first_contact_at = inf
@@ -231,25 +276,31 @@ class PathDiagnosis:
             self._first_contact_at = min(self._first_contact_at, probe.contact_at)
 
     def _begin_fault(self, probe: PathProbe, symptom: LinkFault) -> None:
-        """Make a confirmed symptom the path's fault, unless it already has one of that kind."""
+        """Make a confirmed symptom the path's fault, unless the path already has a fault of that kind.
+
+        If connections fail and the peer may be dead, clear the fault instead, because the path may not be to blame.
+        """
         if self.fault and self.fault.kind is symptom.kind:
             return
-        # A dead node is not a firewall: the peer must have kept running while the probes failed.
+        # Compare the peer's latest sign of life with its first sign of life after the symptom began.
         has_peer_kept_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
         may_be_dead = symptom.kind is ConditionKind.LINK_REFUSED and not has_peer_kept_running
         self.fault = None if may_be_dead else symptom
         self._refutations = 0
         self._backoff_seconds = 0.0
 
-    def _schedule_next_probe(self, probe: PathProbe, sample: PathSample, now: float) -> None:
-        """Choose when the next probe is sent and whether it is thorough."""
+    def _schedule_follow_up(self, probe: PathProbe, sample: PathSample, now: float) -> None:
+        """Adjust the next probe to the path's condition: an unconfirmed symptom, a known fault, or good health."""
         fault = self.fault
-        delay_seconds = max(sample.small_seconds, sample.segment_seconds) - self._min_rtt_seconds
-        has_new_symptom = self._symptom is not None and (fault is None or fault.kind is not self._symptom)
-        if has_new_symptom:
+        # The probe timed the acknowledgments of a small segment and of a full-size segment.
+        slowest_ack_seconds = max(sample.small_seconds, sample.segment_seconds)
+        delay_seconds = slowest_ack_seconds - self._min_rtt_seconds
+        is_known_fault = fault is not None and fault.kind is self._symptom_kind
+        if self._symptom_kind is not None and not is_known_fault:
             self._schedule_confirmation(probe, now)
         elif fault is not None:
-            self._schedule_fault_check(fault, now, is_delayed=sample.lost > 0 or delay_seconds > _DELAY_SECONDS)
+            saw_loss_or_delay = sample.lost > 0 or delay_seconds > _DELAY_SECONDS
+            self._schedule_fault_check(fault, now, saw_loss_or_delay=saw_loss_or_delay)
         else:
             self._watch_healthy_path(sample, delay_seconds, now)
 
@@ -259,39 +310,52 @@ class PathDiagnosis:
             self._next_probe_at = now
             self._is_thorough_due = True
             self.is_settled = False
-        elif now - probe.contact_at < CHECK_SECONDS:  # The peer is alive but accepts no connection.
-            self._next_probe_at = now + 0.5
-            self._is_thorough_due = self._confirmations == 1  # One thorough probe tells a firewall from heavy loss.
+            return
+        has_recent_sign_of_life = now - probe.contact_at < CHECK_SECONDS
+        if not has_recent_sign_of_life:
+            return  # The peer seems to be down, so keep the routine probe that is already scheduled.
+        self._next_probe_at = now + _RECONNECT_SECONDS
+        # Heavy loss can also fail a connection. One thorough probe, after the first failure, rules out loss.
+        is_first_failure = self._confirmations == 1
+        self._is_thorough_due = is_first_failure
 
     def _watch_healthy_path(self, sample: PathSample, delay_seconds: float, now: float) -> None:
-        """Ask for a thorough probe after loss or delay, and adapt the backoff between such probes."""
-        if sample.is_thorough:
-            # It found nothing. Back off, except on a busy link: probes cost little there, and a fault may follow.
-            factor = 2 if sample.traffic_bytes_per_second < SLOW_BYTES_PER_SECOND else 1
-            backoff_seconds = max(_MIN_BACKOFF_SECONDS, factor * self._backoff_seconds)
-            self._backoff_seconds = min(_JITTER_BACKOFF_SECONDS, backoff_seconds)
-            self._calm_probes = 0
+        """Ask for a thorough probe after loss or delay, and adapt the backoff between thorough probes."""
+        if sample.is_thorough:  # The suspicion that prompted this probe was a false alarm.
+            self._grow_backoff(sample)
+            self._n_clean_probes = 0
         elif sample.lost:
-            self.suspect(now)
+            self.suspect(now, max_backoff_seconds=_LOSS_BACKOFF_SECONDS)
         elif delay_seconds > _DELAY_SECONDS:
-            self._calm_probes = 0
-            may_be_retransmit = delay_seconds > _RETRANSMIT_SECONDS
-            self.suspect(now, _DELAY_BACKOFF_SECONDS if may_be_retransmit else _JITTER_BACKOFF_SECONDS)
-        else:  # While the path stays calm, the backoff shrinks.
-            self._calm_probes += 1
-            if self._calm_probes >= _CALM_PROBES:
+            self._n_clean_probes = 0
+            may_be_retransmit = delay_seconds > _RETRANSMIT_SECONDS  # A shorter delay counts as mere jitter.
+            max_backoff_seconds = _DELAY_BACKOFF_SECONDS if may_be_retransmit else _JITTER_BACKOFF_SECONDS
+            self.suspect(now, max_backoff_seconds)
+        else:
+            self._n_clean_probes += 1
+            if self._n_clean_probes >= _CLEAN_PROBES_TO_SHRINK_BACKOFF:
                 self._backoff_seconds /= 2
 
-    def _schedule_fault_check(self, fault: LinkFault, now: float, *, is_delayed: bool) -> None:
-        """Schedule the next probe of a faulty path: at once if the last sample refuted the fault."""
-        is_refuted = self._refutations > 0
-        self.is_settled = not is_refuted
-        self._next_probe_at = now if is_refuted else now + FAULT_CHECK_SECONDS
-        if fault.kind is ConditionKind.LINK_SLOW and not is_refuted:
-            # A thorough probe takes much of a slow link's bandwidth, so space them out, more so while it is delayed.
-            wait_seconds = _DELAY_BACKOFF_SECONDS if is_delayed else _MIN_BACKOFF_SECONDS
-            self._is_thorough_due = now >= self._last_thorough_at + wait_seconds
-            if self._is_thorough_due:
-                self._next_probe_at = now
-        else:  # A routine probe shows whether a fatal fault is gone. Loss and speed need a thorough one.
-            self._is_thorough_due = not fault.is_fatal
+    def _grow_backoff(self, sample: PathSample) -> None:
+        """Double the backoff between thorough probes if the link is idle, and keep the backoff within its bounds."""
+        is_link_idle = sample.traffic_bytes_per_second < _IDLE_BYTES_PER_SECOND
+        factor = 2 if is_link_idle else 1  # On a busy link, the probes add little to the traffic.
+        backoff_seconds = max(_MIN_BACKOFF_SECONDS, factor * self._backoff_seconds)
+        self._backoff_seconds = min(_MAX_BACKOFF_SECONDS, backoff_seconds)
+
+    def _schedule_fault_check(self, fault: LinkFault, now: float, *, saw_loss_or_delay: bool) -> None:
+        """Schedule the next probe of a faulty path. `saw_loss_or_delay` describes the latest sample."""
+        may_have_recovered = self._refutations > 0  # The latest sample was free of the fault.
+        self.is_settled = not may_have_recovered
+        is_lossy_or_slow = not fault.is_fatal  # Only a thorough probe can measure these two faults.
+        if may_have_recovered:
+            self._is_thorough_due = is_lossy_or_slow
+            self._next_probe_at = now
+        elif fault.kind is ConditionKind.LINK_SLOW:
+            # A thorough probe takes much of a slow link's bandwidth, so send such probes only at intervals.
+            interval_seconds = _DELAY_BACKOFF_SECONDS if saw_loss_or_delay else _MIN_BACKOFF_SECONDS
+            self._is_thorough_due = now >= self._last_thorough_at + interval_seconds
+            self._next_probe_at = now if self._is_thorough_due else now + FAULT_CHECK_SECONDS
+        else:
+            self._is_thorough_due = is_lossy_or_slow
+            self._next_probe_at = now + FAULT_CHECK_SECONDS

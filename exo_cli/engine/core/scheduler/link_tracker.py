@@ -1,6 +1,7 @@
 """The edges that one node reports: when it measures each link, and which changes are logged.
 
-Whether a link works is the verdict of `LinkHealth`, which also yields the node's link conditions.
+Whether a link works is the verdict of `LinkHealth`, which also yields the node's link conditions. An edge is a
+link's entry in the cluster state. It leads from a source node to one address of a sink node, the peer.
 """
 
 from collections.abc import Iterator, Mapping
@@ -79,9 +80,11 @@ class LinkTracker:
 
     def __init__(self, node_id: str) -> None:
         self._node_id = node_id
+        # The key is the peer's node ID, its incarnation (which changes when the peer restarts) and its address.
         self._links: dict[tuple[str, int, str], TrackedLink] = {}
         self._includes_loopback = False
         self._own_addresses: set[str] = set()
+        # When each local runner began to connect to its ring, by runner ID and attempt number (None if not logged).
         self._connecting_since: dict[tuple[str, int | None], float] = {}
 
     @property
@@ -167,25 +170,13 @@ class LinkTracker:
                     yield sink, node.incarnation, endpoint.address
 
     def record(self, link: TrackedLink, result: Measurement | ProbeStatus, now: float) -> None:
-        """Apply a test's result to a link, and schedule its next test."""
-        edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
-        link.has_failed = result in {ProbeStatus.FAILED, ProbeStatus.WRONG_PEER}
-        if isinstance(result, ProbeStatus):  # Nothing was measured, so retry with a backoff.
-            if result in {ProbeStatus.OK, ProbeStatus.WRONG_PEER}:  # These tell whether the address reaches the peer.
-                link.edge = edge.model_copy(update={"is_broken": result is ProbeStatus.WRONG_PEER})
-            link.next_test_at = now + link.backoff_seconds
-            link.backoff_seconds = min(MAX_BACKOFF_SECONDS, 2 * link.backoff_seconds)
-            return
-
-        is_blocked = bool(result.blocked_port)
-        link.blocked_tests = link.blocked_tests + 1 if is_blocked else 0
-        if link.blocked_tests == 1:  # Packet loss can fail one test, so confirm a blocked ring port at once.
-            link.next_test_at = now
-            return
-        link.edge = edge.model_copy(update=asdict(result))
-        link.needs_measurement = is_blocked  # A blocked port is retested until it opens.
-        link.backoff_seconds = MIN_BACKOFF_SECONDS
-        link.next_test_at = now + (BLOCKED_RETEST_SECONDS if is_blocked else MIN_BACKOFF_SECONDS)
+        """Apply a test's result to a link, and schedule its next test. A `ProbeStatus` means nothing was measured."""
+        blank_edge = Edge(source=self._node_id, sink=link.sink, address=link.address)
+        link.has_failed = result in {ProbeStatus.FAILED, ProbeStatus.WRONG_PEER}  # The test did not reach the peer.
+        if isinstance(result, ProbeStatus):
+            _record_unmeasured(link, result, blank_edge, now)
+        else:
+            _record_measurement(link, result, blank_edge, now)
 
     def pending_report(self, state: State) -> ReportLinks | None:
         """Return a report if the logged edges differ materially from the probes, as after a rollback, or else None."""
@@ -204,25 +195,52 @@ class LinkTracker:
         return edge.model_copy(update=updates)
 
 
+def _record_unmeasured(link: TrackedLink, status: ProbeStatus, blank_edge: Edge, now: float) -> None:
+    """Apply a test that ended without a measurement, and schedule a retry with exponential backoff."""
+    if status is ProbeStatus.OK:  # The peer answered, so the link works, although its speed is unknown.
+        link.edge = blank_edge.model_copy(update={"is_broken": False})
+    elif status is ProbeStatus.WRONG_PEER:
+        link.edge = blank_edge.model_copy(update={"is_broken": True})
+    link.next_test_at = now + link.backoff_seconds
+    link.backoff_seconds = min(MAX_BACKOFF_SECONDS, 2 * link.backoff_seconds)
+
+
+def _record_measurement(link: TrackedLink, measurement: Measurement, blank_edge: Edge, now: float) -> None:
+    """Store a measurement as the link's edge, and schedule another test if the measurement found a blocked port."""
+    is_blocked = bool(measurement.blocked_port)
+    link.blocked_tests = link.blocked_tests + 1 if is_blocked else 0
+    if link.blocked_tests == 1:  # Packet loss can fail one test, so confirm the blocked port before storing it.
+        link.next_test_at = now
+        return
+    link.edge = blank_edge.model_copy(update=asdict(measurement))
+    link.needs_measurement = is_blocked  # A blocked port is retested until it opens.
+    link.backoff_seconds = MIN_BACKOFF_SECONDS
+    link.next_test_at = now + (BLOCKED_RETEST_SECONDS if is_blocked else MIN_BACKOFF_SECONDS)
+
+
 def _update_rate_from_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
+    """Update a link's speed from an interval of real traffic, unless the change is small or the speed just changed.
+
+    While the speed is well below its earlier peak, also schedule tests that detect when the link has recovered.
+    """
     previous_saturated_rate = link.saturated_rate
     link.saturated_rate = traffic.bytes_per_second if traffic.is_saturated else None
     if link.edge is None or link.edge.bytes_per_second is None:
         return
-    old_rate = link.edge.bytes_per_second
-    _schedule_recovery_test(link, old_rate, traffic, now)
+    edge_rate = link.edge.bytes_per_second
+    _schedule_recovery_test(link, edge_rate, traffic, now)
 
     # Any traffic can raise the speed, but it takes two saturated intervals in a row to lower it.
     if traffic.is_saturated and previous_saturated_rate:
         new_rate = max(traffic.bytes_per_second, previous_saturated_rate)
     else:
-        new_rate = max(traffic.bytes_per_second, old_rate)
-    is_material = max(new_rate, old_rate) > min(new_rate, old_rate) * _MATERIAL_RATIO
+        new_rate = max(traffic.bytes_per_second, edge_rate)
+    is_material = max(new_rate, edge_rate) > min(new_rate, edge_rate) * _MATERIAL_RATIO
     if is_material and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:
         link.edge = link.edge.model_copy(update={"bytes_per_second": new_rate})
         link.rate_changed_at = now
-        link.former_rate = max(link.former_rate, old_rate)
-        link.remeasure_at = now + link.remeasure_seconds
+        link.former_rate = max(link.former_rate, edge_rate)  # This is the peak that the recovery tests compare with.
+        link.remeasure_at = now + link.remeasure_seconds  # This is the time of the next recovery test.
 
 
 def _schedule_recovery_test(link: TrackedLink, rate: int, traffic: Traffic, now: float) -> None:
@@ -260,15 +278,23 @@ def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
 
 
 def _merge_edge(state: State, logged: Edge | None, reported: Edge, *, is_sink_preferred: bool) -> Edge:
-    """Return the latest measurement with the reported health. An edge is preferred if either of its ends is."""
-    is_measured = reported.rtt_seconds is not None
-    edge = logged if logged and not is_measured else reported
+    """Return the edge to log: the reported edge, with the logged measurements if the report has none.
+
+    The edge is marked as preferred if the network interface at either end is preferred.
+    """
+    edge = reported
+    bytes_per_second = reported.bytes_per_second
+    report_has_measurements = reported.rtt_seconds is not None
+    if logged and not report_has_measurements:
+        edge = logged
+        # Even without measurements, the report of a slow link has a speed, which comes from the link's diagnosis.
+        bytes_per_second = reported.bytes_per_second or logged.bytes_per_second
     source_endpoints = state.nodes[edge.source].facts.endpoints
     is_source_preferred = any(entry.is_preferred for entry in source_endpoints if entry.interface == edge.interface)
     updates = {
         "is_broken": reported.is_broken,
         "impairment": reported.impairment,
-        "bytes_per_second": reported.bytes_per_second or edge.bytes_per_second,
+        "bytes_per_second": bytes_per_second,
         "is_preferred": is_sink_preferred or is_source_preferred,
     }
     return edge.model_copy(update=updates)

@@ -2,7 +2,11 @@
 
 A node installs the master's snapshot only once `diff_placements` finds nothing missing from it. Until then its own log
 still has the changes, so a crash cannot lose them. Throughout, `local` is the losing side's state, and `snapshot` the
-winning side's. A tombstone is an entry of `ended_placements`, which keeps only the latest.
+winning side's.
+
+A placement is the desired state that successive instances implement. It is active while it has an instance or waits for
+one. When it ends, it leaves a tombstone in `ended_placements`, which discards the oldest tombstones once it is full.
+If both sides newly placed the same model, the losing side's placement is a duplicate, and the merge drops it.
 """
 
 from collections import Counter
@@ -25,60 +29,67 @@ def diff_placements(
     Evictions and expiry are not carried over: the other side may have been using the model.
 
     Args:
-        is_running: `local` is from this run of the node, so its runners still exist and may be kept.
-        yields_to_rejoining: Give way to an instance that another losing side kept. False only before protocol 6.
+        is_running: `local` is from this run of the node, so its instances are still running and may keep serving.
+        yields_to_rejoining: Do not keep an instance if another losing side has already kept its own instance of the
+            placement. Without this rule, added in protocol 6, the two sides would displace each other forever.
     """
-    deleted = _find_missing_deletions(local, snapshot)
-    missing, duplicates = _find_missing_placements(local, snapshot)
-    kept = _find_kept_instances(local, snapshot, missing) if is_running else []
+    deleted_ids = _find_missing_deletions(local, snapshot)
+    missing, duplicate_ids = _find_missing_placements(local, snapshot)
+    to_keep = _find_kept_instances(local, snapshot, missing) if is_running else []
     if yields_to_rejoining:
-        kept = [instance for instance in kept if not _is_rejoining(snapshot, instance.placement_id)]
-    # The other missing placements are restored to be placed again, except for `--no-reschedule` ones.
-    restored = tuple(instance for instance in missing if instance not in kept and not _is_no_reschedule(instance))
-    if not (deleted or restored or duplicates or kept):
+        to_keep = [instance for instance in to_keep if not _is_rejoining(snapshot, instance.placement_id)]
+    to_reschedule = [instance for instance in missing if instance not in to_keep and not _is_no_reschedule(instance)]
+    if not (deleted_ids or to_reschedule or duplicate_ids or to_keep):
         return None
-    serving = tuple(PlacementRestored(instance=item, incarnations=local.incarnations_of(item)) for item in kept)
-    return MergePlacements(deleted=tuple(deleted), restored=restored, duplicates=tuple(duplicates), serving=serving)
+    # An instance that keeps serving is sent with its nodes' incarnations, because only the same processes may resume.
+    keep_events = tuple(PlacementRestored(instance=kept, incarnations=local.incarnations_of(kept)) for kept in to_keep)
+    return MergePlacements(
+        deleted=tuple(deleted_ids), restored=tuple(to_reschedule), duplicates=tuple(duplicate_ids), serving=keep_events
+    )
 
 
 def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
     """Return the IDs of the placements that a user deleted in `local` and that have not ended in the snapshot."""
-    active = _active_placements(snapshot)
-    # Once the snapshot may have dropped tombstones, a missing one no longer shows that a deletion is new to it.
-    has_all_tombstones = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
-    missing = list[str]()
+    active_in_snapshot = _active_placements(snapshot)
+    # If `ended_placements` is full, the snapshot may have ended a placement and then discarded the record.
+    remembers_all_endings = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
+    missing_ids = list[str]()
     for placement_id, reason in local.ended_placements.items():
-        lacks_tombstone = has_all_tombstones and placement_id not in snapshot.ended_placements
-        is_new_to_snapshot = placement_id in active or lacks_tombstone
-        if reason is DeleteReason.REQUESTED and is_new_to_snapshot:
-            missing.append(placement_id)
-    return missing
+        if reason is not DeleteReason.REQUESTED:
+            continue
+        never_ended_in_snapshot = remembers_all_endings and placement_id not in snapshot.ended_placements
+        if placement_id in active_in_snapshot or never_ended_in_snapshot:
+            missing_ids.append(placement_id)
+    return missing_ids
 
 
 def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instance], list[str]]:
-    """Return the instances of the local placements to carry over, and the IDs of those to drop as duplicates."""
+    """Return the instances of the local placements to carry over, and the IDs of the duplicates to drop.
+
+    Each placement that is new in the snapshot is matched with one new local placement of the same model, if there is
+    one. That local placement is a duplicate.
+    """
     if not _may_restore(local, snapshot):
         return [], []
-    winning = _active_placements(snapshot)
-    losing = _active_placements(local)
-    # Each placement that is new on the winning side makes one new local placement of the same model a duplicate.
-    new_winners = (instance for placement_id, instance in winning.items() if _is_unknown(local, placement_id))
-    unmatched_winners = Counter(instance.served_card.model_id for instance in new_winners)
+    new_in_snapshot = (instance for key, instance in _active_placements(snapshot).items() if _is_unknown(local, key))
+    n_unmatched_by_model = Counter(instance.served_card.model_id for instance in new_in_snapshot)
     missing = list[Instance]()
-    duplicates = list[str]()
-    for placement_id, instance in losing.items():
-        is_reschedulable = instance.placement is not None and instance.placement.reschedule
-        if is_reschedulable and _is_unknown(snapshot, placement_id):
+    duplicate_ids = list[str]()
+    no_reschedule = list[Instance]()
+    for placement_id, instance in _active_placements(local).items():
+        if _is_no_reschedule(instance):
+            no_reschedule.append(instance)
+        elif instance.placement is not None and _is_unknown(snapshot, placement_id):
             model_id = instance.served_card.model_id
-            if unmatched_winners[model_id] > 0:
-                unmatched_winners[model_id] -= 1
-                duplicates.append(placement_id)
+            if n_unmatched_by_model[model_id] > 0:
+                n_unmatched_by_model[model_id] -= 1
+                duplicate_ids.append(placement_id)
             else:
                 missing.append(instance)
-    # A `--no-reschedule` placement is carried over too, unless a new winner of its model is left to stand in for it.
-    no_reschedule = (instance for instance in losing.values() if _is_no_reschedule(instance))
-    missing += [instance for instance in no_reschedule if unmatched_winners[instance.served_card.model_id] == 0]
-    return missing, duplicates
+    # The winning side ends a `--no-reschedule` placement when it loses a node, so carry it over even if it is not new.
+    # Leave it out only if the snapshot still has an unmatched new placement that serves the same model.
+    missing += [instance for instance in no_reschedule if n_unmatched_by_model[instance.served_card.model_id] == 0]
+    return missing, duplicate_ids
 
 
 def _may_restore(local: State, snapshot: State) -> bool:
@@ -93,40 +104,44 @@ def _may_restore(local: State, snapshot: State) -> bool:
     return oldest_tombstone in local.ended_placements
 
 
-def _find_kept_instances(local: State, snapshot: State, missing: list[Instance]) -> list[Instance]:
-    """Return the local instances that should keep serving, of placements that the snapshot has or is `missing`."""
-    active = _active_placements(snapshot)
-    return [
-        instance
-        for placement_id, instance in _active_placements(local).items()
-        if (placement_id in active or instance in missing) and _should_keep(local, snapshot, instance)
-    ]
+def _find_kept_instances(local: State, snapshot: State, carried_over: list[Instance]) -> list[Instance]:
+    """Return the losing side's instances that should keep serving after the merge.
+
+    `carried_over` has the instances of the local placements that the merge may add to the winning side.
+    """
+    active_in_snapshot = _active_placements(snapshot)
+    kept = list[Instance]()
+    for placement_id, instance in _active_placements(local).items():
+        placement_survives_merge = placement_id in active_in_snapshot or instance in carried_over
+        if placement_survives_merge and _should_keep(local, snapshot, instance):
+            kept.append(instance)
+    return kept
 
 
 def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
-    """Return whether a local instance served through the partition, and should replace the winning side's."""
-    winner_has_all_nodes = set(instance.node_ids).issubset(snapshot.nodes)
-    if snapshot.master in local.nodes or winner_has_all_nodes:
+    """Return whether a local instance served through the partition, and should replace the winning side's instance."""
+    local_side_has_winning_master = snapshot.master in local.nodes  # `nodes` has only the members of that side.
+    winning_side_has_all_ranks = set(instance.node_ids).issubset(snapshot.nodes)
+    if local_side_has_winning_master or winning_side_has_all_ranks:
         return False  # No partition cut the instance off from the winning side.
     if not is_serving(local, instance) or not _can_take_over(snapshot, instance):
         return False
     for rival in placement_instances(snapshot, instance.placement_id):  # The winning side's instance, if any.
         if not is_serving(snapshot, rival):
             continue
+        # If the local side has deleted the rival, the rival is the original and the local instance is its replacement.
         rival_is_original = rival.instance_id in local.past_instances
         rival_side_is_larger = len(snapshot.nodes) > len(local.nodes)
         if rival_is_original or rival_side_is_larger:
             return False
+        # With `busy=()`, only the requests that each side has logged count.
         if is_in_use(snapshot, rival, busy=()) and not is_in_use(local, instance, busy=()):
             return False  # Only the rival has a running request.
     return True
 
 
 def _is_rejoining(state: State, placement_id: str) -> bool:
-    """Return whether the state waits for an instance that a losing side kept.
-
-    The first such side wins. Otherwise, several would displace each other forever, and none would install a snapshot.
-    """
+    """Return whether a placement is waiting for the nodes of its instance to rejoin after a partition."""
     pending = state.pending_placements.get(placement_id)
     return pending is not None and pending.reason is PendingReason.REJOINING
 
@@ -151,23 +166,22 @@ def _can_take_over(state: State, instance: Instance) -> bool:
 
 
 def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
-    """Return the events for those of a losing side's deletions, placements and instances that the state still lacks."""
-    events = [
-        event
-        for placement_id in command.deleted
-        if placement_id not in state.ended_placements
-        for event in placement_deletion_events(state, placement_id)
-    ]
+    """Return the events that apply a losing side's changes to the winning side's `state`, unless already applied."""
+    events = list[Event]()
+    for placement_id in command.deleted:
+        if placement_id not in state.ended_placements:
+            events += placement_deletion_events(state, placement_id)
     events += [PlacementRestored(instance=lost) for lost in command.restored if _is_unknown(state, lost.placement_id)]
-    # Give each duplicate a tombstone, so that it is not offered again.
+    # Both sides placed the model of a duplicate. Log the duplicate as ended, so that the losing side stops sending it.
     events += [
         PlacementDeleted(placement_id=placement_id, reason=DeleteReason.MOVED)
         for placement_id in command.duplicates
         if _is_unknown(state, placement_id)
     ]
-    # An instance that served through the partition displaces the winning side's, which is paused.
+    # `serving` has a ready-made event for each instance that kept serving on the losing side.
     for restore_event in command.serving:
         if _can_take_over(state, restore_event.instance):
+            # Make way by pausing the winning side's instance of the same placement.
             for rival in placement_instances(state, restore_event.instance.placement_id):
                 events += pause_events(state, rival, DeleteReason.MOVED)
             events.append(restore_event)
@@ -179,11 +193,13 @@ def _active_placements(state: State) -> dict[str, Instance]:
 
 
 def _is_unknown(state: State, placement_id: str) -> bool:
-    """Return whether the state has no trace of a placement, other than an instance that was lost with its node."""
+    """Return whether a placement is new to a state, so that a merge may add the placement to that state."""
     if placement_id in state.ended_placements or placement_id in _active_placements(state):
         return False
-    deletion = state.endings.get(placement_id)  # A placement has the ID of its first instance.
-    if deletion:
-        # During a rolling upgrade, a protocol 1 master deletes the instances of upgraded nodes as lost.
-        return deletion.reason is DeleteReason.NODE_LOST
-    return placement_id not in state.past_instances
+    # The state may still remember the deletion of the placement's first instance, which has the same ID.
+    if recent_deletion := state.endings.get(placement_id):
+        # An old (protocol 1) master has no placements, and deletes an instance as lost when one of its nodes is
+        # upgraded. No user asked for that deletion, so the placement counts as new and can be restored.
+        return recent_deletion.reason is DeleteReason.NODE_LOST
+    was_deleted_long_ago = placement_id in state.past_instances  # This list is longer, but it keeps no reasons.
+    return not was_deleted_long_ago

@@ -12,7 +12,7 @@ from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
 from exo_cli.engine.core.state import PendingPlacement, State
 
-_NOT_LOADED = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
+_PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
 
 
 def pause_events(state: State, instance: Instance, reason: DeleteReason) -> list[Event]:
@@ -41,7 +41,7 @@ def is_memory_needed(state: State, node_id: str) -> bool:
         return False
 
     ledger = Ledger(state)
-    if not _is_host_starting_runner(state, ledger, node_id):
+    if not _is_host_about_to_load(state, ledger, node_id):
         return False
     # The ledger does not count paused shards, so check whether they would still fit beside what it does count.
     paused_claims = [ledger.read_claim(instance, shard) for instance, shard in paused_shards]
@@ -49,12 +49,12 @@ def is_memory_needed(state: State, node_id: str) -> bool:
     return any(overcommitments_by_claim)
 
 
-def _is_host_starting_runner(state: State, ledger: Ledger, node_id: str) -> bool:
-    """Return whether a shard on a node's host has yet to begin loading its model."""
-    host_node_ids = ledger.neighbors(node_id)
+def _is_host_about_to_load(state: State, ledger: Ledger, node_id: str) -> bool:
+    """Return whether a node's host is about to load a shard: one is placed there, but has not begun to load."""
+    host_node_ids = ledger.neighbors(node_id)  # These are all the nodes on the same host, including this node.
     shards = (shard for instance in state.instances.values() for shard in instance.shards)
     runners = (state.runners.get(shard.runner_id) for shard in shards if shard.node_id in host_node_ids)
-    return any(runner is None or runner.status.type in _NOT_LOADED for runner in runners)
+    return any(runner is None or runner.status.type in _PRE_LOAD_STATUSES for runner in runners)
 
 
 def fits_again(state: State, pending: PendingPlacement) -> bool:

@@ -34,9 +34,13 @@ def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoE
     if error.code != "infeasible":
         return error
     if request.command.evict:
-        state = without_instances(state, least_recently_used(state, ()))
+        all_idle_instances = least_recently_used(state, busy=())
+        state = without_instances(state, all_idle_instances)
+    # Each suggestion is a new command, so it inherits neither `--force` nor a saved plan's revision (`planned_at`).
     request = request.amend(force=False, planned_at=None)
-    if plan_request(state, request):  # The cluster has changed since the refusal, or an instance is busy.
+    if plan_request(state, request):
+        # The request fits as it is, so there is nothing to suggest. Either the cluster has changed since the refusal,
+        # or an instance that looks idle here was busy, and so the master could not evict it.
         return error
     lines = [error.message]
     hints = list[str]()
@@ -96,15 +100,19 @@ def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, Placeme
 
 
 def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bool = False) -> str:
-    """Return the `exo place` command line for a plan, naming the model by its catalog name or else by its files."""
-    command = plan.problem.command
+    """Return the `exo place` command line for a plan, naming the model by its catalog name or else by its files.
+
+    `request` is the suggested request. `changes_engine` means that its engine differs from the user's original one.
+    """
+    catalog_name = request.name
     requested_engine = request.command.engine
-    has_engine_choice = bool(request.name) or command.model_card.source == "gguf"
-    # Spell out `--engine` if the advice changes it, or if the user chose mlx where another engine could be picked.
-    names_engine = changes_engine or (has_engine_choice and requested_engine == "mlx")
-    if request.name:  # A catalog name stands for several formats, so keep the request's engine and not the plan's.
-        command = copy_with(command, {"engine": requested_engine})
-    return format_place_command(command, request.name, names_engine=names_engine)
+    suggested_command = plan.problem.command
+    if catalog_name:  # The name stands for several formats, so keep the requested engine, which may be `auto`.
+        suggested_command = copy_with(suggested_command, {"engine": requested_engine})
+    # `format_place_command` normally omits `--engine mlx`. The flag is needed if exo could otherwise pick llama.cpp.
+    could_use_llamacpp = bool(catalog_name) or suggested_command.model_card.source == "gguf"
+    needs_mlx_flag = requested_engine == "mlx" and could_use_llamacpp
+    return format_place_command(suggested_command, catalog_name, names_engine=changes_engine or needs_mlx_flag)
 
 
 def _describe_change(description: str, original: PlacementRequest, request: PlacementRequest, plan: Plan) -> Nearest:

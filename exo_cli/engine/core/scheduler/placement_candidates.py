@@ -1,4 +1,9 @@
-"""The candidates of every engine and format with the reason that each lost, for `exo place --dry-run --all`."""
+"""The candidates of every engine and format with the reason that each lost, for `exo place --dry-run --all`.
+
+A variant is an engine paired with a file format of the model. Its `Outcome` has its best plan, or why it has none. The
+winner is the outcome that the request would get. A `Candidate` wraps a plan for scoring. Each line of the listing is
+first a `_Row`, with a plan or the reason that there is none, and is then converted to a `PlanOption` for output.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -12,6 +17,7 @@ from exo_cli.engine.core.placement.eligibility import cordoned_nodes
 from exo_cli.engine.core.placement.node_filter import filter_nodes
 from exo_cli.engine.core.placement.reports import describe_speed
 from exo_cli.engine.core.placement.score import Candidate, choose_best, explain_loss
+from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_request import (
     Outcome,
     PlacementRequest,
@@ -56,9 +62,10 @@ class _Row(NamedTuple):
 def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOption]:
     """Return each single node's plan and the best split for each strategy and node count, for every variant.
 
-    The winning variant comes first, and within a strategy and node count the best plan.
+    The winning variant's options come first. Among options with the same strategy and node count, the best is first.
     """
     outcomes = [outcome.with_default_context() for outcome in plan_variants(state, request)]
+    # Plan once more, so that the listing can mark the plan that `--strategy auto` would choose.
     auto_plan = plan_request(state, request.amend(strategy=AUTO_STRATEGY, layers=None))
     if auto_plan:
         auto_plan = default_context_plan(auto_plan)
@@ -71,13 +78,19 @@ def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOptio
 
 
 def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_Row]:
-    """Return a variant's rows for every strategy, with its own plan and, if it is this variant's, `auto_plan`."""
+    """Return the rows of one variant, for every strategy and node count.
+
+    The rows include the variant's best plan. They also include `auto_plan`, the choice of `--strategy auto`, if that
+    plan uses this variant's engine and format.
+    """
     command = outcome.variant.command
     state = without_instances(state, outcome.evicted)
-    node_ids = filter_nodes(state, copy_with(command, {"layers": None}))  # The rows are not limited to `--layers`.
-    if outcome.variant.error or isinstance(node_ids, Rejection):
+    nodes_or_rejection = filter_nodes(state, copy_with(command, {"layers": None}))  # The rows ignore `--layers`.
+    if outcome.variant.error or isinstance(nodes_or_rejection, Rejection):
+        # The engine cannot run the model, or no node is eligible. `outcome.error` has the message in both cases.
         assert outcome.error is not None, "a variant that no node can run has no plan"
-        return [_Row(command.strategy or "pipeline", None, outcome.error.message)]
+        return [_Row(command.strategy or "pipeline", n_nodes=None, result=outcome.error.message)]
+    node_ids = nodes_or_rejection
     # Cordoned nodes count too, so that the splits which would need them get a row that says why they have no plan.
     max_nodes = len(node_ids) + len(cordoned_nodes(state, command.nodes))
     rows = list[_Row]()
@@ -100,26 +113,41 @@ def _is_plan_of(plan: Plan, variant: Variant) -> bool:
 def _plan_strategy(
     state: State, variant: Variant, strategy: str, node_ids: tuple[str, ...], max_nodes: int
 ) -> Iterator[_Row]:
-    """Yield a strategy's plan on each single node, best first, and then one row for each larger node count."""
+    """Yield a strategy's rows for single nodes, and then one row for each node count from 2 to `max_nodes`."""
     command = copy_with(variant.command, {"layers": None, "min_nodes": 1})
-    singles = [choose_plan(state, command, Scope(strategy=strategy, n_nodes=1, node_id=key)) for key in node_ids]
-    remaining = [Candidate(default_context_plan(plan)) for plan in singles if isinstance(plan, Plan)]
-    if isinstance(singles[0], Rejection):  # Of the single nodes' rejections, only the first node's is shown.
-        yield _Row(strategy, 1, singles[0].reason)
+    yield from _plan_single_nodes(state, command, strategy, node_ids)
+    for n_nodes in range(2, max_nodes + 1):
+        plan = choose_plan(state, command, Scope(strategy=strategy, n_nodes=n_nodes))
+        plan_or_reason = default_context_plan(plan) if isinstance(plan, Plan) else plan.reason
+        yield _Row(strategy, n_nodes, plan_or_reason)
+
+
+def _plan_single_nodes(
+    state: State, command: PlaceInstance, strategy: str, node_ids: tuple[str, ...]
+) -> Iterator[_Row]:
+    """Yield a row for each node that has a plan on its own, best first.
+
+    If the first node is rejected, start with a row that gives the reason. Other rejected nodes get no row.
+    """
+    results = [choose_plan(state, command, Scope(strategy=strategy, n_nodes=1, node_id=key)) for key in node_ids]
+    remaining = [Candidate(default_context_plan(plan)) for plan in results if isinstance(plan, Plan)]
+    if isinstance(results[0], Rejection):
+        yield _Row(strategy, n_nodes=1, result=results[0].reason)
     while remaining:  # Candidates have no sort key, so pick the best of the rest each time.
         best = choose_best(remaining)
         remaining = [candidate for candidate in remaining if candidate is not best]
         yield _to_row(best.plan)
-    for n_nodes in range(2, max_nodes + 1):
-        plan = choose_plan(state, command, Scope(strategy=strategy, n_nodes=n_nodes))
-        yield _Row(strategy, n_nodes, default_context_plan(plan) if isinstance(plan, Plan) else plan.reason)
 
 
 def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
-    """Collapse a strategy's rows into one if it has no plan, and all its multi-node splits fail for the same reason."""
-    has_plan = any(isinstance(row.result, Plan) for row in rows)
-    split_rows = rows[1:]  # Without a plan, only the first row is for a single node.
-    if has_plan or len({row.result for row in split_rows}) > 1:
+    """Collapse a strategy's rows into one if it has no plan, and all its multi-node splits fail for the same reason.
+
+    The last row, which has the most nodes, then stands for all the rows. Its `n_nodes` becomes None, for "any count".
+    """
+    if any(isinstance(row.result, Plan) for row in rows):
+        return rows
+    multi_node_reasons = {row.result for row in rows if row.n_nodes != 1}
+    if len(multi_node_reasons) > 1:
         return rows
     return [rows[-1]._replace(n_nodes=None)]
 
@@ -151,12 +179,16 @@ def _is_same_plan(result: Plan | str | None, other: Plan | None) -> bool:
 
 
 def _build_option(state: State, row: _Row, variant: Variant, winner: Outcome, auto_plan: Plan | None) -> PlanOption:
-    """Convert a row to a `PlanOption`, with the reason that it is infeasible or lost to the winner."""
+    """Convert a row to a `PlanOption`.
+
+    `why_not` says why an option is infeasible, whereas `lost_because` says why a feasible option was not chosen.
+    `is_chosen` marks the plan that this request gets, and `is_auto` the plan that it would get with `--strategy auto`.
+    """
     command = variant.command
     model_id = (command.adapter or command.model_card).model_id
-    option = PlanOption(model=model_id, engine=command.engine, strategy=row.strategy, n_nodes=row.n_nodes)
-    if isinstance(row.result, str):
-        return copy_with(option, {"why_not": row.result})
+    row_fields = {"model": model_id, "engine": command.engine, "strategy": row.strategy, "n_nodes": row.n_nodes}
+    if isinstance(row.result, str):  # The row has no plan, only the reason why.
+        return PlanOption.model_validate({**row_fields, "why_not": row.result})
     plan = row.result
     why_not = None
     if plan.missing_bytes:
@@ -165,7 +197,19 @@ def _build_option(state: State, row: _Row, variant: Variant, winner: Outcome, au
         why_not = f"--min-nodes is {command.min_nodes}"
     is_chosen = plan is winner.fitting_plan
     fields = {
-        **option.model_dump(),
+        **row_fields,
+        **_describe_plan(plan),
+        "why_not": why_not,
+        "is_auto": _is_same_plan(plan, auto_plan),
+        "is_chosen": is_chosen,
+        "lost_because": None if why_not or is_chosen else _explain_not_chosen(state, plan, variant, winner),
+    }
+    return PlanOption.model_validate(fields)
+
+
+def _describe_plan(plan: Plan) -> dict[str, object]:
+    """Return the `PlanOption` fields for a plan's speed, links, layout and memory."""
+    fields: dict[str, object] = {
         **describe_speed(plan.problem.speed, plan.shards),
         "nodes": plan.node_ids,
         "layers": [(shard.layers.start, shard.layers.stop) for shard in plan.shards],
@@ -173,32 +217,31 @@ def _build_option(state: State, row: _Row, variant: Variant, winner: Outcome, au
         "context_tokens": plan.context_tokens,
         "needed_bytes": sum(shard.memory_bytes for shard in plan.shards),
         "missing_bytes": plan.missing_bytes,
-        "why_not": why_not,
-        "is_auto": _is_same_plan(plan, auto_plan),
-        "is_chosen": is_chosen,
-        "lost_because": None if why_not or is_chosen else _explain_not_chosen(state, plan, variant, winner),
     }
-    if plan.missing_bytes:  # A plan that does not fit shows no speed.
+    if plan.missing_bytes:  # A plan that does not fit still shows its links, but no speed.
         fields |= {"tokens_per_second": None, "speed_source": None}
-    return PlanOption.model_validate(fields)
+    return fields
 
 
 def _explain_not_chosen(state: State, plan: Plan, variant: Variant, winner: Outcome) -> str:
-    """Return why a plan that fits was not chosen: an option excludes it, or it has a lower score."""
+    """Return why a plan that fits was not chosen: a command-line option excludes it, or the winner's plan is better."""
     command = variant.command
     strategy = plan.problem.strategy
-    if command.layers:
+    if command.layers:  # The user has fixed the split, and the other listed plans were made without that option.
         return "is not the split of --layers"
     requested_strategy = command.strategy or "pipeline"
-    is_strategy_allowed = requested_strategy in (AUTO_STRATEGY, strategy)
-    # If the request has no winning plan, there is no score to compare with, so name the strategy in that case too.
-    if not is_strategy_allowed or winner.candidate is None:
+    if requested_strategy not in (AUTO_STRATEGY, strategy):  # The request asks for a different strategy.
+        return f"needs --strategy {strategy}"
+    if winner.candidate is None:  # The request itself has no plan, so suggest the strategy that found this plan.
         return f"needs --strategy {strategy}"
     if plan.problem.is_auto and requested_strategy != AUTO_STRATEGY:  # Only the automatic search found this plan.
         return f"needs --strategy {AUTO_STRATEGY}"
-    candidate = variant.to_candidate(state, plan)
-    is_shorter = plan.context_tokens < winner.candidate.plan.context_tokens
-    if is_shorter and choose_best([winner.candidate, candidate]) is candidate:
-        # This plan scores higher, and lost only when the winner's context was extended to the default length.
-        return "has a shorter context"
-    return explain_loss(candidate, winner.candidate)
+    return _compare_with_winner(variant.to_candidate(state, plan), winner.candidate)
+
+
+def _compare_with_winner(loser: Candidate, winner: Candidate) -> str:
+    """Return a phrase that says in what way `loser` is worse than `winner`."""
+    has_shorter_context = loser.plan.context_tokens < winner.plan.context_tokens
+    if has_shorter_context and choose_best([winner, loser]) is loser:
+        return "has a shorter context"  # The loser has the better score, but exo prefers a longer default context.
+    return explain_loss(loser, winner)

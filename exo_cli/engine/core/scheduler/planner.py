@@ -4,8 +4,12 @@ It compares the cluster state with the node's `LocalState`. It never blocks: the
 `LocalState`. The last rank connects last, and rank 0 warms up last. The rules follow upstream exo's planner, except in
 the cases where that one raises or deadlocks.
 
-A runner's siblings are the other ranks of its instance, and its attempt number distinguishes its restarts. An instance
-is paused while it has lost a node but its processes stay loaded, and resumed if it is then created again.
+A runner is the process of one rank. Its siblings are the other ranks of its instance, and its attempt number changes
+when it restarts. A `LocalRunner` is this node's record of a runner. A "logged runner" is the runner's entry in the
+cluster state, which lags behind. A rank's ring endpoint is the address at which it listens for the other ranks.
+
+When an instance loses a node, the master may pause it: the instance and its runners are removed from the state, but the
+surviving processes stay loaded. If the node returns, the master resumes the instance by creating it again.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -150,19 +154,20 @@ class LocalRunner:
         return has_pause and not self.must_unload(state, self.shard)
 
     def is_resumed(self, state: State) -> bool:
-        """Return whether this process may have survived a pause of an instance that now exists again.
+        """Return whether this process may have stayed loaded through a pause that has since ended.
 
-        The state may then lack this runner or its siblings until they have reported again.
+        A pause removes the instance and its runners from the state. When the pause ends, the instance is created again,
+        but each runner stays missing until it reports its status again.
         """
-        instance = state.instances.get(self.instance.instance_id)
-        if instance is None:
+        logged_instance = state.instances.get(self.instance.instance_id)
+        if logged_instance is None:
             return False
-        has_been_paused = instance.is_resumed or self.was_paused  # The log says so, or this node saw the pause.
-        if not (has_been_paused and self.can_pause):
+        has_been_paused = logged_instance.is_resumed or self.was_paused  # The log says so, or this node saw the pause.
+        if not has_been_paused or not self.can_pause:  # A process that cannot pause would have exited in the pause.
             return False
         logged_runner = state.runners.get(self.runner_id)
         is_same_attempt = logged_runner is None or logged_runner.attempt == self.attempt
-        return instance.shards == self.instance.shards and is_same_attempt
+        return logged_instance.shards == self.instance.shards and is_same_attempt
 
     def follows_through_pause(self, state: State) -> bool:
         """Return whether this is a serving rank above 0 of a paused or resumed instance.
@@ -283,10 +288,12 @@ def _is_restart_requested(logged_runner: Runner | None) -> bool:
 
 def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether a runner must stop, either permanently or to be restarted."""
-    if not runner.is_placed(view.state):  # Its instance is gone, so only a pause keeps the process.
+    if not runner.is_placed(view.state):  # The instance was deleted or paused. A paused runner stays loaded.
         return not runner.is_paused(view.state)
-    if runner.is_unknown and not runner.is_resumed(view.state):
-        return True  # The master rejected all its reports, and no pause explains that.
+    is_rejected_by_master = runner.is_unknown
+    # The master rejects every report during a pause, so a runner that has resumed gets another chance to report.
+    if is_rejected_by_master and not runner.is_resumed(view.state):
+        return True
     if isinstance(runner.status, RunnerFailed):
         return _may_remove_failed_runner(view.state, runner)
 
@@ -312,9 +319,11 @@ def _may_remove_failed_runner(state: State, runner: LocalRunner) -> bool:
 
 
 def _has_better_ring_link(view: PlannerView, runner: LocalRunner, logged_runner: Runner) -> bool:
-    """Return whether a rank should restart to listen on another link."""
-    endpoint = logged_runner.ring_endpoint or runner.ring_endpoint  # The state forgets it during a pause.
-    if not view.state.edges or endpoint is None:
+    """Return whether a rank should restart to listen for the other ranks on a better network link."""
+    # The cluster state (`logged_runner`) loses the endpoint in a pause, so fall back on this node's own record.
+    endpoint = logged_runner.ring_endpoint or runner.ring_endpoint
+    has_known_links = bool(view.state.edges)
+    if not has_known_links or endpoint is None:
         return False
     is_idle = all(task.instance_id != runner.instance.instance_id for task in view.admitted.values())
     return should_move_ring(view.state, runner.instance, runner.shard.rank, endpoint, is_idle=is_idle)
@@ -330,13 +339,13 @@ def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[s
     for sibling_id in siblings:
         sibling = view.state.runners.get(sibling_id)
         if sibling is None or sibling.status.type == "RunnerShuttingDown":
-            return True  # It has exited, or is about to.
-        # Its status alone proves no restart, because its reports may lag.
+            return True  # The sibling has exited, or is about to.
+        # A sibling can also look idle or connecting because its reports lag, so check its attempt number too.
         is_other_attempt = sibling.attempt != runner.group_attempts.get(sibling_id)
         if is_other_attempt and sibling.status.type in _FORMING_STATUSES:
-            return True  # It has restarted, and waits to form a new group.
+            return True  # The sibling has restarted, and waits to form a new group.
         if logged_runner is not None and _is_connecting_to_stale_group(idle=sibling, connecting=logged_runner):
-            return True
+            return True  # This is true only for an idle sibling that started after this runner began to connect.
     return False
 
 
@@ -347,10 +356,11 @@ def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
     """
     if idle.status.type != "RunnerIdle" or connecting.status.type != "RunnerConnecting":
         return False
-    # An attempt number is the log index at the runner's creation, or higher. So check its first report's index too.
-    began_before_creation = connecting.since_index <= (idle.attempt or 0)
-    began_before_first_report = connecting.since_index < idle.since_index
-    return began_before_creation and began_before_first_report
+    # Compare positions in the log. `since_index` is the index of the record that logged a runner's current status.
+    # A new runner takes the latest log index as its attempt number, so that number tells when `idle` started.
+    # Quick restarts can push the number higher, so cap it at the record before `idle`'s status was logged.
+    last_index_before_start = min(idle.attempt or 0, idle.since_index - 1)
+    return connecting.since_index <= last_index_before_start
 
 
 _FORMING_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting"})
@@ -394,20 +404,28 @@ def _download_model(view: PlannerView) -> Iterator[Action]:
 
 
 def _connect_group(view: PlannerView) -> Iterator[Action]:
-    """Connect an idle rank once all ranks are idle or connecting, and those that must go first are connecting."""
+    """Connect each idle rank of a split model to its process group, once all ranks are ready and it is the rank's turn.
+
+    A rank also waits until its ring endpoint is logged, and until no sibling is connecting to an earlier group.
+    """
     for runner in view.local.runners.values():
         is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
         if not is_idle or runner.shard.world_size == 1:
             continue
-        if runner.unacked_reports:
-            continue  # All ranks, including this one, read its ring endpoint from the state.
-        if runner.is_resumed(view.state) and runner.runner_id not in view.state.runners:
-            continue  # After a pause, it must first report its endpoint again.
-        statuses = view.statuses(runner.instance)
-        if _has_sibling_in_stale_group(view, runner):
+        if _is_endpoint_unlogged(view.state, runner) or _has_sibling_in_stale_group(view, runner):
             continue
-        if all(status in _FORMING_STATUSES for status in statuses) and _is_turn_to_connect(runner, statuses):
+        statuses = view.statuses(runner.instance)
+        are_all_ranks_ready = all(status in _FORMING_STATUSES for status in statuses)
+        if are_all_ranks_ready and _is_turn_to_connect(runner, statuses):
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
+
+
+def _is_endpoint_unlogged(state: State, runner: LocalRunner) -> bool:
+    """Return whether the state may still lack an idle runner's ring endpoint, which all ranks need to connect."""
+    if runner.unacked_reports:
+        return True  # The endpoint is part of a status report that the master has not acknowledged yet.
+    # A pause removes the runner from the state until the runner has reported again.
+    return runner.is_resumed(state) and runner.runner_id not in state.runners
 
 
 def _is_turn_to_connect(runner: LocalRunner, statuses: Sequence[str | None]) -> bool:
@@ -436,10 +454,14 @@ def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
 
 
 def _load_model(view: PlannerView) -> Iterator[Action]:
-    """Load a runner's model once every node has its files and, for a split model, the group is connected."""
+    """Load a runner's model once every node has its files and, for a split model, the group is connected.
+
+    Load nothing while a deleted instance's runner is still exiting, because a new instance may need its memory.
+    """
     for runner in view.local.runners.values():
-        if not runner.is_placed(view.state) and not runner.is_paused(view.state):
-            return  # This runner was deleted. It holds its memory until it exits, and another may have reserved that.
+        is_instance_deleted = not runner.is_placed(view.state) and not runner.is_paused(view.state)
+        if is_instance_deleted:
+            return
     for runner in view.local.runners.values():
         instance = runner.instance
         if runner.pending_command or not all(view.has_files(instance, node_id) for node_id in instance.node_ids):
@@ -468,7 +490,11 @@ def _warm_up(view: PlannerView) -> Iterator[Action]:
 
 
 def _forward_tasks(view: PlannerView) -> Iterator[Action]:
-    """Send each active task, once, to its instance's local runner when all ranks are serving."""
+    """Send each active task, once, to its instance's local runner when all ranks are serving.
+
+    There is one exception, which `follows_through_pause` tests. If the instance is paused or has resumed, a serving
+    rank above 0 does not wait for the other ranks. It must run every task that rank 0 announces, to stay in step.
+    """
     for task_id, task in view.admitted.items():
         if task.task_status not in ACTIVE_TASK_STATUSES:
             continue

@@ -1,8 +1,11 @@
 """Reconciliation of this node's runners, downloads and tasks with the cluster state.
 
 Local status changes become reports to the master, and the planner turns the committed state into local actions. A
-report is settled once the master has acknowledged it and the local state reflects the result. An instance is
-paused while it has lost a node but its processes stay loaded. A runner's attempt number distinguishes its restarts.
+report is settled once the master has acknowledged it and the local state reflects the result. A runner is the process
+of one rank, and its attempt number changes when it restarts.
+
+When an instance loses a node, the master may pause it: the instance and its runners are removed from the state, but the
+surviving processes stay loaded. If the node returns, the master resumes the instance by creating it again.
 """
 
 from collections.abc import Iterator
@@ -108,13 +111,15 @@ class DownloadTracker:
         return [CancelDownload(model_id=model_id) for model_id in to_cancel]
 
     def _needs_download(self, state: State, instance: Instance) -> bool:
-        """Return whether an instance has a local shard whose layers were missing when the download started."""
+        """Return whether an instance needs this node to keep downloading the instance's model."""
         if (shard := instance.shard_on_node(self._local.node_id)) is None:
             return False
         download = state.downloads.get(self._local.node_id, {}).get(instance.model_card.model_id)
-        if download is not None and download.kind == DownloadKind.ONGOING:
-            return not download.has_layers(shard.partial_layers)  # It may be fetching only another shard's layers.
-        return True  # The state does not show the download in progress yet, so assume that the shard needs it.
+        if download is None or download.kind != DownloadKind.ONGOING:
+            return True  # The state does not show the download in progress yet, so assume that the shard needs it.
+        # The download may be for another instance's shard. `has_layers` tests the layers that are already on disk.
+        needed_layers = shard.partial_layers  # None stands for the whole model.
+        return not download.has_layers(needed_layers)
 
     def prune(self, state: State) -> None:
         """Forget the backoff and progress of models without instances, and the backoff of newly placed models."""
@@ -137,6 +142,7 @@ class DownloadTracker:
 
 DEBOUNCE_SECONDS = 1.0
 STABLE_SECONDS = 60.0
+_REPORT_MISSING_PROTOCOL = 6
 _ENDING = frozenset({"RunnerFailed", "RunnerShuttingDown"})
 
 
@@ -165,7 +171,7 @@ class Reconciler:
 
     def __init__(self, node_id: str, unload_rule: UnloadRule = must_unload) -> None:
         self.local = LocalState(node_id)
-        self._unload_rule = unload_rule
+        self._must_unload = unload_rule
         self.admitted_tasks: dict[str, AdmittedTask] = {}
         self._debounced: dict[str, _DebouncedStatus] = {}
         self._reported_status: dict[str, RunnerStatus] = {}
@@ -247,41 +253,37 @@ class Reconciler:
             runner.unacked_reports += 1
 
     def report_missing_runners(self, state: State, protocol_version: int) -> list[Command]:
-        """Return a report for each process whose status the state lacks, as after a pause or a partition.
+        """Return a new status report for each local runner that the state lacks, as after a pause or a partition."""
+        reports: list[Command] = []
+        for runner in self.local.runners.values():
+            if runner.status is None or runner.unacked_reports:
+                continue  # There is nothing to report yet, or a report is in flight.
+            if _should_report_as_missing(runner, state, protocol_version):
+                runner.is_unknown = False  # Forget any rejection of the runner's earlier reports by the master.
+                reports.append(self._report_immediately(runner, runner.status))
+        return reports
 
-        If the master rejects the report, the runner becomes unknown and the planner replaces it.
+    def report_rolled_back_runners(self, state: State) -> list[Command]:
+        """Return a new report for each runner whose last report was lost when a snapshot replaced this node's state.
+
+        `state` is that snapshot. Reports are lost this way if this node logged them as a master without followers.
         """
         reports: list[Command] = []
         for runner in self.local.runners.values():
             if runner.status is None or runner.unacked_reports:
                 continue  # There is nothing to report yet, or a report is in flight.
-            was_rejected = runner.is_unknown
-            if runner.runner_id in state.runners and not was_rejected:
-                continue  # The state has its status.
-            will_exit = was_rejected or runner.pending_command == "Shutdown" or runner.status_name in _ENDING
-            # Older protocols report only runners that survived a pause, and their recordings must rerun unchanged.
-            is_still_needed = protocol_version >= 6 and runner.is_placed(state) and not will_exit
-            if is_still_needed or runner.is_resumed(state):
-                runner.is_unknown = False
-                self._debounced.pop(runner.runner_id, None)
-                reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
-        return reports
-
-    def report_rolled_back_runners(self, state: State) -> list[Command]:
-        """After `state` has replaced the local state, report each runner again whose last report it does not show.
-
-        A master without followers discards its reports once it has logged them, so it has none to resubmit.
-        """
-        reports: list[Command] = []
-        for runner in self.local.runners.values():
             logged_runner = state.runners.get(runner.runner_id)
-            if runner.status is None or runner.unacked_reports or logged_runner is None:
-                continue
+            if logged_runner is None:
+                continue  # `report_missing_runners` handles this case.
             reported_status = self._reported_status.get(runner.runner_id)
             if logged_runner.attempt != runner.attempt or logged_runner.status != reported_status:
-                self._debounced.pop(runner.runner_id, None)
-                reports.append(self._build_runner_report(runner.runner_id, runner.attempt, runner.status))
+                reports.append(self._report_immediately(runner, runner.status))
         return reports
+
+    def _report_immediately(self, runner: LocalRunner, status: RunnerStatus) -> ReportRunner:
+        """Build a status report now, and drop any status of the runner that was waiting to be reported later."""
+        self._debounced.pop(runner.runner_id, None)
+        return self._build_runner_report(runner.runner_id, runner.attempt, status)
 
     def tick(self, now: float) -> list[Command]:
         """Return the debounced runner and task reports that are due, and reset the backoff of stable runners."""
@@ -330,13 +332,14 @@ class Reconciler:
         return self._abort_task(admitted, "cancelled", "cancelled before it started")
 
     def finish_task(self, task: GenerationTask) -> list[Command]:
-        """Stop tracking a task, and return its final report if this node is its rank 0."""
+        """Stop tracking a task. Return its final report if this node is the task's owner, the node of rank 0."""
         admitted = self.admitted_tasks.pop(task.task_id, None)
         for runner in self.local.runners.values():
             runner.forwarded.discard(task.task_id)
             runner.cancelled.discard(task.task_id)
         if admitted is None or not admitted.is_owner:
             return []
+        # A short task ends before its start is reported. The final report then logs both the start and the end.
         return [ReportTask(task=task, begins=not admitted.start_reported)]
 
     def abort_orphaned_tasks(self, state: State) -> list[EndTask]:
@@ -353,22 +356,29 @@ class Reconciler:
         return aborts
 
     def _continues_through_pause(self, admitted: AdmittedTask, state: State) -> bool:
-        """Return whether a task keeps running although its instance is paused or has just resumed."""
+        """Return whether a task keeps running although a pause has removed its instance or runners from the state."""
         runner = self._find_local_runner(admitted.task.instance_id)
         if runner is None:
             return False
-        pause = find_pause(state, runner.instance)
         if runner.follows_through_pause(state):
-            return True  # This is a rank above 0, which leaves it to rank 0 to end the task.
-        is_rejoining_after_partition = pause is not None and pause.reason is PendingReason.REJOINING
-        return is_rejoining_after_partition and runner.is_paused(state)
+            return True  # This is a rank above 0 of a paused or resumed instance. Rank 0 decides when the task ends.
+        pause = find_pause(state, runner.instance)
+        if pause is None or pause.reason is not PendingReason.REJOINING:
+            return False
+        # The instance kept serving through a partition, and is paused only until its nodes have rejoined the cluster.
+        # No rank was lost, so the task can finish. `is_paused` checks that this node's process also stays loaded.
+        return runner.is_paused(state)
 
     def _find_local_runner(self, instance_id: str) -> LocalRunner | None:
         runners = self.local.runners.values()
         return next((runner for runner in runners if runner.instance.instance_id == instance_id), None)
 
     def _find_runner_error(self, admitted: AdmittedTask, state: State) -> str | None:
-        """Return why a runner cannot finish the task, or None. Note each runner's first attempt to detect restarts."""
+        """Return why one of the instance's runners cannot finish the task, or None if all of them can.
+
+        A restart changes a runner's attempt number. To detect restarts, this method saves the first number that it sees
+        for each runner in `admitted.attempts`.
+        """
         for runner_id in state.instances[admitted.task.instance_id].runner_ids:
             runner = self.local.runners.get(runner_id) or state.runners.get(runner_id)
             if runner is None:
@@ -393,7 +403,7 @@ class Reconciler:
 
     def plan_actions(self, state: State, now: float) -> Iterator[Action]:
         """Yield planner actions until none remain, marking each as in progress first."""
-        self._prune(state)
+        self._sync_with_state(state)
         tasks = {task_id: admitted.task for task_id, admitted in self.admitted_tasks.items() if not admitted.aborting}
         while (action := plan_next_action(self.local, state, tasks, now)) is not None:
             self._mark_in_progress(action, state)
@@ -423,39 +433,73 @@ class Reconciler:
                         runner.forwarded.add(action.task_id)
 
     def _add_runner(self, runner_id: str, instance: Instance, log_index: int) -> None:
-        # The attempt number must exceed all earlier ones. The log index exceeds those from before this node
-        # restarted, since rejoining adds a record. `_attempts` has those that the state does not reflect yet.
-        attempt = max(0, log_index, self._attempts.get(runner_id, -1) + 1)
+        """Track a new runner process, with a higher attempt number than any earlier process of that runner had."""
+        next_attempt = self._attempts.get(runner_id, -1) + 1
+        # `_attempts` is lost when this node restarts. The log index keeps growing, so it serves as a lower bound.
+        attempt = max(next_attempt, log_index)
         self._attempts[runner_id] = attempt
-        self.local.runners[runner_id] = LocalRunner(runner_id, instance, attempt, must_unload=self._unload_rule)
+        self.local.runners[runner_id] = LocalRunner(runner_id, instance, attempt, must_unload=self._must_unload)
 
     def _unblock_downloads_on_user_restart(self, runner: LocalRunner, state: State) -> None:
-        """Allow downloads again if a user is restarting the runner, since they may have fixed a permanent failure."""
-        # The master requests a restart by logging this status before the node has begun the shutdown.
+        """Allow downloads again if a user is restarting the runner, since they may have fixed a permanent failure.
+
+        Call this before this node begins to shut the runner down. If the state already shows the runner as shutting
+        down, the master has logged that status on behalf of a user who asked for a restart.
+        """
         logged_runner = state.runners.get(runner.runner_id)
-        if logged_runner and logged_runner.status.type == "RunnerShuttingDown":
+        is_user_restart = logged_runner is not None and logged_runner.status.type == "RunnerShuttingDown"
+        if is_user_restart:
             for card in runner.instance.cards_on_node(self.local.node_id):
                 self.local.download_backoff.reset(card.model_id)
 
-    def _prune(self, state: State) -> None:
-        """Mark paused runners, reset the backoff of deleted and recovered instances, and drop unused attempt counts."""
+    def _sync_with_state(self, state: State) -> None:
+        """Bring this node's records of downloads, pauses, backoffs and attempt numbers up to date with the state."""
         self.downloads.prune(state)
-        if state.pending_placements:
-            for runner in self.local.runners.values():
-                runner.was_paused |= runner.is_paused(state)
+        self._mark_paused_runners(state)
+        self._reset_start_backoffs(state)
+        self._forget_attempts_of_deleted_runners(state)
 
-        for instance_id in self.local.start_backoff.keys() - state.instances.keys():
-            self.local.start_backoff.reset(instance_id)
-        for runner_id in self._ready_since:
-            instance = self.local.runners[runner_id].instance
-            # A completed request clears the logged failures, except in format 1 logs, which have no placements.
-            if instance.placement and instance.instance_id not in state.failures:
+    def _mark_paused_runners(self, state: State) -> None:
+        if not state.pending_placements:
+            return  # Every paused instance is listed as a pending placement, so nothing is paused.
+        for runner in self.local.runners.values():
+            runner.was_paused |= runner.is_paused(state)
+
+    def _reset_start_backoffs(self, state: State) -> None:
+        """Reset the restart backoff of each instance that was deleted or has recovered from its failures."""
+        for deleted_id in self.local.start_backoff.keys() - state.instances.keys():
+            self.local.start_backoff.reset(deleted_id)
+        for serving_runner_id in self._ready_since:
+            instance = self.local.runners[serving_runner_id].instance
+            if instance.placement is None:
+                continue  # The instance is from an old log format, in which only time resets the backoff.
+            has_recovered = instance.instance_id not in state.failures  # A completed request clears the failures.
+            if has_recovered:
                 self.local.start_backoff.reset(instance.instance_id)
 
+    def _forget_attempts_of_deleted_runners(self, state: State) -> None:
+        """Forget the last attempt number of each runner that has exited and whose instance no longer exists."""
         exited_ids = [runner_id for runner_id in self._attempts if runner_id not in self.local.runners]
         for runner_id in exited_ids:
             if state.instance_of_runner(runner_id) is None:
                 del self._attempts[runner_id]
+
+
+def _should_report_as_missing(runner: LocalRunner, state: State, protocol_version: int) -> bool:
+    """Return whether a local runner must report its status again because the cluster state lacks the runner."""
+    is_rejected_by_master = runner.is_unknown
+    if is_rejected_by_master:
+        # The master rejects every report during a pause, so a runner that has resumed tries again.
+        # The planner shuts down any other rejected runner.
+        return runner.is_resumed(state)
+    if runner.runner_id in state.runners:
+        return False
+    if runner.is_resumed(state):
+        return True
+    if protocol_version < _REPORT_MISSING_PROTOCOL:
+        return False  # Older versions reported only resumed runners, and replays of their recordings must do the same.
+    is_exiting = runner.pending_command == "Shutdown" or runner.status_name in _ENDING
+    return runner.is_placed(state) and not is_exiting
 
 
 def _is_minor_change(reported: RunnerStatus | None, status: RunnerStatus) -> bool:
