@@ -1,9 +1,16 @@
 """Decide which slot and which saved state serve a request, and what must give way. Nothing here does I/O.
 
-A slot holds one sequence in the server's KV cache, and a saved state is a copy of a slot. Full attention can continue
-from any prefix of either. Sliding windows and recurrent states can continue only from the end, so prefill stops to
-save a copy wherever a later prompt is likely to diverge. Those positions are *stops*, and a cache that needs none to
-rewind is *trimmable*. An *idle* slot holds a finished request's sequence. A *step* is one request of a conversation.
+- A *slot* holds one sequence in llama-server's KV cache. An *idle* slot still holds a finished request's sequence.
+- A *saved state* is a copy of a slot in RAM. A slot or state *serves* the leading tokens that a prompt can reuse.
+- A *claim* (`SlotClaim`) is one request's prompt, KV cache reservation and prefill progress.
+- A *trimmable* cache (full attention) can be cut back to any prefix. Sliding windows and recurrent states can continue
+  only from their end, or from the one *checkpoint* that the server keeps shortly before the end of each prompt.
+- A *stop* is a position at which a prefill pauses so that its slot can be saved. It is unrelated to stop sequences.
+- *Turn boundaries* are the positions at which later prompts are likely to diverge, such as the system prompt's end.
+- A prompt's *branch position* is where it diverges from all sequences in the slots and saved states.
+- A *step* is one request of a conversation. A `STEP` state is needed only until the conversation's next step. An
+  `ANCHOR` state is kept for other conversations and edits. `INTERVAL` states are evenly spaced within a system prompt.
+- A *demoted* state is unlikely to be used again, and is evicted first.
 """
 
 from collections.abc import Callable, Sequence
@@ -115,15 +122,17 @@ class SlotTable:
     """The running claims and idle sequences by slot, and the saved states in eviction order."""
 
     def __init__(self, shape: CacheShape, limit_bytes: int, *, has_disk: bool = False) -> None:
-        """`limit_bytes` applies to the saved states. With `has_disk`, one that exceeds it is still worth saving."""
+        """`limit_bytes` is the RAM for all saved states. With `has_disk`, a state too large for RAM goes to disk."""
         self.shape = shape
         self.limit_bytes = limit_bytes
         self._has_disk = has_disk
-        self._min_stop_tokens = _MIN_TRIMMABLE_STOP_TOKENS if shape.is_trimmable else _MIN_STOP_TOKENS
+        # A stop is worthwhile only if it spares a later prompt at least this many tokens of prefill.
+        self._min_stop_gain_tokens = _MIN_TRIMMABLE_STOP_TOKENS if shape.is_trimmable else _MIN_STOP_TOKENS
         self.running: dict[int, SlotClaim] = {}
         self.idle: dict[int, PrefixEntry] = {}
         self.saved: list[SavedState] = []
-        self._last_prompt_tokens: dict[int, int] = {}  # By slot. The server may have finished a cancelled prompt.
+        # The length of the last prompt sent to each slot. Some servers abort if the next prompt repeats that prompt.
+        self._last_sent_lengths: dict[int, int] = {}
 
     @property
     def saved_bytes(self) -> int:
@@ -144,83 +153,97 @@ class SlotTable:
         return max((match_prompt(entry, claim.tokens) for entry in entries), default=0)
 
     def follow(self, claim: SlotClaim) -> bool:
-        """Return whether `claim` should wait for a prefix that it shares with a running prefill (the leader).
+        """Arrange for `claim` to reuse a prefix that another request (the leader) is prefilling, if waiting pays off.
 
-        If so, give the leader a stop at which it saves that prefix. Waiting is worthwhile if it gains enough reusable
-        tokens, compared with how many the leader has yet to prefill before the stop.
+        On success, add a stop at which the leader saves that prefix, and return True: `claim` should now wait.
         """
-        if not claim.uses_cache or not any(leader.stops for leader in self.running.values()):
+        leaders = [other for other in self.running.values() if other.stops]  # Only these will pause their prefill.
+        if not claim.uses_cache or not leaders:
             return False
-        reusable_tokens = self.count_reusable(claim)
-        for leader in self.running.values():
-            if not leader.stops:
-                continue
-            shared_tokens = min(common_prefix_length(leader.tokens, claim.tokens), len(claim.tokens) - 1)
+        already_reusable_tokens = self.count_reusable(claim)
+        max_reusable_tokens = len(claim.tokens) - 1  # The last token must always be prefilled, for its logits.
+        for leader in leaders:
+            shared_tokens = min(common_prefix_length(leader.tokens, claim.tokens), max_reusable_tokens)
             stop = self._choose_shared_stop(leader, shared_tokens)
             if stop is None:
                 continue
-            gained_tokens = min(stop, shared_tokens) - reusable_tokens
+            served_tokens = min(stop, shared_tokens)  # For a trimmable cache, the stop may lie past the shared prefix.
+            gained_tokens = served_tokens - already_reusable_tokens
             wait_tokens = stop - leader.position
-            is_worthwhile = gained_tokens >= self._min_stop_tokens and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
-            if is_worthwhile and stop < len(leader.tokens) and self._fits(stop):
+            pays_off = gained_tokens >= self._min_stop_gain_tokens and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
+            is_within_prefill = stop < len(leader.tokens)
+            if pays_off and is_within_prefill and self._fits_in_ram(stop):
                 leader.stops.setdefault(stop, StateKind.ANCHOR)
                 leader.awaited.add(stop)
                 return True
         return False
 
-    def _choose_shared_stop(self, leader: SlotClaim, shared_tokens: int) -> int | None:
-        """Return where `leader` can stop to save a state that serves its first `shared_tokens`, or None."""
-        next_stop = min(leader.stops)  # The server is already on its way there, so no earlier stop can be added.
-        if next_stop < shared_tokens:
-            # Prefer a planned stop just before the end of the shared prefix to a new one.
-            nearby = (planned for planned in leader.stops if 0 <= shared_tokens - planned < self._min_stop_tokens)
-            return next(nearby, shared_tokens)
-        if next_stop == shared_tokens or self.shape.is_trimmable:
+    def _choose_shared_stop(self, leader: SlotClaim, prefix_end: int) -> int | None:
+        """Return a stop at which the running request `leader` can save its tokens up to `prefix_end`, or None."""
+        next_stop = min(leader.stops)  # The server is already prefilling up to here, so no earlier stop can be added.
+        if next_stop > prefix_end:
+            # The saved state would be too long, and only a trimmable state can be cut back to the prefix.
+            return next_stop if self.shape.is_trimmable else None
+        if next_stop == prefix_end:
             return next_stop
-        return None  # A state saved there could not be cut back to the shared prefix.
+        for planned_stop in leader.stops:
+            is_just_before_end = prefix_end - self._min_stop_gain_tokens < planned_stop <= prefix_end
+            if is_just_before_end:  # An extra stop would gain too few tokens over this one.
+                return planned_stop
+        return prefix_end
 
     def assign(self, claim: SlotClaim) -> Assignment:
         """Give `claim` a slot, plan its stops, and return the saves, erasures and restore that must come first.
 
         Check `has_room` before. The caller performs these operations, and passes each state that it saves to `add`.
         """
-        is_reuse_unsafe = self._hide_unsafe_prefixes(claim)
+        can_reuse_abort_server = self.shape.aborts_on_repeat or self._would_rewind_abort_server()
+        self._forget_unsafe_prefixes(claim)
         slot, state_to_restore, cached_tokens = self._choose_source(claim)
         branch_position = self._find_branch(claim)
-        save = self._take_over_slot(claim, slot, state_to_restore)
+        displaced_to_save = self._take_over_slot(claim, slot, state_to_restore)
         self.running[slot] = claim
         claim.position = cached_tokens
         self.refresh(claim)
 
-        pending_bytes = sum(self.shape.count_bytes(len(entry.tokens)) for entry in save.values())
-        other_saves, erase = self.clear_idle_slots(pending_bytes)
-        if is_reuse_unsafe and not cached_tokens:
-            erase.append(slot)  # Otherwise the server might reuse a prefix that the table has hidden.
+        pending_bytes = sum(self.shape.count_bytes(len(entry.tokens)) for entry in displaced_to_save.values())
+        idle_to_save, slots_to_erase = self.clear_idle_slots(pending_bytes)
+        if can_reuse_abort_server and cached_tokens == 0:
+            slots_to_erase.append(slot)  # Otherwise the server might reuse the slot's old tokens by itself.
 
         if claim.uses_cache:
             claim.stops = self._plan_stops(claim, branch_position)
-        reuses_slot = state_to_restore is None and bool(cached_tokens)
-        if self.shape.aborts_on_repeat and reuses_slot:
-            # A stop near the end of the slot's last prompt could send exactly what the slot or its checkpoint holds.
-            last_prompt_end = self._last_prompt_tokens[slot]
+        reuses_slot_content = state_to_restore is None and cached_tokens > 0
+        if self.shape.aborts_on_repeat and reuses_slot_content:
+            # To pause at a stop, a request sends its prompt only up to there. This server aborts if it is sent exactly
+            # the tokens that the slot or its checkpoint holds, so remove the stops in that range.
+            last_prompt_end = self._last_sent_lengths[slot]
             for position in range(last_prompt_end - _SERVER_CHECKPOINT_TOKENS, last_prompt_end + 1):
                 claim.stops.pop(position, None)
-        return Assignment(slot, other_saves | save, erase, state_to_restore, cached_tokens)
+        return Assignment(slot, idle_to_save | displaced_to_save, slots_to_erase, state_to_restore, cached_tokens)
 
-    def _take_over_slot(self, claim: SlotClaim, slot: int, restored: SavedState | None) -> dict[int, PrefixEntry]:
-        """Remove a slot's idle sequence, and set `claim.inherited_tokens`. Return the sequence if it must be saved."""
-        save = dict[int, PrefixEntry]()
-        if (previous := self.idle.pop(slot, None)) is not None:
-            claim.inherited_tokens = len(previous.tokens)
-            if not _continues(claim.tokens, previous) and self._is_worth_saving(previous):
-                save[slot] = previous
-        if restored is not None:
-            claim.inherited_tokens = len(restored.entry.tokens)
-        return save
+    def _take_over_slot(self, claim: SlotClaim, slot: int, to_restore: SavedState | None) -> dict[int, PrefixEntry]:
+        """Remove a slot's idle sequence. Return `{slot: sequence}` if the sequence must be saved first, or else `{}`.
+
+        Also set `claim.inherited_tokens`, the number of tokens that the slot will hold when the request starts.
+        """
+        idle_sequence = self.idle.pop(slot, None)
+        if to_restore is not None:
+            claim.inherited_tokens = len(to_restore.entry.tokens)
+        elif idle_sequence is not None:
+            claim.inherited_tokens = len(idle_sequence.tokens)
+        if idle_sequence is None or _continues(claim.tokens, idle_sequence):
+            return {}
+        return {slot: idle_sequence} if self._is_worth_saving(idle_sequence) else {}
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> tuple[dict[int, PrefixEntry], list[int]] | None:
-        """Grow a reservation. Return the idle slots to save and to erase for it, or None if there is no room."""
-        if reserved_tokens - max(claim.reserved_tokens, claim.inherited_tokens) > self.free_tokens:
+        """Grow a claim's KV cache reservation to `reserved_tokens`, or return None if there is no room.
+
+        Idle slots make way as needed. Return their sequences to save (by slot), and then the slots to erase.
+        """
+        # The tokens that the slot held when the request started (`inherited_tokens`) may exceed the reservation.
+        occupied_tokens = max(claim.reserved_tokens, claim.inherited_tokens)
+        if reserved_tokens - occupied_tokens > self.free_tokens:
             return None
         claim.reserved_tokens = reserved_tokens
         return self.clear_idle_slots()
@@ -228,20 +251,23 @@ class SlotTable:
     def release(self, slot: int) -> None:
         """Mark a finished request's slot as idle, and record its tokens and the positions to which it can rewind."""
         claim = self.running.pop(slot)
-        if claim.sent_tokens:  # The prefill finished.
-            self._last_prompt_tokens[slot] = claim.sent_tokens
+        has_finished_prefill = claim.sent_tokens > 0  # This field is 0 during a prefill, and then the prompt's length.
+        if has_finished_prefill:
+            self._last_sent_lengths[slot] = claim.sent_tokens
             tokens = claim.tokens
+            # llama-server always takes its checkpoint a fixed number of tokens before the end of the prompt.
             server_checkpoint = max(0, claim.sent_tokens - _SERVER_CHECKPOINT_TOKENS)
-            before_last_token = len(tokens) - 1  # The last token may not have been decoded.
-            checkpoints = {server_checkpoint: 0, before_last_token: 0}  # The values are IDs, which are unused here.
-        else:  # The server was last sent the prompt up to its next stop.
-            self._last_prompt_tokens[slot] = min(claim.stops, default=len(claim.tokens))
+            before_last_token = len(tokens) - 1  # The last sampled token may not be in the KV cache.
+            checkpoints = _as_checkpoints(server_checkpoint, before_last_token)
+        else:
+            # An interrupted prefill had sent the prompt up to its next stop, or the whole prompt if no stop was left.
+            self._last_sent_lengths[slot] = min(claim.stops, default=len(claim.tokens))
             tokens = claim.tokens[: claim.position]
             checkpoints = {}
+        # The tokens after the last turn boundary count as the response, since the next prompt may differ there.
         prompt_length = min(claim.boundaries[-1], len(tokens)) if claim.boundaries else len(tokens)
-        self.idle[slot] = PrefixEntry(
-            tokens if claim.uses_cache else [], self.shape.is_trimmable, checkpoints, prompt_length
-        )
+        reusable_tokens = tokens if claim.uses_cache else []
+        self.idle[slot] = PrefixEntry(reusable_tokens, self.shape.is_trimmable, checkpoints, prompt_length)
 
     def add(self, state: SavedState) -> None:
         """Add a saved state, and drop those that it makes redundant. Call `evict` next."""
@@ -265,80 +291,94 @@ class SlotTable:
             del self.saved[0]
 
     def refresh(self, claim: SlotClaim) -> None:
-        """Reorder the saved states for eviction, given that `claim` is the latest step of its conversation.
+        """Reorder the saved states for eviction, and drop outdated states of the conversation that `claim` continues.
 
-        The best states for its turn boundaries and for its end are needed, and are evicted last. Of its other earlier
-        steps, the two largest are demoted and evicted first, and the rest are dropped now.
+        The states that serve the most of its prompt, up to each turn boundary and up to its end, are evicted last.
         """
         shared_tokens = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
-        needed = _find_needed_states(shared_tokens, (*claim.boundaries, len(claim.tokens)))
-        earlier_steps = [
-            state
-            for state, length in shared_tokens.items()
-            if length >= state.entry.prompt_length and state.kind is StateKind.STEP and state not in needed
-        ]
-        # Some stay, because this prompt may be a side request, after which the conversation continues from them.
-        demoted = sorted(earlier_steps, key=lambda state: len(state.data))[-2:]
-        for state in demoted:
+        needed = _find_needed_states(shared_tokens, prefix_ends=(*claim.boundaries, len(claim.tokens)))
+        outdated = list[SavedState]()
+        for state in self.saved:
+            is_same_conversation = shared_tokens[state] >= state.entry.prompt_length  # Its whole prompt is shared.
+            if is_same_conversation and state.kind is StateKind.STEP and state not in needed:
+                outdated.append(state)
+        others = [state for state in self.saved if state not in needed and state not in outdated]
+
+        # Keep only the two largest outdated states. They are useful again if this prompt is just a side request (such
+        # as one for a title), after which the conversation resumes from an earlier step.
+        kept_outdated = sorted(outdated, key=lambda state: len(state.data))[-2:]
+        for state in kept_outdated:
             state.is_demoted = True
         for state in needed:
             state.is_demoted = False
-        unrelated = [state for state in self.saved if state not in needed and state not in earlier_steps]
-        longest_first = sorted(needed, key=lambda state: -len(state.entry.tokens))
-        self.saved = [*demoted, *unrelated, *longest_first]
+        # More prompts can share a short prefix than a long one, so the shortest state is evicted last.
+        needed_longest_first = sorted(needed, key=lambda state: -len(state.entry.tokens))
+        self.saved = [*kept_outdated, *others, *needed_longest_first]  # Eviction starts at the front.
 
-    def _hide_unsafe_prefixes(self, claim: SlotClaim) -> bool:
-        """Forget the prefixes of idle slots whose reuse by `claim` would abort the server (see `CacheShape`).
+    def _would_rewind_abort_server(self) -> bool:
+        """Whether rewinding a slot to its checkpoint would abort the server, because another slot is in use."""
+        aborts_unless_alone = self.shape.rewinds_alone  # A bug in older llama.cpp builds.
+        return aborts_unless_alone and len(self.running) + len(self.idle) > 1
 
-        Return whether any reuse could abort it at present. A slot that is assigned without a reuse must then be erased.
-        """
-        is_rewind_unsafe = self.shape.rewinds_alone and len(self.running) + len(self.idle) > 1
+    def _forget_unsafe_prefixes(self, claim: SlotClaim) -> None:
+        """Forget the idle slots' tokens and checkpoints whose reuse by `claim` would abort an older llama-server."""
+        is_rewind_unsafe = self._would_rewind_abort_server()
         for slot, entry in self.idle.items():
-            n_decoded = len(entry.tokens) - 1  # The last token may not be in the KV cache.
-            # The prompt is a repeat if it is as long as the slot's last one, and starts with all that the slot holds.
-            has_same_length = n_decoded <= len(claim.tokens) and len(claim.tokens) == self._last_prompt_tokens[slot]
-            is_repeat = has_same_length and common_prefix_length(entry.tokens, claim.tokens) >= n_decoded
-            if self.shape.aborts_on_repeat and is_repeat:
+            n_decoded = len(entry.tokens) - 1  # The last sampled token may not be in the KV cache.
+            repeats_last_prompt = (
+                n_decoded <= len(claim.tokens)
+                and len(claim.tokens) == self._last_sent_lengths[slot]
+                and common_prefix_length(entry.tokens, claim.tokens) >= n_decoded
+            )
+            if self.shape.aborts_on_repeat and repeats_last_prompt:
                 self.idle[slot] = replace(entry, tokens=[], checkpoints={})
-            elif is_rewind_unsafe:
-                self.idle[slot] = replace(entry, checkpoints={n_decoded: 0})  # Only its end stays usable.
-        return self.shape.aborts_on_repeat or is_rewind_unsafe
+            elif is_rewind_unsafe:  # Allow a prompt to continue only from the slot's end, which needs no rewind.
+                self.idle[slot] = replace(entry, checkpoints=_as_checkpoints(n_decoded))
 
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
-        """Return the slot for `claim`, the saved state to restore into it or None, and the tokens that it reuses."""
-        empty_slots = (slot for slot in range(self.shape.n_slots) if slot not in self.running and slot not in self.idle)
-        spare_slot = next(iter((*empty_slots, *self.idle)))  # Without an empty slot, the one that was idle longest.
+        """Return the slot for `claim`, the saved state to restore there or None, and the number of reused tokens."""
         if not claim.uses_cache:
-            return spare_slot, None, 0
-        tokens_by_slot = {slot: match_prompt(entry, claim.tokens) for slot, entry in self.idle.items()}
-        slot = max(tokens_by_slot, key=tokens_by_slot.__getitem__, default=spare_slot)  # The longest match.
-        cached_tokens = tokens_by_slot.get(slot, 0)
-        # Taking over a slot that cannot be saved would trade a whole conversation for a short prefix.
-        if cached_tokens < MIN_PREFIX_TOKENS or self._would_lose(slot, cached_tokens):
-            slot = spare_slot
-            cached_tokens = tokens_by_slot.get(spare_slot, 0)
-        state = self._choose_state(claim, slot, cached_tokens)
+            return self._find_spare_slot(), None, 0
+        slot, tokens_from_slot = self._choose_slot(claim)
+        state = self._choose_state(claim, slot, tokens_from_slot)
         if state is None:
-            return slot, None, cached_tokens
+            return slot, None, tokens_from_slot
         return slot, state, match_prompt(state.entry, claim.tokens)
 
-    def _choose_state(self, claim: SlotClaim, slot: int, cached_tokens: int) -> SavedState | None:
-        """Return the saved state to restore into `slot`, or None if none beats the `cached_tokens` that it serves."""
+    def _find_spare_slot(self) -> int:
+        """Return an empty slot, or else the slot that has been idle longest."""
+        empty_slots = [slot for slot in range(self.shape.n_slots) if slot not in self.running and slot not in self.idle]
+        return empty_slots[0] if empty_slots else next(iter(self.idle))  # Slots enter `idle` as they become idle.
+
+    def _choose_slot(self, claim: SlotClaim) -> tuple[int, int]:
+        """Return the idle slot that best matches a prompt, or else a spare slot, and how many tokens it serves."""
+        spare_slot = self._find_spare_slot()
+        tokens_by_slot = {slot: match_prompt(entry, claim.tokens) for slot, entry in self.idle.items()}
+        best_slot = max(tokens_by_slot, key=lambda slot: tokens_by_slot[slot], default=spare_slot)
+        best_tokens = tokens_by_slot.get(best_slot, 0)
+        if best_tokens >= MIN_PREFIX_TOKENS and not self._would_lose_conversation(best_slot, best_tokens):
+            return best_slot, best_tokens
+        return spare_slot, tokens_by_slot.get(spare_slot, 0)
+
+    def _choose_state(self, claim: SlotClaim, slot: int, tokens_from_slot: int) -> SavedState | None:
+        """Return the state to restore into `slot`, or None to reuse the `tokens_from_slot` that are already there."""
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
-        tokens_to_beat = cached_tokens
-        needs_rewind = cached_tokens > 0 and cached_tokens < len(self.idle[slot].tokens) - 1
-        if not self.shape.is_trimmable and needs_rewind:
-            # Builds differ in which checkpoint they keep, so a state that serves as much is safer than a rewind.
-            states = [state for state in states if match_prompt(state.entry, claim.tokens) >= cached_tokens]
+        tokens_to_beat = tokens_from_slot
+        # The slot's last token may not be in the KV cache, so dropping only that token is not a rewind.
+        needs_rewind = tokens_from_slot > 0 and tokens_from_slot < len(self.idle[slot].tokens) - 1
+        if needs_rewind and not self.shape.is_trimmable:
+            # This rewind needs the server's checkpoint, whose position differs between llama.cpp builds. A restore is
+            # more reliable, so give the slot no credit, and consider every state that serves at least as many tokens.
+            states = [state for state in states if match_prompt(state.entry, claim.tokens) >= tokens_from_slot]
             tokens_to_beat = 0
         entries = [state.entry for state in states]
         index = find_best_entry(entries, claim.tokens, tokens_to_beat, self.shape.copy_speedup)
         return None if index is None else states[index]
 
-    def _would_lose(self, slot: int, cached_tokens: int) -> bool:
+    def _would_lose_conversation(self, slot: int, cached_tokens: int) -> bool:
         """Whether reusing `cached_tokens` discards over half of an idle sequence that is too large to save in RAM."""
         length = len(self.idle[slot].tokens)
-        return 2 * cached_tokens < length and not self._fits(length)
+        return 2 * cached_tokens < length and not self._fits_in_ram(length)
 
     def _find_branch(self, claim: SlotClaim) -> int:
         """Return the most leading tokens that a prompt shares with a known sequence. They may end inside a message."""
@@ -346,88 +386,105 @@ class SlotTable:
         known += [other.tokens for other in self.running.values()]
         return max((common_prefix_length(tokens, claim.tokens) for tokens in known), default=0)
 
-    def _plan_stops(self, claim: SlotClaim, branch: int) -> dict[int, StateKind]:
-        """Return the positions at which a prefill stops to save a state, and the kind of each.
+    def _plan_stops(self, claim: SlotClaim, branch_position: int) -> dict[int, StateKind]:
+        """Return the positions at which a prefill pauses to save a state, and the kind of each state.
 
-        A candidate must lie ahead, far enough from the saved states and the previous stop, and fit in RAM or on disk.
+        These are the candidate stops that are worth their copy, plus evenly spaced stops within a new system prompt.
         """
         stops = dict[int, StateKind]()
         previous_stop = 0
-        for position, kind in sorted(self._list_stop_candidates(claim, branch).items()):
-            prefix = claim.tokens[: position + 1]  # One token more, because `match_prompt` never serves the last.
-            covered_tokens = max((previous_stop, *(match_prompt(state.entry, prefix) for state in self.saved)))
-            copy_cost = position // self.shape.copy_speedup  # In tokens of prefill time.
-            is_far_enough = position - covered_tokens >= max(self._min_stop_tokens, copy_cost)
+        for position, kind in sorted(self._list_stop_candidates(claim, branch_position).items()):
+            already_saved_tokens = max(previous_stop, self._count_saved_tokens(claim.tokens, position))
+            gained_tokens = position - already_saved_tokens
+            copy_cost_tokens = position // self.shape.copy_speedup  # The copy's duration, in tokens of prefill.
+            is_worth_copy = gained_tokens >= max(self._min_stop_gain_tokens, copy_cost_tokens)
             is_ahead = claim.position < position < len(claim.tokens)
-            if is_ahead and is_far_enough and (self._has_disk or self._fits(position)):
+            if is_ahead and is_worth_copy and self._can_store(position):
                 stops[position] = kind
                 previous_stop = position
-        return dict.fromkeys(self._plan_intervals(claim), StateKind.INTERVAL) | stops
+        return dict.fromkeys(self._plan_interval_stops(claim), StateKind.INTERVAL) | stops
 
-    def _list_stop_candidates(self, claim: SlotClaim, branch: int) -> dict[int, StateKind]:
+    def _count_saved_tokens(self, prompt: list[int], length: int) -> int:
+        """Return how many of a prompt's first `length` tokens the best saved state serves."""
+        prefix = prompt[: length + 1]  # Add one token, because `match_prompt` never counts a prompt's last token.
+        return max((match_prompt(state.entry, prefix) for state in self.saved), default=0)
+
+    def _list_stop_candidates(self, claim: SlotClaim, branch_position: int) -> dict[int, StateKind]:
+        """Return the positions at which a prefill could pause to save a state, and the kind of each state."""
         if self.shape.is_trimmable:
             # Stop at the end of the system prompt, which is the first of several boundaries, and before the last token.
             candidates = {claim.boundaries[0]: StateKind.ANCHOR} if len(claim.boundaries) > 1 else {}
             candidates[len(claim.tokens) - 1] = StateKind.STEP
             return candidates
-        # Stop where the prompt leaves the known sequences, and at each turn boundary.
-        candidates = dict.fromkeys((branch, *claim.boundaries), StateKind.ANCHOR)
-        if claim.boundaries and not claim.starts_turn:
+        candidates = dict.fromkeys((branch_position, *claim.boundaries), StateKind.ANCHOR)
+        ends_with_user_message = claim.starts_turn
+        if claim.boundaries and not ends_with_user_message:
+            # In the middle of a turn, as after a tool result, only the next step continues from the last boundary.
             candidates[claim.boundaries[-1]] = StateKind.STEP
         return candidates
 
-    def _plan_intervals(self, claim: SlotClaim) -> Sequence[int]:
-        """Return evenly spaced stops within a new system prompt, as many as half of the unused RAM holds."""
-        if self.shape.is_trimmable:
+    def _plan_interval_stops(self, claim: SlotClaim) -> Sequence[int]:
+        """Return evenly spaced stops in the part of the system prompt that is still to be prefilled.
+
+        Their states may fill half of the unused RAM, and copying them may add only a small part to the prefill time.
+        """
+        if self.shape.is_trimmable:  # The state at the end of the system prompt can be cut back to any position.
             return ()
 
-        def is_affordable(positions: range) -> bool:
+        def is_affordable(stops: range) -> bool:
             system_prompt_end = claim.boundaries[0]
-            max_copy_cost = _MAX_INTERVAL_COST * (system_prompt_end - claim.position)  # In tokens of prefill time.
-            copy_cost = sum(positions) // self.shape.copy_speedup  # Each copy holds all tokens before its position.
-            copy_bytes = sum(map(self.shape.count_bytes, positions))
+            prefill_tokens = system_prompt_end - claim.position
+            copied_tokens = sum(stops)  # The state at position N holds N tokens.
+            copy_cost_tokens = copied_tokens // self.shape.copy_speedup  # The copy time, in tokens of prefill.
+            copy_bytes = sum(map(self.shape.count_bytes, stops))
             unused_bytes = self.limit_bytes - self.saved_bytes
-            return 2 * copy_bytes <= unused_bytes and copy_cost <= max_copy_cost
+            return 2 * copy_bytes <= unused_bytes and copy_cost_tokens <= _MAX_INTERVAL_COST * prefill_tokens
 
         return space_checkpoints(claim.position, claim.boundaries, is_affordable)
 
     def clear_idle_slots(
         self, pending_bytes: int = 0, *, is_forced: bool = False
     ) -> tuple[dict[int, PrefixEntry], list[int]]:
-        """Remove idle sequences, which slow every step. Return the entries to save by slot, and the slots to erase.
+        """Remove idle sequences, because they slow decoding. Return those to save (by slot), and the slots to erase.
 
-        A sequence whose copy would evict a saved state stays, unless `is_forced` or the KV cache has no room for it.
-        `pending_bytes` is the size of other states that the caller is about to save.
+        A sequence stays in its slot if RAM is too full to save it and the KV cache still has room. `is_forced` removes
+        all sequences. `pending_bytes` is the size of other states that the caller is about to save.
         """
-        save = dict[int, PrefixEntry]()
-        erase = list[int]()
+        sequences_to_save = dict[int, PrefixEntry]()
+        slots_to_erase = list[int]()
+        # Demoted states may be evicted to make room, so their RAM counts as spare.
         kept_bytes = sum(len(state.data) for state in self.saved if not state.is_demoted)
         spare_bytes = self.limit_bytes - pending_bytes - kept_bytes
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))
-            would_evict = self._adds_prefix(entry) and size_bytes > spare_bytes
-            must_go = is_forced or self._count_idle_tokens() > self.free_tokens
-            if would_evict and not must_go:
+            needs_saving = self._has_unsaved_tokens(entry)
+            is_ram_too_full = needs_saving and size_bytes > spare_bytes
+            remaining_idle_tokens = self._count_idle_tokens()  # This falls with each sequence that the loop removes.
+            kv_cache_has_room = remaining_idle_tokens <= self.free_tokens
+            if is_ram_too_full and kv_cache_has_room and not is_forced:
                 continue
-            if self._is_worth_saving(entry):
-                save[slot] = entry
+            if needs_saving and self._can_store(len(entry.tokens)):
+                sequences_to_save[slot] = entry
                 spare_bytes -= size_bytes
-            erase.append(slot)
+            slots_to_erase.append(slot)
             del self.idle[slot]
-        return save, erase
+        return sequences_to_save, slots_to_erase
 
     def _count_idle_tokens(self) -> int:
         return sum(len(entry.tokens) for entry in self.idle.values())
 
-    def _adds_prefix(self, entry: PrefixEntry) -> bool:
+    def _has_unsaved_tokens(self, entry: PrefixEntry) -> bool:
         """Whether an entry has enough tokens beyond what the saved states already serve."""
         covered = max((match_prompt(state.entry, entry.tokens) for state in self.saved), default=0)
         return len(entry.tokens) - covered >= MIN_PREFIX_TOKENS
 
     def _is_worth_saving(self, entry: PrefixEntry) -> bool:
-        return self._adds_prefix(entry) and (self._has_disk or self._fits(len(entry.tokens)))
+        return self._has_unsaved_tokens(entry) and self._can_store(len(entry.tokens))
 
-    def _fits(self, n_tokens: int) -> bool:
+    def _can_store(self, n_tokens: int) -> bool:
+        return self._has_disk or self._fits_in_ram(n_tokens)
+
+    def _fits_in_ram(self, n_tokens: int) -> bool:
         return self.shape.count_bytes(n_tokens) <= self.limit_bytes
 
 
@@ -447,25 +504,39 @@ def find_best_entry(
     return gains.index(max(gains)) if max(gains, default=0) >= MIN_PREFIX_TOKENS else None
 
 
-def _find_needed_states(shared_tokens: dict[SavedState, int], positions: Sequence[int]) -> set[SavedState]:
-    """Return the best state for each position of a prompt, given how many tokens each state shares with the prompt."""
+def _as_checkpoints(*positions: int) -> dict[int, int]:
+    """Return `PrefixEntry.checkpoints` for these positions. Its values are IDs, which only the MLX engine uses."""
+    return dict.fromkeys(positions, 0)
+
+
+def _find_needed_states(shared_tokens: dict[SavedState, int], prefix_ends: Sequence[int]) -> set[SavedState]:
+    """Return the state that serves the most tokens of `prompt[:end]`, for each of `prefix_ends`.
+
+    `shared_tokens` is the number of leading tokens that each state has in common with the prompt.
+    """
     needed = set[SavedState]()
-    for position in positions:
-        limit = position + BOUNDARY_TOLERANCE_TOKENS
-        served = {state: state.entry.usable_length(min(length, limit)) for state, length in shared_tokens.items()}
-        # The state that serves the most tokens, and of equals the smallest.
-        best = max(served, key=lambda state: (served[state], -len(state.data)), default=None)
-        if best is not None and served[best] >= MIN_PREFIX_TOKENS:
+    for end in prefix_ends:
+        # An earlier request may have placed the same turn boundary, and so its state, a few tokens later.
+        max_length = end + BOUNDARY_TOLERANCE_TOKENS
+        n_served = dict[SavedState, int]()
+        for state, n_shared in shared_tokens.items():
+            n_wanted = min(n_shared, max_length)
+            n_served[state] = state.entry.usable_length(n_wanted)  # Less if the state cannot be cut back to there.
+        best = max(n_served, key=lambda state: (n_served[state], -len(state.data)), default=None)  # Ties: the smallest.
+        if best is not None and n_served[best] >= MIN_PREFIX_TOKENS:
             needed.add(best)
     return needed
 
 
 def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:
-    """Whether a prompt continues an entry's conversation, so that at most the entry's response is discarded."""
-    shared = common_prefix_length(entry.tokens, prompt)
-    if shared < entry.prompt_length:
+    """Whether a prompt continues the conversation in `entry` (an earlier prompt and its response), replacing it."""
+    shared_tokens = common_prefix_length(entry.tokens, prompt)
+    if shared_tokens < entry.prompt_length:  # The new prompt does not start with the earlier prompt.
         return False
-    return len(prompt) > len(entry.tokens) or shared >= SUPERSEDED_FRACTION * len(entry.tokens)
+    # A longer prompt is taken to be the next step, even if its chat template has rendered the response differently.
+    is_next_step = len(prompt) > len(entry.tokens)
+    keeps_most_of_entry = shared_tokens >= SUPERSEDED_FRACTION * len(entry.tokens)
+    return is_next_step or keeps_most_of_entry
 
 
 def _covers(new: SavedState, old: SavedState) -> bool:

@@ -1,7 +1,11 @@
 """Lease a server's slots to requests, and carry out the saves and restores that the `SlotTable` decides.
 
+A slot holds one sequence in llama-server's KV cache. A saved state is a copy of a slot in RAM, from which a later
+prompt can reuse a prefix. A cache is trimmable if it can be cut back to any prefix (full attention).
+
 A `SlotClaim` is a request's prompt and KV cache reservation. Its `stops` are the positions at which its prefill pauses
-so that the slot can be saved. A cache is trimmable if it can be cut back to any prefix (full attention).
+so that the slot can be saved. The `StateKind` says what a state is for: `STEP` for the conversation's next request,
+`ANCHOR` for other prompts that branch off there, and `INTERVAL` for prompts that share only part of a system prompt.
 """
 
 import threading
@@ -39,23 +43,25 @@ class SlotPool:
 
     @property
     def allows_chunks(self) -> bool:
-        """Whether a prompt can be prefilled in chunks, by sending ever longer prefixes of it.
-
-        A prefix shorter than what its slot holds would discard the rest, so the pool must know each slot's content. A
-        prefix of exactly that length makes some servers abort.
-        """
-        return self.chooses_slots and not self._table.shape.aborts_on_repeat
+        """Whether a prompt can be prefilled in chunks, by sending ever longer prefixes of it."""
+        # If the server chose the slot, a short first chunk could make it discard a longer prefix cached in that slot.
+        if not self.chooses_slots:
+            return False
+        # Some servers abort if a chunk happens to equal the tokens that the slot already holds.
+        return not self._table.shape.aborts_on_repeat
 
     @property
     def saved_bytes(self) -> int:
         return self._table.saved_bytes
 
     def set_spare_bytes(self, spare_bytes: int) -> None:
-        """Set the RAM that saved states may borrow. If a copy is under way, its thread frees the excess."""
-        if self._files is None:
+        """Let the saved states use `spare_bytes` of RAM beyond their reservation, and evict those that exceed it."""
+        if self._files is None:  # This pool saves no states.
             return
         self._table.limit_bytes = self._reserved_bytes + spare_bytes
-        if self._changed.acquire(timeout=_POLL_SECONDS):
+        # Do not wait for a thread that holds the lock to save or restore a slot. That thread evicts when it is done.
+        has_lock = self._changed.acquire(timeout=_POLL_SECONDS)
+        if has_lock:
             self._table.evict()
             self._changed.release()
 
@@ -70,7 +76,7 @@ class SlotPool:
             self._load_from_disk(claim)
             assignment = self._table.assign(claim)
             if is_resuming:
-                claim.stops.clear()
+                claim.stops.clear()  # Without stops, the prefill never pauses to save a state.
             try:
                 self._save_and_erase(assignment.save, assignment.erase)
                 if assignment.restore is not None:
@@ -79,7 +85,7 @@ class SlotPool:
                 claim.position = 0  # The slot's content is now unknown, so leave no prefix for reuse.
                 self.release(assignment.slot)
                 raise
-            self._table.evict()
+            self._table.evict()  # A state loaded from disk may have put the saved states over their RAM limit.
             return assignment.slot
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> bool:
@@ -95,14 +101,18 @@ class SlotPool:
             return True
 
     def confirm(self, claim: SlotClaim, cached_tokens: int) -> None:
-        """Discard the state restored for `claim` if the server's `cached_tokens` show that it was not reused."""
-        claim.inherited_tokens = 0  # The server has now trimmed what the slot held before.
-        restored = self._restored.pop(claim, None)
+        """Handle the server's report that it has begun a prompt and has reused `cached_tokens` of it.
+
+        Stop counting the slot's previous tokens against the KV cache. Discard a restored state that was not reused.
+        """
+        claim.inherited_tokens = 0  # The server has now dropped the previous tokens that the prompt does not share.
+        restored_state = self._restored.pop(claim, None)
         expected_tokens = claim.position
-        # Some builds report a successful restore and then reuse nothing.
-        if restored and cached_tokens < expected_tokens - MIN_PREFIX_TOKENS:
+        # Some builds report a successful restore and then reuse nothing. Recomputing a few tokens is normal, however.
+        tolerance_tokens = MIN_PREFIX_TOKENS
+        if restored_state and cached_tokens < expected_tokens - tolerance_tokens:
             with self._changed:
-                self._discard(restored, f"llama.cpp reused {cached_tokens} of {claim.position} tokens")
+                self._discard(restored_state, f"llama.cpp reused {cached_tokens} of {expected_tokens} tokens")
 
     def find_stop(self, claim: SlotClaim) -> int | None:
         """Return the next position at which the prefill must pause to save its slot, or None if there is none."""
@@ -126,7 +136,9 @@ class SlotPool:
             )
             if should_save:
                 self._save(slot, PrefixEntry(tokens, is_trimmable, checkpoints={}, prompt_length=position), kind)
-            if kind is not StateKind.INTERVAL:  # An interval state must stay first in the eviction order.
+            # `refresh` moves this prompt's states to the end of the eviction order. An interval state does not deserve
+            # that protection, because it is only a guess at where another prompt will diverge.
+            if kind is not StateKind.INTERVAL:
                 self._table.refresh(claim)
             self._changed.notify_all()
 
@@ -143,21 +155,26 @@ class SlotPool:
 
     def _wait_for_turn(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool) -> bool:
         """Wait until `claim` is first in line and the table has room for it. Return False if cancelled."""
-        # Before joining the line, wait while another request prefills a prefix that this one can reuse (`follow`).
-        while self._table.follow(claim) and not cancelled():
+        while self._should_await_shared_prefix(claim) and not cancelled():
             self._changed.wait(_POLL_SECONDS)
+        # A response that resumes after giving up its slot has already waited in line once, so it goes first.
         place_in_line = 0 if is_resuming else len(self._waiting)
         self._waiting.insert(place_in_line, claim)
         try:
             while not cancelled():
                 is_next = self._waiting[0] is claim and self._table.has_room(claim)
-                if is_next and not self._table.follow(claim):  # A request that was ahead may have begun such a prefill.
+                # Check again, because a request that was ahead in line may now be prefilling a shared prefix.
+                if is_next and not self._should_await_shared_prefix(claim):
                     return True
                 self._changed.wait(_POLL_SECONDS)
             return False
         finally:
             self._waiting.remove(claim)
             self._changed.notify_all()
+
+    def _should_await_shared_prefix(self, claim: SlotClaim) -> bool:
+        """Whether another request is prefilling a prefix worth waiting for. If so, make it save that prefix."""
+        return self._table.follow(claim)
 
     def _load_from_disk(self, claim: SlotClaim) -> None:
         """Add a state from disk to the table, if one serves more of the prompt than what is in memory."""
@@ -178,22 +195,23 @@ class SlotPool:
                 self._files.erase(slot)
 
     def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> None:
-        """Copy a slot's state into the table and onto any disk tier. A failed or unusable copy is dropped."""
+        """Save a slot, whose tokens `entry` lists, in RAM and on any disk tier. Drop a failed or unusable copy."""
         assert self._files is not None, "without files, the table has no room for states"
         estimated_bytes = self._table.shape.count_bytes(len(entry.tokens))
         self._table.evict(estimated_bytes)  # Make room before the copy.
         try:
-            data, n_tokens = self._files.save(slot, estimated_bytes)
+            data, n_copied = self._files.save(slot, estimated_bytes)
         except SlotFileError as error:
             log_note("a prefix was not kept", str(error))
             return
-        # After a cancellation the server runs on for a few tokens, which only full attention can take back.
-        has_untrimmable_excess = n_tokens > len(entry.tokens) and not entry.is_trimmable
-        if n_tokens < MIN_PREFIX_TOKENS or has_untrimmable_excess:
+        # After a cancellation, the server may have processed more tokens than `entry` lists.
+        has_untrimmable_excess = n_copied > len(entry.tokens) and not entry.is_trimmable
+        if n_copied < MIN_PREFIX_TOKENS or has_untrimmable_excess:
             return
-        prompt_length = min(entry.prompt_length, n_tokens)
-        saved = PrefixEntry(entry.tokens[:n_tokens], entry.is_trimmable, checkpoints={}, prompt_length=prompt_length)
-        state = SavedState(saved, data, kind)
+        tokens = entry.tokens[:n_copied]
+        prompt_length = min(entry.prompt_length, n_copied)
+        copied_entry = PrefixEntry(tokens, entry.is_trimmable, checkpoints={}, prompt_length=prompt_length)
+        state = SavedState(copied_entry, data, kind)
         self._table.add(state)
         self._table.evict()  # The real size may still exceed the limit.
         if self._disk is not None:
@@ -287,9 +305,10 @@ class SlotLease:
 
     def record_progress(self, cached_tokens: int, processed_tokens: int) -> None:
         """Record the server's prefill progress. Only the first report sets this lease's `cached_tokens`."""
-        self._pool.confirm(self.claim, cached_tokens)
+        self._pool.confirm(self.claim, cached_tokens)  # Checks that the server has reused any restored state.
         self.claim.position = processed_tokens
-        self.claim.sent_tokens = 0  # The server has not finished this prompt yet.
+        # `sent_tokens` is the length of a fully prefilled prompt. The value 0 means that a prefill is under way.
+        self.claim.sent_tokens = 0
         if self.cached_tokens is None:
             self.cached_tokens = cached_tokens
 

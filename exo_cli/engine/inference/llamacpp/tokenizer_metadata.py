@@ -27,6 +27,9 @@ class TokenizerMetadata:
     """The chat template and special tokens from a GGUF header. Tokenization itself is left to llama.cpp.
 
     Files do not always list every EOS token, so any of `special_tokens` may end a response.
+
+    llama-server accepts a prompt as a list of parts. A part is a token ID, or a string that the server tokenizes
+    separately. If `adds_space_prefix` (SentencePiece), the server puts a space before each string part.
     """
 
     supports_grammar = True
@@ -67,40 +70,48 @@ class TokenizerMetadata:
         self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
 
     def split_prompt(self, prompt: str, *, raw: bool = False) -> list[int | str]:
-        """Split a prompt into token IDs and texts, which the server tokenizes one by one. The last part is a text.
+        """Split a prompt into token IDs and strings at each `BREAK` marker. The last part is a string.
 
-        A `BREAK` lies inside each control token that a message merely quotes. Splitting there keeps the server from
-        recognizing that token. Where a new text cannot start right at the break, its `head` is sent as token IDs.
+        If a message merely quotes a control token such as `<|im_end|>`, the caller has put a `BREAK` inside the quote.
+        Splitting there keeps the server from recognizing the token. A `raw` prompt has no chat template applied.
         """
         first, *pieces = prompt.split(BREAK)
         parts = self.split_leading_special_token(first, raw=raw)
         for piece in pieces:
-            if self.adds_space_prefix:
-                head, rest = self._split_at_text_start(piece)
-            elif len(parts) == 1:  # There is no token ID yet, so the server would take the texts for several prompts.
+            # Send the `head` of each piece as token IDs, and the `rest` as a string.
+            has_token_id = len(parts) > 1  # A single part is always a string.
+            if self.adds_space_prefix:  # Sending the whole piece as a string would insert a space at the marker.
+                head, rest = self._split_without_extra_space(piece)
+            elif not has_token_id:  # The server would take a list of only strings for several prompts.
                 head, rest = piece[:1], piece[1:]
             else:
                 head, rest = "", piece
-            parts += [*self._spell(head), rest]
+            parts += [*self._tokenize_by_character(head), rest]
         return parts
 
-    def _split_at_text_start(self, piece: str) -> tuple[str, str]:
-        """Split at the first place where the server can start a text, given that it puts a space before each text."""
-        control_start = self.control_tokens.find(piece)  # The length of `piece` if it has no control token.
-        search_end = max(0, control_start - 1)  # At least one character of plain text must follow the space.
-        space = piece.find(" ", 0, search_end)
-        if space >= 0:
-            return piece[:space], piece[space + 1 :]  # The server restores the dropped space.
-        return piece[:control_start], piece[control_start:]
+    def _split_without_extra_space(self, text: str) -> tuple[str, str]:
+        """Split `text` into a head to send as token IDs and a rest to send as a string, without gaining a space.
+
+        The server puts a space before a string, unless the string starts with a control token. So split at the first
+        space and drop it ("ab cd" gives "ab" and "cd"), or else at the first control token, or else at the end.
+        """
+        plain_text_length = self.control_tokens.find(text)  # Up to the first control token, or all of `text`.
+        plain_text = text[:plain_text_length]
+        # Ignore a space in the last place, because the server restores a space only if plain text follows.
+        head, space, _ = plain_text[:-1].partition(" ")
+        if space:
+            return head, text.removeprefix(head + space)
+        return plain_text, text[plain_text_length:]
 
     def spell_continuation(self, text: str) -> list[int | str]:
-        """Return the prompt parts that append generated text whose tokens are unknown."""
+        """Return the parts to append to a prompt so that it continues with exactly `text`."""
+        # SentencePiece has 256 consecutive byte tokens, from `<0x00>` to `<0xFF>`. Byte-level BPE has no such tokens.
         if self.first_byte_token is None:
             return [text]
-        # SentencePiece would put a space before the text.
+        # SentencePiece would put a space before a string, so send the ID of each byte's token instead.
         return [self.first_byte_token + byte for byte in text.encode()]
 
-    def _spell(self, text: str) -> Iterator[int]:
+    def _tokenize_by_character(self, text: str) -> Iterator[int]:
         """Tokenize `text` without the server: yield each character's token, or else the tokens of its bytes."""
         characters = text
         if self._is_byte_level:
@@ -114,13 +125,17 @@ class TokenizerMetadata:
                 raise EngineError(f"the model's vocabulary cannot represent {character!a} as text", "bad_request")
 
     def split_leading_special_token(self, prompt: str, *, raw: bool = False) -> list[int | str]:
-        """Replace a leading special token with its ID. llama.cpp prepends BOS only if a prompt starts with a text."""
-        special_token = next(filter(prompt.startswith, self.special_tokens), None)
-        if special_token is None:
+        """Replace a leading special token with its ID, so that llama.cpp does not add an unwanted BOS before it.
+
+        llama.cpp adds BOS only if the first part is a string. A `raw` prompt has no chat template applied.
+        """
+        leading_token = next((token for token in self.special_tokens if prompt.startswith(token)), None)
+        if leading_token is None:
             return [prompt]
-        if raw and special_token != self._bos_token:  # No template has added BOS to a raw prompt, so llama.cpp must.
+        still_needs_bos = raw and leading_token != self._bos_token
+        if still_needs_bos:
             return [prompt]
-        return [self.special_token_ids[special_token], prompt.removeprefix(special_token)]
+        return [self.special_token_ids[leading_token], prompt.removeprefix(leading_token)]
 
 
 def has_same_vocabulary(target: Path, draft: Path) -> bool:
@@ -151,15 +166,20 @@ def _find_special_tokens(tokens: list[str], token_types: list[int], eos_token_id
 
 
 def _build_control_tokens(
-    tokens: list[str], token_types: list[int], variables: dict[str, object], template_source: str
+    tokens: list[str], token_types: list[int], named_tokens: dict[str, object], template_source: str
 ) -> ControlTokens:
-    """Collect the tokens that the header declares as control tokens, and the candidates that may act as such."""
+    """Collect the tokens that give a prompt its structure, such as `<|im_end|>`, so that messages can be escaped.
+
+    `named_tokens` are the special tokens that a chat template knows by name, such as `{"bos_token": "<s>"}`.
+    """
     types = dict(zip(tokens, token_types, strict=False))
-    declared = [token for token in types if types[token] in (CONTROL, _UNKNOWN)]
-    declared += map(str, variables.values())
-    # llama.cpp also treats tokens as special if they look like the end of a turn.
+    # llama.cpp parses the unknown token (`<unk>`) in a prompt just as it parses control tokens.
+    special = [token for token in types if types[token] in (CONTROL, _UNKNOWN)]
+    special += map(str, named_tokens.values())
+    # It also parses user-defined tokens, and tokens that look like the end of a turn. Some of these are ordinary text,
+    # so `ControlTokens` keeps only those that look like `<|x|>`, are well-known tags, or occur in the chat template.
     candidates = (token for token in tokens if types.get(token) == USER_DEFINED or token.startswith(("<|", "<end_of")))
-    return ControlTokens(declared, candidates, template_source)
+    return ControlTokens(special, candidates, template_source)
 
 
 def _read_metadata(file: Path) -> dict[str, object]:

@@ -52,7 +52,10 @@ class WheelBackend(Backend):
 
 
 def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
-    """Return the equivalent of `server_arguments`. Raises EngineError if the wheel cannot follow the plan."""
+    """Return the wheel's server options, which match the command line that `server_arguments` gives llama-server.
+
+    `_select_devices` raises EngineError if the wheel cannot use the planned GPUs.
+    """
     import xllamacpp
 
     params = xllamacpp.CommonParams()
@@ -67,22 +70,25 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     params.n_ubatch = plan.batch_tokens
     params.cache_type_k = params.cache_type_v = getattr(xllamacpp.ggml_type, f"GGML_TYPE_{settings.cache_type.upper()}")
     params.flash_attn_type = xllamacpp.llama_flash_attn_type.LLAMA_FLASH_ATTN_TYPE_ENABLED
-    params.cache_ram_mib = 0
+    params.cache_ram_mib = 0  # exo's own prefix cache replaces the server's.
     params.n_ctx_checkpoints = settings.n_server_checkpoints
     params.fit_params = False
     params.warmup = False
     params.ui = False
     params.endpoint_slots = False
     params.verbosity = constants.LOG_LEVEL_ERROR
-    params.n_threads_http = plan.n_slots + 1
-    params.special = True
+    params.n_threads_http = plan.n_slots + 1  # One thread per slot's stream, and one for calls such as /tokenize.
+    params.special = True  # Emit special tokens as text, for exo's output parser.
+    # exo renders prompts itself, so this template is never used. It replaces the model's template, because the server
+    # refuses to start with a template that it cannot parse.
     params.chat_template = "chatml"
     params.use_jinja = False
-    params.no_extra_bufts = bool(plan.mapped_bytes)
+    pages_weights_from_disk = plan.mapped_bytes > 0  # These weights have no RAM reserved.
+    params.no_extra_bufts = pages_weights_from_disk  # Turns off repacking, which would copy the weights into RAM.
     modes = xllamacpp.llama_load_mode
     if not settings.maps_file:
         params.load_mode = modes.LLAMA_LOAD_MODE_NONE
-    elif plan.mapped_bytes:  # Some weights have no RAM reserved, and must be paged in from disk.
+    elif pages_weights_from_disk:
         params.load_mode = modes.LLAMA_LOAD_MODE_MMAP
     else:
         params.load_mode = modes.LLAMA_LOAD_MODE_AUTO

@@ -1,8 +1,11 @@
 """KV cache storage for one rank.
 
-Decoding requests are rows of a batch. Prefilling requests and cached prefixes are detached caches, stored by ID. Every
-rank makes the same calls in the same order, so IDs match across ranks. ID 0 means no cache. A leaf is a layer's cache,
-or a member of a compound one. A checkpoint copies the leaves that cannot be trimmed: windows and recurrent states.
+Decoding requests are rows of a batch, and the parameter `batch` is a batch's ID. Prefilling requests and cached
+prefixes are detached caches, stored by cache ID. Every rank makes the same calls in the same order, so IDs match.
+
+A leaf is a layer's cache, or a member of a compound one. Sliding windows and recurrent states cannot always be trimmed,
+so `select_checkpointed` picks them out to be copied. A checkpoint is such a copy for the prefix cache. A snapshot is
+such a copy for the rollback of tentative positions, which hold draft tokens that may yet be rejected.
 """
 
 import copy
@@ -21,6 +24,7 @@ from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 PromptCache = list[Any]
 """One mlx-lm cache per stateful layer of the full model."""
+NO_CACHE_ID = 0
 
 
 def iter_leaf_caches(caches: Iterable[Any]) -> Iterator[Any]:
@@ -113,32 +117,38 @@ class KVCacheStore:
         self._batches: defaultdict[int, _BatchCache] = defaultdict(_BatchCache)
 
     def fork(self, cache_id: int, source: int, length: int) -> None:
-        """Add a row to the new cache `cache_id`, sharing the first `length` positions of `source` copy-on-write.
+        """Queue one row for the cache `cache_id`. The next `get` builds that cache from all of its queued rows.
 
-        If `source` is 0, the row is empty and `length` is its left padding. The next `get` merges the rows.
+        The row starts with the first `length` positions of the cache `source`. To queue an empty row instead, pass
+        `NO_CACHE_ID` as `source` and the row's left padding as `length`.
         """
-        if source == 0:
-            self._pending_forks.setdefault(cache_id, []).append((self.new_cache(), length))
-            return
-        clone = copy.deepcopy(self.get(source))
-        for leaf in iter_leaf_caches(clone):
-            _trim_to_prefix(leaf, length)
-        _compact_recurrent_states(clone)
-        self._pending_forks.setdefault(cache_id, []).append((clone, 0))  # This row has no left padding.
+        if source == NO_CACHE_ID:
+            row = self.new_cache()
+            left_padding = length
+        else:
+            row = copy.deepcopy(self.get(source))  # This is cheap: copied MLX arrays share their buffers.
+            for leaf in iter_leaf_caches(row):
+                _trim_to_prefix(leaf, length)
+            _compact_recurrent_states(row)
+            left_padding = 0
+        self._pending_forks.setdefault(cache_id, []).append((row, left_padding))
 
     def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
         """Copy the sliding windows and recurrent states of a detached cache. `drop` frees the copy."""
         self._detached[checkpoint_id] = compact_checkpoint(select_checkpointed(self.get(source)))
 
     def restore_checkpoint(self, cache_id: int, checkpoint_id: int) -> None:
-        """Copy a checkpoint into the layers that `fork` could not trim. The fork must be at its position."""
+        """Overwrite a cache's sliding windows and recurrent states with those of a checkpoint.
+
+        `fork` must already have trimmed the cache's other layers to the position at which the checkpoint was saved.
+        """
         for leaf, saved in zip(select_checkpointed(self.get(cache_id)), self.get(checkpoint_id), strict=True):
-            is_state_read_only = type(leaf).state.fset is None  # As in DeepSeek V4.1.
-            state_lacks_offsets = hasattr(type(leaf), "meta_state")  # As in mlx-vlm's caches.
-            if is_state_read_only or state_lacks_offsets:
-                vars(leaf).update(copy.deepcopy(vars(saved)))
-            else:
+            state_has_setter = type(leaf).state.fset is not None  # DeepSeek V4.1's `state` property is read-only.
+            state_lacks_offsets = hasattr(type(leaf), "meta_state")  # mlx-vlm's caches keep offsets in `meta_state`.
+            if state_has_setter and not state_lacks_offsets:
                 leaf.state = copy.deepcopy(saved.state)
+            else:
+                vars(leaf).update(copy.deepcopy(vars(saved)))
 
     def needs_checkpoints(self) -> bool:
         """Whether any layer, on any rank, has a cache that may become untrimmable."""
@@ -188,35 +198,46 @@ class KVCacheStore:
         self._batches[batch] = _BatchCache.create(cache, n_rows + count)
 
     def remove_from_batch(self, row: int, cache_id: int, batch: int) -> None:
-        """Remove a row from a batch and store it under `cache_id`, or discard it if that is 0."""
-        source = self._batches[batch]
-        # `source.cache` may still hold rows that were removed earlier, so `row` is not an index into it.
-        removed_index = source.rows[row]
-        kept_indexes = [index for index in source.rows if index != removed_index]
-        if cache_id:  # The cache of a lone row is already unbatched.
-            self._detached[cache_id] = _extract_row(source.cache, removed_index) if kept_indexes else source.cache
-        if len(kept_indexes) > 1:  # The cache is filtered when it is next used.
-            self._batches[batch] = _BatchCache(source.cache, kept_indexes, has_removed_rows=True)
-        elif kept_indexes:  # The last row becomes an unbatched cache, which decodes faster.
-            self._batches[batch] = _BatchCache.create(_extract_row(source.cache, kept_indexes[0]), n_rows=1)
-        else:
+        """Remove a row from a batch and store it as the cache `cache_id`, or discard it if that is `NO_CACHE_ID`.
+
+        `row` counts only the requests still in the batch. The batch's arrays may also hold rows removed earlier.
+        """
+        cache = self._batches[batch].cache
+        array_indexes = self._batches[batch].rows  # For each request, the index of its row in the arrays.
+        removed_index = array_indexes[row]
+        kept_indexes = [index for index in array_indexes if index != removed_index]
+
+        # A batch of one request is always stored as an unbatched cache, which decodes faster.
+        was_unbatched = not kept_indexes
+        if cache_id != NO_CACHE_ID:
+            self._detached[cache_id] = cache if was_unbatched else _extract_row(cache, removed_index)
+        if was_unbatched:
             del self._batches[batch]
+        elif len(kept_indexes) == 1:
+            self._batches[batch] = _BatchCache.create(_extract_row(cache, kept_indexes[0]), n_rows=1)
+        else:  # The removed row stays in the arrays until the batch is next used.
+            self._batches[batch] = _BatchCache(cache, kept_indexes, has_removed_rows=True)
 
     def prepare_decode(self, batch: int, length: int, n_tentative: int) -> None:
-        """Take the snapshots that a rollback needs, before a pass of `length` positions.
+        """Take the snapshots that a rollback needs, before a forward pass of `length` positions.
 
-        After the pass, `trim` may discard the last `n_tentative` positions of a lone row.
+        After the pass, `trim` may discard the last `n_tentative` positions. This needs a batch of one request.
         """
-        target = self._batches[batch]
-        if n_tentative or target.log.snapshots:
-            target.log.record(select_checkpointed(target.cache), length, n_tentative)
+        batch_cache = self._batches[batch]
+        # If no position is tentative, the snapshot log must still free the snapshots of earlier passes.
+        if n_tentative or batch_cache.log.snapshots:
+            batch_cache.log.record(select_checkpointed(batch_cache.cache), length, n_tentative)
 
     def trim(self, count: int, batch: int) -> int:
-        """Discard at least the last `count` tentative positions. Return their number, which all ranks agree on."""
-        target = self._batches[batch]
-        count = target.log.rewind(select_checkpointed(target.cache), count)
-        trim_cache(target.cache, count)
-        return count
+        """Discard the last `count` tentative positions or more, and return the number, which all ranks agree on.
+
+        The number can exceed `count` because a recurrent state can return only to a snapshot.
+        """
+        batch_cache = self._batches[batch]
+        windows_and_states = select_checkpointed(batch_cache.cache)
+        n_discarded = batch_cache.log.rewind(windows_and_states, count)
+        trim_cache(batch_cache.cache, n_discarded)  # Trim the full-attention layers to match.
+        return n_discarded
 
     def count_snapshots(self) -> int:
         return sum(len(batch.log.snapshots) for batch in self._batches.values())
@@ -253,12 +274,14 @@ class KVCacheStore:
 
 
 def _can_trim(leaf: Any) -> bool:
-    """Return whether a leaf cache holds the keys of all positions so far. Its own `is_trimmable` is not enough.
-
-    Llama 4's chunked cache drops its first positions. DeepSeek V4's pooling cache does not count positions, and its
-    placeholder stays empty, so rank 0 cannot tell its state on another rank.
-    """
-    return hasattr(leaf, "keys") and leaf.is_trimmable() and not getattr(leaf, "start_position", 0)
+    """Return whether a leaf cache holds the keys of all positions so far, and so can be trimmed to any prefix."""
+    # Recurrent states and DeepSeek V4's pooling cache have no `keys`. The pooling cache's own `is_trimmable` is of no
+    # use, because that cache stays empty on the ranks that do not run its layer.
+    if not hasattr(leaf, "keys"):
+        return False
+    # Llama 4's chunked cache claims to be trimmable even after it has dropped its first positions.
+    n_dropped_positions = getattr(leaf, "start_position", 0)
+    return bool(leaf.is_trimmable()) and not n_dropped_positions
 
 
 def _trim_to_prefix(leaf: Any, length: int) -> None:

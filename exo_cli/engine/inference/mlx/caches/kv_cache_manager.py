@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from weakref import WeakKeyDictionary
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHECKPOINTS, CacheBudget
-from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
+from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID, PromptCache
 from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
 from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
 from exo_cli.engine.inference.mlx.generation.request import Request
@@ -32,8 +32,11 @@ class KVCacheManager:
     may exceed that by half of `available_bytes()`, the free memory of the rank that has least.
 
     A checkpoint is a copy of the sliding windows and recurrent states at one position, to which a prefix can be
-    rewound. Each request has memory reserved for `MAX_CHECKPOINTS`, mostly at turn boundaries. Interval checkpoints are
-    extra ones, evenly spaced within a system prompt, that exist only while there is memory left over.
+    rewound. Each request has memory reserved for `MAX_CHECKPOINTS` *regular* checkpoints, mostly at turn boundaries.
+    *Interval* checkpoints are extra ones, evenly spaced within a system prompt, that exist only while there is memory
+    left over. A *snapshot* is the same kind of copy, kept briefly so that rejected draft tokens can be rolled back.
+
+    Idle ranks do not communicate, so each gets an *eviction plan* to follow if the node withdraws spare memory.
     """
 
     def __init__(
@@ -43,15 +46,17 @@ class KVCacheManager:
         self._budget = budget
         self._available_bytes = available_bytes
         self._disk = DiskCoordinator(model_runner) if uses_disk else None
-        self._spare_bytes: Sequence[int] = ()
-        self._is_eviction_due = self._has_eviction_plan = False
-        self.fits_workspace = budget.fits_workspace
+        self._spare_bytes: Sequence[int] = ()  # For each rank, the memory that it may use beyond its reservation.
+        self._has_new_spare_bytes = False
+        self._has_sent_eviction_plan = False
+        self.fits_workspace = budget.fits_workspace  # Tells the scheduler if a prefill batch's activations fit.
         self._prefixes = PrefixIndex()
-        self._running: dict[Request, Checkpoints] = {}
+        self._running: dict[Request, Checkpoints] = {}  # Each running request's saved checkpoints.
+        # Where each request's prefill is going to save regular checkpoints, and interval checkpoints.
         self.checkpoint_positions = WeakKeyDictionary[Request, list[int]]()
         self._interval_positions = WeakKeyDictionary[Request, Sequence[int]]()
-        self._checkpoint_ids: set[int] = set()
-        self._interval_ids: set[int] = set()
+        self._checkpoint_ids: set[int] = set()  # The cache IDs of all saved checkpoints, of both kinds.
+        self._interval_checkpoint_ids: set[int] = set()
         self._cache_ids = itertools.count(1)
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
@@ -61,21 +66,21 @@ class KVCacheManager:
     def set_spare_bytes(self, spare_bytes: Sequence[int]) -> None:
         """Set how much memory each rank may use beyond its reservation, from the next step on."""
         self._spare_bytes = spare_bytes
-        self._is_eviction_due = True
+        self._has_new_spare_bytes = True
 
     def prepare_idle(self) -> None:
         """If the cache exceeds its reservation, send every rank the order in which to evict on its own while idle."""
-        if not self._has_eviction_plan and self._count_excess_bytes(running_lengths=[], spare_bytes=()):
+        if not self._has_sent_eviction_plan and self._count_excess_bytes(running_lengths=[], spare_bytes=()):
             plan = list(self._prefixes.plan_eviction())
             self._model_runner.broadcast("set_eviction_plan", plan, self._budget.reserved_bytes)
-            self._has_eviction_plan = True
+            self._has_sent_eviction_plan = True
 
     def prepare_step(self) -> None:
-        """Catch up with what any rank evicted while idle, and give back spare memory that the node has withdrawn."""
-        if self._has_eviction_plan:
+        """Before a scheduler step, bring the ranks' caches into agreement and within the current memory limit."""
+        if self._has_sent_eviction_plan:  # The ranks were idle, and each may have evicted prefixes on its own.
             self._catch_up_with_idle_evictions()
-        if self._is_eviction_due:
-            self._is_eviction_due = False
+        if self._has_new_spare_bytes:  # The limit may have fallen.
+            self._has_new_spare_bytes = False
             self.evict_prefixes(self._running_lengths())
 
     def _catch_up_with_idle_evictions(self) -> None:
@@ -86,7 +91,7 @@ class KVCacheManager:
         for _ in range(n_evictions):
             self._prefixes.shrink()
         self._checkpoint_ids = self._used_checkpoints()
-        self._has_eviction_plan = False
+        self._has_sent_eviction_plan = False
 
     def restore_from_disk(self, request: Request) -> None:
         """Load the request's longest saved prefix into memory, if that is faster than prefilling it."""
@@ -124,53 +129,69 @@ class KVCacheManager:
         """
         cache_id = self.next_cache_id()
         matches = [(request, self._prefixes.find_longest(request.reusable_tokens)) for request in requests]
-        prefill_length = max(len(request.tokens) - cached_length for request, (_, cached_length) in matches)
-        for request, (source, _) in matches:
-            length = len(request.tokens)
+        prefill_length = max(len(request.tokens) - match_length for request, (_, match_length) in matches)
+        for request, (source_id, _) in matches:
+            n_reused = max(0, len(request.tokens) - prefill_length)
             request.cache_id = cache_id
-            request.num_computed_tokens = max(0, length - prefill_length)
-            request.cached_tokens = min(request.num_computed_tokens, len(request.prompt))
-            if request.num_computed_tokens:
-                self._model_runner.fork(cache_id, source, request.num_computed_tokens)
-                self._running[request] = self._inherit_checkpoints(request, source)
+            request.num_computed_tokens = n_reused
+            # A preempted request may reuse its own output too, but the usage report counts only prompt tokens.
+            request.cached_tokens = min(n_reused, len(request.prompt))
+            if n_reused:
+                self._model_runner.fork(cache_id, source_id, n_reused)
+                checkpoints = self._inherit_checkpoints(request, source_id)
             else:
-                left_padding = prefill_length - length
-                self._model_runner.fork(cache_id, 0, left_padding)  # Source 0 gives an empty row.
-                self._running[request] = {}
+                left_padding = prefill_length - len(request.tokens)
+                # Without a source cache, `fork` adds an empty row and takes its last argument as the padding.
+                self._model_runner.fork(cache_id, NO_CACHE_ID, left_padding)
+                checkpoints = {}
+            self._running[request] = checkpoints
             self._plan_checkpoints(request)
         self.evict_prefixes(self._running_lengths())
 
-    def _inherit_checkpoints(self, request: Request, source: int) -> Checkpoints:
-        """Return the checkpoints within the prefix forked from `source`. Restore the last if trimming fell short."""
-        entry = self._prefixes.entries[source]
-        length = request.num_computed_tokens
-        if not entry.is_trimmable and length < len(entry.tokens):
-            self._model_runner.restore_checkpoint(request.cache_id, entry.checkpoints[length])
-        self._prefixes.record_copy(source, length)
-        return {position: checkpoint for position, checkpoint in entry.checkpoints.items() if position <= length}
+    def _inherit_checkpoints(self, request: Request, source_id: int) -> Checkpoints:
+        """Finish a request's fork of the cached sequence `source_id`. Return the checkpoints in the reused prefix."""
+        entry = self._prefixes.entries[source_id]
+        n_reused = request.num_computed_tokens
+        if not entry.is_trimmable and n_reused < len(entry.tokens):
+            # The fork's windows and recurrent states are still those at the end of the sequence, so rewind them.
+            # A partial match of an untrimmable entry always ends at a checkpoint.
+            self._model_runner.restore_checkpoint(request.cache_id, entry.checkpoints[n_reused])
+        self._prefixes.record_copy(source_id, n_reused)  # An entry that was mostly copied becomes the next to evict.
+        return {position: checkpoint for position, checkpoint in entry.checkpoints.items() if position <= n_reused}
 
     def _plan_checkpoints(self, request: Request) -> None:
-        """Choose the positions at which the request's prefill saves checkpoints, if it was given turn boundaries."""
+        """Choose the positions at which the request's prefill saves interval checkpoints and regular checkpoints.
+
+        The scheduler has put the prompt's turn boundaries in `checkpoint_positions`, unless the model needs no
+        checkpoints. This method replaces those boundaries with the positions chosen for regular checkpoints.
+        """
         if request not in self.checkpoint_positions:
             return
         boundaries = self.checkpoint_positions[request]
-        # A new system prompt gets interval checkpoints, as many as half of the unused memory holds.
+
+        def fits_in_half_of_unused_memory(positions: range) -> bool:
+            return self._has_room_for_checkpoints(2 * len(positions))
+
         self._interval_positions[request] = space_checkpoints(
-            request.num_computed_tokens, boundaries, is_affordable=lambda spaced: self._has_room_for(2 * len(spaced))
+            request.num_computed_tokens, boundaries, is_affordable=fits_in_half_of_unused_memory
         )
+        self.checkpoint_positions[request] = self._choose_regular_positions(request, boundaries)
+
+    def _choose_regular_positions(self, request: Request, boundaries: list[int]) -> list[int]:
+        """Return the positions for a request's regular checkpoints: its turn boundaries, then its branch point."""
         candidates = list(boundaries)
         # The prompt diverges from all cached sequences here, as when a document is followed by different questions.
-        branch = self._prefixes.find_branch(request.tokens)
-        if request.num_computed_tokens < branch < len(request.tokens):
-            candidates.append(branch)
+        branch_point = self._prefixes.find_branch(request.tokens)
+        if request.num_computed_tokens < branch_point < len(request.tokens):
+            candidates.append(branch_point)
         positions = list[int]()
         for position in candidates:
-            is_far_from_others = all(abs(position - other) >= MIN_PREFIX_TOKENS for other in (0, *positions))
-            if position > 0 and is_far_from_others:
+            is_far_from_others = all(abs(position - other) >= MIN_PREFIX_TOKENS for other in positions)
+            if position >= MIN_PREFIX_TOKENS and is_far_from_others:
                 positions.append(position)
-        self.checkpoint_positions[request] = positions[:MAX_CHECKPOINTS]
+        return positions[:MAX_CHECKPOINTS]
 
-    def _has_room_for(self, n_checkpoints: int) -> bool:
+    def _has_room_for_checkpoints(self, n_checkpoints: int) -> bool:
         return not self._count_excess_bytes(self._running_lengths(), self._spare_bytes, n_checkpoints)
 
     def list_stops(self, request: Request) -> list[int]:
@@ -178,37 +199,52 @@ class KVCacheManager:
         return [*self.checkpoint_positions.get(request, ()), *self._interval_positions.get(request, ())]
 
     def checkpoint_if_due(self, request: Request) -> None:
-        """Save a checkpoint if the request's prefill is at a planned position that has none yet."""
+        """Save a checkpoint if one is planned at the position that the request's prefill has reached.
+
+        At a regular checkpoint, the prefix is also written to any disk tier.
+        """
         position = request.num_computed_tokens
-        checkpoints = self._running[request]
-        if position not in self.list_stops(request) or position in checkpoints:
+        saved_checkpoints = self._running[request]  # Checkpoint IDs by position, which this method updates in place.
+        is_regular = position in self.checkpoint_positions.get(request, ())
+        is_interval = not is_regular and position in self._interval_positions.get(request, ())
+        if not (is_regular or is_interval) or position in saved_checkpoints:
             return
-        is_interval = position not in self.checkpoint_positions[request]
-        if is_interval:
-            if not self._has_room_for(1):  # An interval checkpoint uses only memory that is left over.
-                return
-        else:
-            regular_positions = {at for at, checkpoint in checkpoints.items() if checkpoint not in self._interval_ids}
-            if len(regular_positions) == MAX_CHECKPOINTS:  # The request's reservation is full, so replace one.
-                del checkpoints[self._select_replaced_checkpoint(request, regular_positions)]
-        checkpoint = self.next_cache_id()
-        checkpoints[position] = checkpoint  # Listed first, so that the eviction makes room for it.
+        if is_interval and not self._has_room_for_checkpoints(1):
+            return
+        if is_regular:
+            self._make_room_for_regular_checkpoint(request)
+        checkpoint_id = self.next_cache_id()
+        saved_checkpoints[position] = checkpoint_id  # List the checkpoint first, so that eviction makes room for it.
         self.evict_prefixes(self._running_lengths())
-        self._model_runner.save_checkpoint(checkpoint, request.cache_id)
-        self._checkpoint_ids.add(checkpoint)
+        self._model_runner.save_checkpoint(checkpoint_id, request.cache_id)
+        self._checkpoint_ids.add(checkpoint_id)
         if is_interval:
-            self._interval_ids.add(checkpoint)
+            self._interval_checkpoint_ids.add(checkpoint_id)
         elif self._disk is not None and not request.is_benchmark:
             self._disk.save(request.cache_id, request.tokens[:position])
 
+    def _make_room_for_regular_checkpoint(self, request: Request) -> None:
+        """Remove one of the request's regular checkpoints if it already has `MAX_CHECKPOINTS` of them."""
+        saved_ids = self._running[request]  # Checkpoint IDs by position.
+        interval_ids = self._interval_checkpoint_ids
+        regular_positions = {position for position in saved_ids if saved_ids[position] not in interval_ids}
+        if len(regular_positions) == MAX_CHECKPOINTS:
+            del saved_ids[self._select_replaced_checkpoint(request, regular_positions)]
+
     def _select_replaced_checkpoint(self, request: Request, saved_positions: set[int]) -> int:
-        """Return the position of the earliest checkpoint that serves no planned position that prefill has passed."""
-        passed = [planned for planned in self.checkpoint_positions[request] if planned < request.num_computed_tokens]
-        needed = set[int]()
-        for planned in passed:  # Each is served by the last checkpoint up to there, within a tolerance.
-            usable = [saved for saved in saved_positions if saved <= planned + BOUNDARY_TOLERANCE_TOKENS]
-            needed.add(max(usable, default=0))
-        return min(saved_positions - needed)
+        """Return the earliest of `saved_positions` whose checkpoint the request does not need.
+
+        For each position at which it wants a checkpoint, the request needs the last checkpoint saved up to there.
+        """
+        wanted_positions = self.checkpoint_positions[request]
+        passed_positions = [wanted for wanted in wanted_positions if wanted < request.num_computed_tokens]
+        needed_positions = set[int]()
+        for wanted in passed_positions:
+            # An earlier request may have placed the same turn boundary, and so its checkpoint, a few tokens later.
+            usable = [saved for saved in saved_positions if saved <= wanted + BOUNDARY_TOLERANCE_TOKENS]
+            needed_positions.add(max(usable, default=0))
+        # `MAX_CHECKPOINTS` are saved and fewer wanted positions have been passed, so at least one is not needed.
+        return min(saved_positions - needed_positions)
 
     def release(self, request: Request) -> None:
         """Move the request's KV cache, if it still has one, into the prefix cache. That of a benchmark is freed."""
@@ -254,13 +290,17 @@ class KVCacheManager:
         return excess_bytes == 0 or excess_bytes < self._available_bytes() // 2
 
     def reserve_draft(self, length: int, n_windows: int = 1) -> bool:
-        """Return whether a lone request may grow to `length` tokens with `n_windows` speculative drafts in flight."""
+        """Make room for the only running request to grow to `length` tokens with a new draft. Return whether it fits.
+
+        `n_windows` is the number of speculative drafts being verified, including the new draft.
+        """
         # Rollback takes a snapshot per draft. Unless a layer is recurrent, the first draft needs none.
         has_recurrent_layer = self._model_runner.kv_caches.recomputes_on_rollback
         n_snapshots = n_windows if has_recurrent_layer else n_windows - 1
-        if n_windows > 1:  # Further drafts must fit without eviction.
-            return not self._count_excess_bytes([length], self._spare_bytes, n_snapshots)
-        self.evict_prefixes([length], n_snapshots)  # The reservation covers the first draft, so it always fits.
+        if n_windows > 1:  # No prefix is evicted for a second or later draft.
+            return self._count_excess_bytes([length], self._spare_bytes, n_snapshots) == 0
+        # The budget is sized for one draft, but cached prefixes may be occupying that memory.
+        self.evict_prefixes([length], n_snapshots)
         return True
 
     def drop(self, request: Request) -> None:
@@ -270,19 +310,19 @@ class KVCacheManager:
         self.release(request)
 
     def import_prefixes(self, prefixes: Iterable[tuple[list[int], PromptCache]]) -> None:
-        """Add (tokens, cache) pairs of an unsplit model to the memory tier."""
+        """Add (prompt tokens, KV cache) pairs to the in-memory prefix cache. The model must run on a single rank."""
         for tokens, cache in prefixes:
             cache_id = self.next_cache_id()
             self._model_runner.kv_caches.put(cache_id, cache)
-            self._cache_prefix(cache_id, tokens, {}, len(tokens))
+            self._cache_prefix(cache_id, tokens, checkpoints={}, prompt_length=len(tokens))
 
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
         self._prefixes = PrefixIndex()
         self._running = {}
         self._checkpoint_ids = set()
-        self._interval_ids = set()
-        self._has_eviction_plan = False
+        self._interval_checkpoint_ids = set()
+        self._has_sent_eviction_plan = False
         self._model_runner.clear()
 
     def _cache_prefix(self, cache_id: int, tokens: list[int], checkpoints: Checkpoints, prompt_length: int) -> None:
@@ -292,11 +332,12 @@ class KVCacheManager:
         self.evict_prefixes([])
 
     def evict_prefixes(self, running_lengths: list[int], n_snapshots: int = 0) -> int:
-        """Trim and evict prefixes until they fit beside the running sequences and `n_snapshots` rollback snapshots.
+        """Trim and evict cached prefixes on all ranks, until they fit in memory and number at most `_MAX_PREFIXES`.
 
-        Interval checkpoints go first. Return the bytes that still exceed the budget when no prefix is left, or else 0.
+        Leave room for running sequences of `running_lengths` and for `n_snapshots` snapshots. Interval checkpoints are
+        dropped before any prefix. Return the bytes that still exceed the limit when no prefix is left, or else 0.
         """
-        if self._interval_ids and self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots):
+        if self._interval_checkpoint_ids and self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots):
             self._drop_interval_checkpoints()
         trims: list[Trim] = []
         while True:
@@ -313,15 +354,20 @@ class KVCacheManager:
     def _drop_interval_checkpoints(self) -> None:
         for checkpoints in self._list_checkpoint_owners():
             for position, checkpoint in list(checkpoints.items()):
-                if checkpoint in self._interval_ids:
+                if checkpoint in self._interval_checkpoint_ids:
                     del checkpoints[position]
 
     def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int], n_snapshots: int = 0) -> int:
-        """Return by how much all caches exceed the reservation plus `spare_bytes` on the fullest rank, or 0."""
-        lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
-        # A snapshot for rollback is as large as a checkpoint.
-        n_copies = len(self._used_checkpoints()) + max(n_snapshots, self._model_runner.kv_caches.count_snapshots())
-        return self._budget.excess_bytes(lengths + running_lengths, n_copies, spare_bytes)
+        """Return by how many bytes the caches exceed the memory limit on the fullest rank, or 0.
+
+        A rank's limit is its reservation plus `spare_bytes[rank]`. `n_snapshots` is the number of snapshots that the
+        caller needs room for, including those that already exist.
+        """
+        prefix_lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
+        n_checkpoints = len(self._used_checkpoints())
+        n_snapshots = max(n_snapshots, self._model_runner.kv_caches.count_snapshots())
+        # A snapshot is as large as a checkpoint, so the budget counts them together.
+        return self._budget.excess_bytes(prefix_lengths + running_lengths, n_checkpoints + n_snapshots, spare_bytes)
 
     def _running_lengths(self) -> list[int]:
         return [len(request.tokens) for request in self._running]
@@ -335,7 +381,7 @@ class KVCacheManager:
     def _free_unused_checkpoints(self) -> None:
         unused = self._checkpoint_ids - self._used_checkpoints()
         self._checkpoint_ids -= unused
-        self._interval_ids &= self._checkpoint_ids
+        self._interval_checkpoint_ids &= self._checkpoint_ids
         self._free_caches(sorted(unused))
 
     def _free_caches(self, cache_ids: Iterable[int]) -> None:

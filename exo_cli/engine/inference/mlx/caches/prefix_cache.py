@@ -30,7 +30,10 @@ class Trim(NamedTuple):
 
 
 class PrefixIndex:
-    """Cached sequences by cache ID, in eviction order (LRU). The caller applies each change to the caches."""
+    """Cached sequences by cache ID, in eviction order (LRU). The caller applies each change to the caches.
+
+    An entry is *demoted* once a request has copied most of it, which makes the entry nearly redundant.
+    """
 
     def __init__(self, entries: Iterable[tuple[int, PrefixEntry]] = ()) -> None:
         self.entries = dict(entries)
@@ -75,29 +78,35 @@ class PrefixIndex:
             self.entries = {cache_id: replace(self.entries.pop(cache_id), is_demoted=True), **self.entries}
 
     def shrink(self) -> Trim:
-        """Trim the tail of the next entry to evict, or remove the entry if it is demoted or would be too short."""
+        """Shorten or remove the first entry in eviction order, and return the `Trim` that does the same to its cache.
+
+        The entry is removed if it is demoted, or if too little of it would remain.
+        """
         cache_id, entry = next(iter(self.entries.items()))
         n_tokens_to_cut = max(CACHE_GROWTH_TOKENS, len(entry.tokens) // _TRIM_DIVISOR)
-        length = 0 if entry.is_demoted else entry.usable_length(len(entry.tokens) - n_tokens_to_cut)
-        if length < MIN_PREFIX_TOKENS:
+        # For an untrimmable entry, `usable_length` rounds down to the position of a checkpoint.
+        length = entry.usable_length(len(entry.tokens) - n_tokens_to_cut)
+        if entry.is_demoted or length < MIN_PREFIX_TOKENS:
             del self.entries[cache_id]
-            return Trim(cache_id)
+            return Trim(cache_id, length=0)  # Frees the cache.
         checkpoints = {position: saved for position, saved in entry.checkpoints.items() if position <= length}
         self.entries[cache_id] = replace(entry, tokens=entry.tokens[:length], checkpoints=checkpoints)
-        checkpoint_id = 0 if entry.is_trimmable else checkpoints[length]  # Otherwise `length` is at a checkpoint.
-        return Trim(cache_id, length, checkpoint_id)
+        if entry.is_trimmable:
+            return Trim(cache_id, length)
+        return Trim(cache_id, length, checkpoint_id=checkpoints[length])
 
     def plan_eviction(self) -> Iterator[list[Trim]]:
         """Yield the steps that would empty the index, without changing it.
 
-        Each step is the `Trim` of one `shrink`, followed by those that free the checkpoints which it leaves unused.
+        Each step shortens or frees one cache, and then frees the checkpoints that no entry uses any more.
         """
-        index = PrefixIndex(self.entries.items())
-        references = Counter(saved_id for entry in self.entries.values() for saved_id in entry.checkpoints.values())
-        while index.entries:
-            oldest = next(iter(index.entries.values()))
-            trim = index.shrink()
-            released = [saved_id for position, saved_id in oldest.checkpoints.items() if position > trim.length]
-            references.subtract(released)
-            checkpoint_trims = [Trim(saved_id) for saved_id in released if not references[saved_id]]
+        index_copy = PrefixIndex(self.entries.items())  # Entries are immutable, so the copy can share them.
+        n_users = Counter(saved_id for entry in self.entries.values() for saved_id in entry.checkpoints.values())
+        while index_copy.entries:
+            first_entry = next(iter(index_copy.entries.values()))
+            trim = index_copy.shrink()  # Always acts on the first entry.
+            cut_off_ids = [saved_id for position, saved_id in first_entry.checkpoints.items() if position > trim.length]
+            n_users.subtract(cut_off_ids)
+            # A trim to length 0 frees a checkpoint, just as it frees a cache.
+            checkpoint_trims = [Trim(saved_id, length=0) for saved_id in cut_off_ids if n_users[saved_id] == 0]
             yield [trim, *checkpoint_trims]

@@ -62,8 +62,13 @@ def quantized_attention(
 def _attend_dequantized(
     queries: mx.array, keys: QuantizedArray, values: QuantizedArray, scale: float, mask: Any, sinks: mx.array | None
 ) -> mx.array:
-    """Rotate the queries and run MLX's fused attention on the dequantized cache, with all inputs in one dtype."""
-    dtype = mx.float32 if queries.dtype == mx.float32 else mx.float16  # Not bfloat16: it is no finer than 8-bit levels.
+    """Dequantize the keys and values, and run MLX's fused attention with all inputs in one dtype.
+
+    The cache was multiplied by a Hadamard matrix before quantization. `rotate` does the same to the queries, which
+    leaves the scores unchanged. The caller must undo the rotation of the result.
+    """
+    # Avoid bfloat16, which has only 8 bits of precision and would round the values of an 8-bit cache again.
+    dtype = mx.float32 if queries.dtype == mx.float32 else mx.float16
     if isinstance(mask, mx.array) and mask.dtype != mx.bool_:  # An additive mask.
         mask = mask.astype(dtype)
     qkv = rotate(queries).astype(dtype), keys.dequantize(dtype), values.dequantize(dtype)

@@ -19,18 +19,21 @@ def quantize_kv_cache(model: Any, bits: int) -> None:
 
     def quantize_layer(layer_cache: Any) -> Any:
         if type(layer_cache) is caches.KVCache:
-            return QuantizedCache(bits, layer_cache, caches.KVCache())
+            # One plain cache stores the packed integers (`words`), and a second stores their scales.
+            return QuantizedCache(bits, words=layer_cache, scales=caches.KVCache())
         return layer_cache
 
     model.make_cache = lambda: [quantize_layer(layer_cache) for layer_cache in make_cache()]
 
 
 def _quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
+    """Quantize keys or values. Return the integers, packed into uint32 words, and their float16 scales."""
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.codegen import jit
         from exo_cli.engine.inference.mlx.cpu.sdpa import kv_quantization
 
-        if jit.converts_float16():
+        cpu_has_float16_instructions = jit.converts_float16()
+        if cpu_has_float16_instructions:  # The kernel needs them to write the scales.
             return kv_quantization.quantize(x, bits)
     return quantize(x, bits)
 

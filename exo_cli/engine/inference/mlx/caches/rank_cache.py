@@ -1,4 +1,9 @@
-"""One rank's part of the prefix cache: trimming entries, and moving its layers to and from disk."""
+"""One rank's part of the prefix cache: trimming entries, and moving its layers to and from disk.
+
+A leaf cache is one layer's cache, or a member of a compound one. Each rank has the leaf caches of the whole model. The
+leaves of layers that run on other ranks are *placeholders*: they store no real data, but must count positions, because
+the model may derive masks and RoPE offsets from them.
+"""
 
 import ctypes
 import sys
@@ -14,6 +19,7 @@ from mlx.utils import tree_map
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.mlx.caches.kv_cache import (
+    NO_CACHE_ID,
     KVCacheStore,
     PromptCache,
     is_recurrent,
@@ -42,16 +48,20 @@ class RankCache:
 
     An idle group does not communicate, so rank 0 leaves an eviction plan with each rank. A rank that must give memory
     back follows the plan on its own, and all ranks catch up with the furthest before the next request.
+
+    The plan is a list of steps, and each step is a list of trims. A trim is `(cache_id, length, checkpoint_id)`.
     """
 
     def __init__(self, store: KVCacheStore, get_placeholders: Callable[[], frozenset[int]], rank: int = 0) -> None:
-        """`get_placeholders` returns the indexes of the leaf caches that belong to other ranks."""
+        """`get_placeholders` returns the indexes of the leaf caches whose layers run on other ranks."""
         self._store = store
         self._get_placeholders = get_placeholders
         self._rank = rank
         self.files: CacheFiles | None = None
-        self._plan: deque[Trims] = deque()
-        self._n_evictions = self._reserved_bytes = self._unreleased_bytes = 0
+        self._plan: deque[Trims] = deque()  # The remaining steps of the eviction plan.
+        self._n_steps_done = 0
+        self._reserved_bytes = 0  # The memory reserved for this rank's caches.
+        self._unreleased_bytes = 0  # Memory that trims have freed, but that has not yet been returned to the OS.
 
     def call(self, method: RankMethod, *args: Any) -> Any:
         return getattr(self, method)(*args)
@@ -59,20 +69,20 @@ class RankCache:
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
         self._plan = deque()
-        self._n_evictions = 0
+        self._n_steps_done = 0
         self._store.clear()
 
     # Memory tier
 
     def trim(self, trims: Trims) -> None:
-        self._unreleased_bytes += sum(self._trim_lazily(*trim) for trim in trims)
+        self._unreleased_bytes += sum(self._slice_or_drop(*trim) for trim in trims)
         self._compact(trims)
         if self._unreleased_bytes > _MAX_UNRELEASED_BYTES:
             self._release_memory()
 
     def set_eviction_plan(self, plan: Sequence[Trims], reserved_bytes: Sequence[int]) -> None:
         self._plan = deque(plan)
-        self._n_evictions = 0
+        self._n_steps_done = 0
         self._reserved_bytes = reserved_bytes[self._rank]
 
     def shrink(self, spare_bytes: Sequence[int]) -> None:
@@ -80,36 +90,43 @@ class RankCache:
         if not self._plan:
             return
         excess_bytes = self._store.size_bytes - self._reserved_bytes - spare_bytes[self._rank]
-        applied: list[Sequence[int]] = []
+        applied_trims: list[Sequence[int]] = []
         while self._plan and excess_bytes > 0:
-            trims = self._plan.popleft()
-            applied += trims
-            excess_bytes -= sum(self._trim_lazily(*trim) for trim in trims)
-            self._n_evictions += 1
-        if applied:
-            self._compact(applied)
+            step = self._plan.popleft()
+            applied_trims += step
+            for cache_id, length, checkpoint_id in step:
+                removed_bytes = self._slice_or_drop(cache_id, length, checkpoint_id)
+                excess_bytes -= removed_bytes
+            self._n_steps_done += 1
+        if applied_trims:
+            self._compact(applied_trims)
             self._release_memory()
 
     def count_evictions(self) -> int:
-        return self._n_evictions
+        return self._n_steps_done
 
     def follow_eviction_plan(self, n_evictions: int) -> None:
-        """Run the steps that this rank has not yet run among the plan's first `n_evictions`, and discard the plan."""
+        """Catch up with the rank that has done `n_evictions` steps of the eviction plan. Then discard the plan."""
+        n_steps_behind = n_evictions - self._n_steps_done
         trims: list[Sequence[int]] = []
-        for _ in range(n_evictions - self._n_evictions):
+        for _ in range(n_steps_behind):
             trims += self._plan.popleft()
         self.trim(trims)
         self._plan = deque()
-        self._n_evictions = 0
+        self._n_steps_done = 0
 
-    def _trim_lazily(self, cache_id: int, length: int, checkpoint_id: int) -> int:
-        """Slice a cache to `length` positions, or drop it if that is 0. Return the bytes freed after `_compact`."""
+    def _slice_or_drop(self, cache_id: int, length: int, checkpoint_id: int) -> int:
+        """Slice a cache to `length` positions, or drop it if `length` is 0. Return by how many bytes it shrank.
+
+        A slice keeps the original buffers alive, so the caller must then call `_compact` to free the memory.
+        """
         size_bytes = self._store.cache_bytes(cache_id)
         if not length:
             self._store.drop(cache_id)
             return size_bytes
         self._store.fork(cache_id, source=cache_id, length=length)  # Replace the cache with a prefix of itself.
-        if checkpoint_id:
+        if checkpoint_id != NO_CACHE_ID:
+            # Sliding windows and recurrent states cannot be sliced, so restore the copy that was saved at `length`.
             self._store.restore_checkpoint(cache_id, checkpoint_id)
         return size_bytes - self._store.cache_bytes(cache_id)
 
@@ -151,8 +168,9 @@ class RankCache:
         cache = self._store.new_cache()
         with _report_errors("loading"):
             if load_layers(self.files, self._select_layers(cache), keys):
+                # The files hold only this rank's layers. The other layers' caches must report the same length.
                 leaves = list(iter_leaf_caches(cache))
-                placeholders = (leaves[index] for index in self._get_placeholders())  # The files do not have these.
+                placeholders = (leaves[index] for index in self._get_placeholders())
                 advance_placeholders(placeholders, rows=1, positions=length)
                 self._store.put(cache_id, cache)
 
@@ -189,13 +207,11 @@ def _is_plain_cache_with_room(cache: Any, positions: int) -> bool:
 
 
 def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> None:
-    """Advance the placeholder caches of other ranks' layers by `positions`, as if those layers had run.
-
-    A placeholder holds no real keys, but the model may derive masks and RoPE offsets from it. `rows` is the batch size.
-    """
+    """Advance placeholder caches by `positions`, as if their layers had run here on a batch of `rows` requests."""
     for cache in filter(can_advance, caches):
-        if hasattr(cache, "defer"):  # During graph capture. Each replay advances the real cache, less its padding.
-            cache.defer(lambda real, n_fillers: advance_placeholders([real], rows, positions - n_fillers))
+        if hasattr(cache, "defer"):  # Only the stand-in for a real cache during graph capture has this method.
+            # The callback runs before each replay of the graph. A replay may pad a shorter input up to `positions`.
+            cache.defer(lambda real_cache, n_padding: advance_placeholders([real_cache], rows, positions - n_padding))
         elif is_recurrent(cache):
             # Rows can be extracted from a batch only if every state exists.
             cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]
@@ -206,6 +222,8 @@ def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> No
             cache.offset += positions  # Nothing is written, because the contents are never read.
         else:
             dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
-            if hasattr(cache, "maybe_trim_front"):  # A captured Llama 4 does not trim its chunked caches.
+            # Llama 4's forward pass drops the old positions of its chunked caches. A graph replay skips that Python
+            # code, so drop them here.
+            if hasattr(cache, "maybe_trim_front"):
                 cache.maybe_trim_front()
             cache.update_and_fetch(dummy_kv, dummy_kv)

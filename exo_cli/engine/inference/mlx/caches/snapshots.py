@@ -11,9 +11,15 @@ from typing import Any
 def restore_snapshot(leaves: Sequence[Any], snapshot: Sequence[Any]) -> None:
     """Restore leaf caches in place from a `copy.deepcopy` of them. This consumes the snapshot."""
     for leaf, saved in zip(leaves, snapshot, strict=True):
-        if hasattr(getattr(leaf, "cache", None), "overwrite"):  # Captured programs are linked to these buffers.
-            saved.cache = leaf.cache.overwrite(saved.cache)
-        leaf.__dict__ = vars(saved)
+        # A recurrent leaf has a list of states, `leaf.cache`. That list has an `overwrite` method if a compiled CPU
+        # graph holds the addresses of the states' buffers. The leaf must then keep the same buffers.
+        must_keep_buffers = hasattr(leaf, "cache") and hasattr(leaf.cache, "overwrite")
+        if must_keep_buffers:
+            refilled_buffers = leaf.cache.overwrite(saved.cache)  # Copies the saved values into the buffers.
+            leaf.__dict__ = vars(saved)
+            leaf.cache = refilled_buffers
+        else:
+            leaf.__dict__ = vars(saved)
 
 
 def are_windows(leaves: Sequence[Any]) -> bool:
@@ -21,37 +27,44 @@ def are_windows(leaves: Sequence[Any]) -> bool:
     return all(type(leaf).__name__ in ("RotatingKVCache", "ChunkedKVCache") for leaf in leaves)
 
 
-def _trim_window(leaf: Any, count: int) -> None:
-    """Discard the last `count` positions of a sliding window, which must be fewer than its last forward pass added."""
-    is_full = not leaf.is_trimmable()
-    leaf.trim(count)
-    if is_full:  # Cut the buffer too, or the ring would treat the discarded positions as its oldest.
-        leaf.keys, leaf.values = leaf.keys[..., : leaf._idx, :], leaf.values[..., : leaf._idx, :]
+def _trim_window(window: Any, count: int) -> None:
+    """Discard the last `count` positions of an mlx-lm sliding-window cache.
+
+    `count` must be less than the number of positions that the last forward pass added.
+    """
+    # mlx-lm reports a full ring buffer as untrimmable, but `trim` still moves its write index back.
+    was_full = not window.is_trimmable()
+    window.trim(count)
+    if was_full:  # Cut the buffer too, or the ring would treat the discarded positions as its oldest.
+        write_index = window._idx
+        window.keys, window.values = window.keys[..., :write_index, :], window.values[..., :write_index, :]
 
 
 class SnapshotLog:
     """One rank's snapshots of a sequence's windows and recurrent states, taken before tentative forward passes."""
 
     def __init__(self) -> None:
-        self.snapshots: dict[int, list[Any]] = {}
+        self.snapshots: dict[int, list[Any]] = {}  # By the position at which each was taken.
         self._position = 0
 
     def record(self, leaves: Sequence[Any], length: int, n_tentative: int) -> None:
-        """Snapshot `leaves` if a rollback could return to here, and drop the snapshots that no rollback can reach.
+        """Before a forward pass, snapshot `leaves` if a rollback may need them, and drop the obsolete snapshots.
 
-        Call this before a forward pass of `length` positions, after which the last `n_tentative` may be discarded.
+        The pass adds `length` positions. A rollback may then discard up to the last `n_tentative` positions of the
+        sequence, which can include positions from earlier passes.
         """
         pass_start = self._position
         self._position += length
-        first_tentative = self._position - n_tentative
-        if are_windows(leaves):  # A window can be trimmed to any position in its last pass.
-            oldest_needed = first_tentative
-        else:  # A recurrent state cannot, so a rollback returns to the start of the pass that had that position.
-            pass_starts = (*self.snapshots, pass_start)
-            oldest_needed = max((start for start in pass_starts if start <= first_tentative), default=first_tentative)
+        earliest_target = self._position - n_tentative  # No rollback goes back further than this.
+        if are_windows(leaves):
+            # A rollback restores a snapshot at or after its target, and then trims the windows back to the target.
+            oldest_needed = earliest_target
+        else:
+            # Recurrent states cannot be trimmed, so a rollback restores the last snapshot at or before its target.
+            candidates = [position for position in (*self.snapshots.keys(), pass_start) if position <= earliest_target]
+            oldest_needed = max(candidates, default=earliest_target)
         self.snapshots = {position: saved for position, saved in self.snapshots.items() if position >= oldest_needed}
-        may_return_here = n_tentative and pass_start >= oldest_needed
-        if leaves and may_return_here:
+        if leaves and n_tentative > 0 and pass_start >= oldest_needed:
             self.snapshots[pass_start] = copy.deepcopy(list(leaves))
 
     def rewind(self, leaves: Sequence[Any], count: int) -> int:

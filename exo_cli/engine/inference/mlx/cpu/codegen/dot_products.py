@@ -1,10 +1,11 @@
-"""The int8 dot product instructions of each CPU family, behind one interface.
+"""The int8 dot product instructions of each CPU family, behind one interface. The functions emit LLVM IR.
 
-A weight vector holds four unsigned codes in each 32-bit lane, and a lane is one output row. An activation word holds
-the four matching int8 values. The sums are exact, so every instruction set gives the same result.
+A *word* is 32 bits of one position's activations: four adjacent int8 values. A *weight vector* has one 32-bit lane per
+output row, and each lane holds the four unsigned weight *codes* that multiply one word. `load(word)` returns the weight
+vectors for a word index, and `x[position]` points to a position's words. The results form a `Tile`, in which
+`sums[vector][position]` has one sum per row of that weight vector. Every instruction set gives the same exact sums.
 """
 
-import itertools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -20,8 +21,9 @@ WeightLoader = Callable[[int], list[Value]]
 class SumLimit(NamedTuple):
     """A bound on activations, which lets a CPU without a dot product instruction add more products in an int16.
 
-    An int16 lane takes the lower or the upper two values of each word. In each aligned group of `words` words, a lane's
-    positive values add up to at most `total`, and its negative values to at least `-total`.
+    Such a CPU keeps two int16 sums per row. One *int16 lane* takes the first two values of each word, and the other
+    takes the last two. In each aligned group of `words` words, a lane's positive values must add up to at most `total`,
+    and its negative values to at least `-total`. Weight codes are never negative, so this bounds the sum of products.
     """
 
     words: int
@@ -32,31 +34,47 @@ class SumLimit(NamedTuple):
         return max(32767 // (max_code * limit.total) * limit.words for limit in (self, NO_LIMIT))
 
     def select_scale(self, values: Value) -> Value:
-        """Return the scale that quantizes float32 `values` to int8: max|value| / 127, or more to keep this limit."""
-        magnitudes = values.math("fabs")  # The values are in the order of their words.
-        maximum = Value.at_least
-        scale = magnitudes.reduce(maximum).at_least(1e-30) * (1 / 127)  # The floor keeps the scale above zero.
+        """Return the scale that quantizes a vector of float32 activations to int8.
+
+        The scale is max|value| / 127, or larger if the positive or the negative values of an int16 lane would otherwise
+        add up to more than `total` in magnitude.
+        """
+        magnitudes = values.math("fabs")
+        scale = _reduce_max(magnitudes).at_least(1e-30) * (1 / 127)  # The floor keeps the scale above zero.
         if self == NO_LIMIT:
             return scale
         # sum(|x|) + |sum(x)| is twice the sum of the positive or of the negative values, whichever is larger.
-        doubled_sums = self._sum_lanes(magnitudes) + self._sum_lanes(values).math("fabs")
-        rounding_margin = self.words  # A lane has two values per word, and rounding adds up to 0.5 to each.
+        doubled_sums = self._sum_int16_lanes(magnitudes) + self._sum_int16_lanes(values).math("fabs")
+        rounding_margin = self.words  # An int16 lane has two values per word, and rounding adds up to 0.5 to each.
         allowed_sum = self.total - rounding_margin
-        scale_for_limit = doubled_sums.reduce(maximum) * (0.5 / allowed_sum)  # The 0.5 undoes the doubling.
+        scale_for_limit = _reduce_max(doubled_sums) * (0.5 / allowed_sum)  # The 0.5 undoes the doubling.
         return scale.at_least(scale_for_limit)
 
-    def _sum_lanes(self, values: Value) -> Value:
-        """Return one sum per int16 lane and group of `words` words, by adding pairs at shrinking distances."""
-        group_size = 4 * self.words  # A word has four values.
-        word_distances = [group_size >> level for level in range(1, self.words.bit_length())]  # Halving down to 4.
-        for distance in (*word_distances, 1):  # The last step adds the two adjacent values within a word.
-            lower_indices = [index for index in range(values.lanes) if not index & distance]
-            upper_indices = [index + distance for index in lower_indices]
-            values = values.shuffle(lower_indices) + values.shuffle(upper_indices)
-        return values
+    def _sum_int16_lanes(self, values: Value) -> Value:
+        """Add up the values that go into the same int16 lane, which gives two sums for each group of words.
+
+        With groups of two words, `[a, b, c, d, e, f, g, h]` becomes `[a + b + e + f, c + d + g + h]`.
+        """
+        values_per_word = 4
+        group_size = values_per_word * self.words
+        while group_size >= 2 * values_per_word:  # Fold each group in half, until it is a single word.
+            group_size //= 2
+            values = _add_pairs(values, distance=group_size)
+        return _add_pairs(values, distance=1)  # Add the first two values of that word, and the last two.
 
 
 NO_LIMIT = SumLimit(1, 2 * 127)
+
+
+def _reduce_max(values: Value) -> Value:
+    return values.reduce(Value.at_least)  # `a.at_least(b)` is the element-wise maximum.
+
+
+def _add_pairs(values: Value, distance: int) -> Value:
+    """Add elements that lie `distance` (a power of two) apart. For 2, `[a, b, c, d]` becomes `[a + c, b + d]`."""
+    lower_indices = [index for index in range(values.lanes) if not index & distance]
+    upper_indices = [index + distance for index in lower_indices]
+    return values.shuffle(lower_indices) + values.shuffle(upper_indices)
 
 
 class InstructionSet(NamedTuple):
@@ -96,10 +114,13 @@ class InstructionSet(NamedTuple):
     ) -> Tile:
         """Return int32 `sums` plus the dot products of weights and activations, using the best instruction available.
 
-        `load(word)` gives weight codes up to `max_code`. `x` points to `words` words for each position.
+        Each position has `words` words of activations, and no weight code exceeds `max_code`. `limit` is the bound to
+        which the activations were quantized. The caller must compensate for `zero_point(max_code)`, which this method
+        subtracts from each code.
         """
         if self.is_arm:
-            sign_bits = 0x80808080 if self.zero_point(max_code) else 0  # The XOR subtracts 128 from each byte.
+            # Arm multiplies signed bytes. If codes can exceed 127, flip each byte's top bit, which subtracts 128.
+            sign_bits = 0x80808080 if self.zero_point(max_code) == 128 else 0
 
             def load_signed(word: int) -> list[Value]:
                 return [weights ^ sign_bits for weights in load(word)]
@@ -109,9 +130,10 @@ class InstructionSet(NamedTuple):
             return accumulate(sums, load_signed, x, range(words), _sdot)
         if self.has_dot_product:
             return accumulate(sums, load, x, range(words), _vpdpbusd)
-        int16_words = limit.count_int16_words(max_code)
-        assert int16_words, "the limit keeps one word's products within an int16"
-        return _multiply_in_int16(sums, load, x, words, int16_words)
+        # Without VNNI, x86 adds products in int16, which can take only so many words before it might overflow.
+        words_per_sum = limit.count_int16_words(max_code)
+        assert words_per_sum, "the limit keeps one word's products within an int16"
+        return _multiply_in_int16(sums, load, x, words, words_per_sum)
 
 
 INSTRUCTION_SETS = (
@@ -135,13 +157,13 @@ def accumulate(
     sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: range, step: Callable[[Value, Value, Value], Value]
 ) -> Tile:
     """Return a copy of `sums` in which `sum = step(sum, weights, activations)` has been applied for each word."""
-    sums = [list(row) for row in sums]
+    sums = [list(sums_by_position) for sums_by_position in sums]
     for word in words:
         weight_vectors = load(word)
-        for position, pointer in enumerate(x):
-            activations = (pointer + word).load().broadcast(weight_vectors[0].lanes)
-            for row, weights in zip(sums, weight_vectors, strict=True):
-                row[position] = step(row[position], weights, activations)
+        for position, first_word_pointer in enumerate(x):
+            activations = (first_word_pointer + word).load().broadcast(weight_vectors[0].lanes)
+            for sums_by_position, weights in zip(sums, weight_vectors, strict=True):
+                sums_by_position[position] = step(sums_by_position[position], weights, activations)
     return sums
 
 
@@ -163,61 +185,80 @@ def _sdot(total: Value, weights: Value, x: Value) -> Value:
     return total.call("llvm.aarch64.neon.sdot.v4i32.v16i8", total.ir.type, _as_bytes(weights), _as_bytes(x))
 
 
-def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int, words_per_sum: int) -> Tile:
+def _pmaddubsw(weights: Value, activations: Value) -> Value:
+    """Multiply unsigned weight bytes by signed activation bytes, and add each two adjacent products into an int16."""
+    intrinsic = {8: "llvm.x86.avx2.pmadd.ub.sw", 16: "llvm.x86.avx512.pmaddubs.w.512"}[weights.lanes]
+    return _as_bytes(weights).call(intrinsic, vector_type(SHORT, 2 * weights.lanes), _as_bytes(activations))
+
+
+def _widen(int16_sums: Value) -> Value:
+    """Add each two adjacent int16 values into an int32, by using x86's multiply-add (PMADDWD) with factors of 1."""
+    int32_lanes = int16_sums.lanes // 2
+    intrinsic = {8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.512"}[int32_lanes]
+    return int16_sums.call(intrinsic, vector_type(INT, int32_lanes), int16_sums.like(1))
+
+
+def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], n_words: int, words_per_sum: int) -> Tile:
     """Multiply on x86 without VNNI: add up the products of `words_per_sum` words in int16, then widen to int32."""
-    lanes = sums[0][0].lanes
-    multiply_bytes, multiply_shorts = {
-        8: ("llvm.x86.avx2.pmadd.ub.sw", "llvm.x86.avx2.pmadd.wd"),
-        16: ("llvm.x86.avx512.pmaddubs.w.512", "llvm.x86.avx512.pmaddw.d.512"),
-    }[lanes]
-    int16_zero = sums[0][0].view(SHORT, 2 * lanes).like(0)
+    int16_vector = sums[0][0].view(SHORT, 2 * sums[0][0].lanes)  # Only its type is used.
+    int16_zero = int16_vector.like(0)
 
-    def multiply(weights: Value, values: Value) -> Value:
-        return _as_bytes(weights).call(multiply_bytes, int16_zero.ir.type, _as_bytes(values))
+    # `pin` returns its argument, and keeps LLVM from reordering the additions, which would spill registers.
+    def add_to_int32(total: Value, weights: Value, activations: Value) -> Value:
+        return pin(total + _widen(_pmaddubsw(weights, activations)))
 
-    def widen(shorts: Value) -> Value:  # Multiplying by 1 adds each pair of int16 values into an int32.
-        return shorts.call(multiply_shorts, vector_type(INT, lanes), shorts.like(1))
+    def add_to_int16(total: Value, weights: Value, activations: Value) -> Value:
+        return pin(total + _pmaddubsw(weights, activations))
 
-    def add_widened(total: Value, weights: Value, values: Value) -> Value:
-        return pin(total + widen(multiply(weights, values)))
-
-    def add_int16(total: Value, weights: Value, values: Value) -> Value:
-        return pin(total + multiply(weights, values))
-
-    if words_per_sum == 1:  # Widening at once leaves the registers to the int32 sums.
-        return accumulate(sums, load, x, range(words), add_widened)
-    for start in range(0, words, words_per_sum):
+    if words_per_sum == 1:  # Separate int16 sums would only waste registers.
+        return accumulate(sums, load, x, range(n_words), add_to_int32)
+    for start in range(0, n_words, words_per_sum):
         zeros = [[int16_zero] * len(x)] * len(sums)
-        word_range = range(start, min(words, start + words_per_sum))
-        int16_sums = accumulate(zeros, load, x, word_range, add_int16)
+        word_range = range(start, min(n_words, start + words_per_sum))
+        int16_sums = accumulate(zeros, load, x, word_range, add_to_int16)
         sums = [
-            [total + widen(addend) for total, addend in zip(totals, addends, strict=True)]
+            [total + _widen(addend) for total, addend in zip(totals, addends, strict=True)]
             for totals, addends in zip(sums, int16_sums, strict=True)
         ]
     return sums
 
 
-def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int) -> Tile:
-    """Multiply with Arm's SMMLA, which takes eight columns of two positions and two rows, and gives a 2 x 2 block."""
-    pair_starts = range(0, len(x), 2)
-    # Shuffles of two 4-lane vectors A and B, in which lanes 4 to 7 are B's.
-    halves = ((0, 1, 4, 5), (2, 3, 6, 7))  # A0 A1 B0 B1, and A2 A3 B2 B3
-    interleavings = ((0, 4, 1, 5), (2, 6, 3, 7))  # A0 B0 A1 B1, and A2 B2 A3 B3
-    # Regroup the sums into 2 x 2 blocks, indexed by [vector][pair of positions][half of the vector's rows].
-    blocks = [[[row[p].shuffle(half, row[p + 1]) for half in halves] for p in pair_starts] for row in sums]
-    for word in range(0, words, 2):
-        # Each SMMLA operand is eight columns (two words) of one row or position, then those of the next.
-        adjacent_words = zip(load(word), load(word + 1), strict=True)
-        weights = [[low.shuffle(order, high) for order in interleavings] for low, high in adjacent_words]
-        for pair, first in enumerate(pair_starts):
-            x_first, x_second = ((pointer + word).load(2).view(LONG, 1) for pointer in x[first : first + 2])
-            activations = x_first.shuffle((0, 1), x_second).view(BYTE, 16)
-            for vector, half in itertools.product(range(len(sums)), range(2)):
-                total = blocks[vector][pair][half]
-                weight_rows = _as_bytes(weights[vector][half])
-                blocks[vector][pair][half] = total.call(_SMMLA, total.ir.type, activations, weight_rows)
-    # The same shuffles turn the blocks back into one vector per position.
-    return [[lower.shuffle(half, upper) for lower, upper in row for half in halves] for row in blocks]
+def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], n_words: int) -> Tile:
+    """Return `sums` plus the dot products, using Arm's SMMLA instruction on two positions and two words at a time.
+
+    SMMLA updates a 2 x 2 block of sums, for two positions and two rows. A vector has four rows, so its sums for the
+    positions p and p + 1 are regrouped into two blocks: index p holds rows 0 and 1, and index p + 1 holds rows 2 and 3.
+    """
+    blocks = [_swap_halves(sums_by_position) for sums_by_position in sums]
+    for word in range(0, n_words, 2):
+        row_pairs = [_pair_rows(first, second) for first, second in zip(load(word), load(word + 1), strict=True)]
+        for position in range(0, len(x), 2):
+            activations = _load_two_words_each(x[position], x[position + 1], word)
+            for vector_blocks, (rows_0_1, rows_2_3) in zip(blocks, row_pairs, strict=True):
+                vector_blocks[position] = _smmla(vector_blocks[position], rows_0_1, activations)
+                vector_blocks[position + 1] = _smmla(vector_blocks[position + 1], rows_2_3, activations)
+    return [_swap_halves(vector_blocks) for vector_blocks in blocks]  # Swapping again undoes the regrouping.
 
 
-_SMMLA = "llvm.aarch64.neon.smmla.v4i32.v16i8"
+def _swap_halves(vectors: Sequence[Value]) -> list[Value]:
+    """Turn each pair of vectors `[A0 A1 A2 A3]` and `[B0 B1 B2 B3]` into `[A0 A1 B0 B1]` and `[A2 A3 B2 B3]`."""
+    swapped = list[Value]()
+    for a, b in zip(vectors[::2], vectors[1::2], strict=True):
+        swapped += [a.shuffle((0, 1, 4, 5), b), a.shuffle((2, 3, 6, 7), b)]  # The indices 4 to 7 select from `b`.
+    return swapped
+
+
+def _pair_rows(a: Value, b: Value) -> tuple[Value, Value]:
+    """Interleave the weight vectors of two words into `[A0 B0 A1 B1]` (rows 0 and 1) and `[A2 B2 A3 B3]` (2 and 3)."""
+    return a.shuffle((0, 4, 1, 5), b), a.shuffle((2, 6, 3, 7), b)  # The indices 4 to 7 select from `b`.
+
+
+def _load_two_words_each(first_position: Pointer, second_position: Pointer, word: int) -> Value:
+    """Return 16 bytes: the words `word` and `word + 1` of the first position, and then those of the second."""
+    first = (first_position + word).load(lanes=2).view(LONG, lanes=1)  # Two words as one 64-bit element.
+    second = (second_position + word).load(lanes=2).view(LONG, lanes=1)
+    return first.shuffle((0, 1), second).view(BYTE, lanes=16)  # This shuffle concatenates the two elements.
+
+
+def _smmla(block: Value, weights: Value, activations: Value) -> Value:
+    return block.call("llvm.aarch64.neon.smmla.v4i32.v16i8", block.ir.type, activations, _as_bytes(weights))
