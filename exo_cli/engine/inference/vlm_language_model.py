@@ -21,7 +21,7 @@ nn: Any = mlx.nn  # mlx.nn is untyped.
 
 
 class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is untyped
-    """A text-only model. Its parameters keep mlx-vlm's names, so that library's conversions load."""
+    """A text-only model. It keeps mlx-vlm's parameter names, so it can load checkpoints converted by mlx-vlm."""
 
     def __init__(self, config: Config) -> None:
         """Build the model with lazy weights. Raises EngineError if it is not a causal language model."""
@@ -37,8 +37,10 @@ class VlmLanguageModel(nn.Module):  # type: ignore[misc]  # the base class is un
         if hasattr(full_model.language_model, "generate"):  # Only diffusion models have their own generation loop.
             raise _create_unsupported_error(config, "it is a diffusion model")
         self.language_model = full_model.language_model
-        self._sanitize_full_model = getattr(full_model, "sanitize", dict)  # The default only copies the weights.
-        self.language_model._batch_invariant_decode = None  # This decode path of Qwen's would bypass the layers.
+        self._sanitize_full_model = getattr(full_model, "sanitize", copy.copy)  # Converts a checkpoint's weights.
+        # Disable Qwen's batch-invariant decoding. It bypasses each layer's `__call__`, which exo hooks for pipelining.
+        self.language_model._batch_invariant_decode = None
+        # exo sets this config key if the checkpoint holds only the text part of a multimodal model.
         self._is_text_only_checkpoint = bool(config.get(TEXT_HALF_KEY))
 
     def __call__(self, inputs: mx.array, cache: Any = None) -> Any:

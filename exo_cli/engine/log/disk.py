@@ -179,14 +179,16 @@ class DiskLog:
         del self._segments[:-1]
 
     def repair(self, common_index: int, records: Sequence[Record], header: SegmentHeader) -> None:
-        """Atomically replace the records after `common_index` with `records`, and start a segment at `header`.
+        """Atomically replace the records after `common_index` with `records`, and start a segment with `header`.
 
-        The originals of the changed segments move to `abandoned/`. If `records` end before the snapshot, the older
-        segments stay on disk for replay, but `read` serves only what follows the gap.
+        The originals of the changed segments move to `abandoned/`.
+
+        `header` holds a state snapshot, and `records` normally lead up to that snapshot. If they stop short, the log
+        has a gap. The segments before the gap stay on disk for replay, but `read` no longer serves them.
 
         Raises:
-            OSError: the repair failed. Unless it was committed, nothing changed. Otherwise the log is unusable until it
-                is reopened or restarted.
+            OSError: the repair failed. A failure before the commit leaves the log unchanged. A failure after the commit
+                leaves the log unusable until it is reopened or restarted.
         """
         assert self._writer is not None, "the log is closed"
         assert self.first_index - 1 <= common_index <= self.last_index, "the shared position must be in the log"
@@ -201,7 +203,8 @@ class DiskLog:
             self._writer.is_broken = True
             raise
         # Frequent repairs could keep every segment below the size that triggers rotation and compaction.
-        if uncompressed_bytes(self.directory) > 2 * self.limits.segment_bytes:
+        max_uncompressed_bytes = 2 * self.limits.segment_bytes  # Compaction leaves two segments uncompressed.
+        if uncompressed_bytes(self.directory) > max_uncompressed_bytes:
             self._compact()
 
     def _stage_rewritten_segment(self, common_index: int, records: Sequence[Record]) -> None:

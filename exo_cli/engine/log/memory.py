@@ -29,8 +29,8 @@ class MemoryLog:
     def __init__(self, header: SegmentHeader, *, limits: LogLimits | None = None) -> None:
         self.limits = limits or LogLimits()
         self.warnings: list[str] = []
-        self.abandoned: list[list[bytes]] = []
-        self.closing: SegmentFooter | None = None
+        self.abandoned: list[list[bytes]] = []  # The encoded records that each `restart` or `repair` discarded.
+        self.closing: SegmentFooter | None = None  # The footer line that was passed to `close`, if any.
         self._is_closed = False
         self._reset(header)
 

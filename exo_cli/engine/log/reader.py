@@ -7,8 +7,9 @@ may want to display such logs.
 import io
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -142,9 +143,10 @@ def scan_log(
         BadDataError: the input is corrupt, has an unknown event, uses a newer format or is not a log. All earlier
             lines have been yielded.
     """
+    create_scanner = partial(_SegmentScanner, skip_bad=skip_bad, skip_unknown=skip_unknown)
     if not isinstance(source, Path):
         with translate_read_errors(name):
-            yield from _SegmentScanner(source, name, skip_bad=skip_bad, skip_unknown=skip_unknown).scan()
+            yield from create_scanner(source, name, is_file=False, newest=True).scan()
         return
     paths = list_segments(source) if source.is_dir() else [source]
     if not paths:
@@ -153,9 +155,7 @@ def scan_log(
         paths = paths[paths.index(Path(start.path)) :]
     for path in paths:
         with _open_segment(path) as file:
-            newest = path == paths[-1]
-            scanner = _SegmentScanner(file, str(path), newest=newest, skip_bad=skip_bad, skip_unknown=skip_unknown)
-            scanner.is_file = True
+            scanner = create_scanner(file, str(path), is_file=True, newest=path == paths[-1])
             if start is not None and start.path == str(path):
                 scanner.seek(start)
             with translate_read_errors(str(path)):
@@ -174,25 +174,36 @@ def _open_segment(path: Path) -> io.BufferedReader:
 
 
 class _SegmentScanner:
-    """A single-pass decoder of one segment."""
+    """A single-pass decoder of one log segment: a header line, followed by one line per record.
+
+    The input is either a node's own segment, which has a numbered file name, or an *export*: any other file or stream
+    that the user supplies. An export may have stray whitespace from an editor or shell, or may not be a log at all.
+
+    A crash can leave a *torn tail*: an incomplete last line in the log's newest segment, possibly padded with zeros.
+    """
 
     def __init__(
-        self, stream: BinaryIO, path: str, *, newest: bool = True, skip_bad: bool = False, skip_unknown: bool = False
+        self, stream: BinaryIO, path: str, *, is_file: bool, newest: bool, skip_bad: bool, skip_unknown: bool
     ) -> None:
+        """Prepare to scan `stream`. `is_file` is False for input such as stdin, where `path` is only a label.
+
+        `newest` says whether this is the log's last segment. `skip_bad` and `skip_unknown` skip corrupt lines and
+        unknown event types instead of raising an error.
+        """
         self.stream = stream
         self.path = path
+        self.is_file = is_file
         self.newest = newest
         self.skip_bad = skip_bad
         self.skip_unknown = skip_unknown
-        self.is_file = False
-        # An editor or shell may have added whitespace to an export. In a node's own segment, that is corruption.
         self.is_export = not _SEGMENT_NAME.fullmatch(Path(path).name)
-        self.may_be_log = True
+        self.starts_like_log = True  # `scan` clears this if a file's first lines look nothing like log lines.
         self.at_eof = False
-        self.deferred_error: Exception | None = None
+        self.deferred_error: Exception | None = None  # A read error to raise after the lines before it are yielded.
+        self.peeked_batch: list[bytes] | None = None  # Lines that were read ahead to detect the end of the input.
         self.line_number = 0
         self.offset = 0
-        self.last_line: SegmentLine | None = None
+        self.last_line: SegmentLine | None = None  # The latest valid line, or None until the header has been read.
 
     def seek(self, start: ScanPosition) -> None:
         """Advance to `start`, discarding input if the stream is not seekable."""
@@ -212,41 +223,49 @@ class _SegmentScanner:
 
         A `TornTail` follows if the segment is empty, or if it is the newest and lacks its final newline.
         """
-        # Hot loop: the position lives in locals and is stored on `self` only for the slow path.
-        path = self.path
+        batch = self._next_batch()
+        if not batch and self.last_line is None:  # The segment is empty.
+            yield TornTail(self.path, self.offset, bytes=0)
+            return
+        if self.is_file and self.is_export:  # The user may have named a file that is not a log. Errors will say so.
+            self.starts_like_log = any(map(_has_line_prefix, batch))
+
         new_tuple = tuple.__new__  # faster than the NamedTuple's constructor
-        number = self.line_number
-        offset = self.offset
-        last_line = self.last_line
-        batch = self._read_batch()
-        is_empty = not batch and last_line is None
-        lacks_newline = False
-        # An arbitrary file is taken for a log only if its first batch has something like a log line.
-        is_arbitrary_file = self.is_file and self.is_export
-        self.may_be_log = not is_arbitrary_file or any(map(_has_line_prefix, batch))
+        lacks_final_newline = False
         while batch:
-            read_ahead: list[bytes] | None = None
-            batch_end_number = number + len(batch)
-            for raw, line in zip(batch, decode_lines(batch), strict=True):
-                number += 1
-                if last_line is None or isinstance(line, BadLineError):  # Slow path: the first line, or a bad one.
-                    self.line_number = number
-                    self.offset = offset
-                    is_last = False
-                    if number == batch_end_number and isinstance(line, BadLineError):
-                        read_ahead = self._read_batch()  # Only the segment's last line can be torn.
-                        is_last = not read_ahead
-                    yield from self._check_line(raw, line, is_last=is_last)
-                    last_line = self.last_line
+            batch_last_line_number = self.line_number + len(batch)
+            lines = decode_lines(batch)
+            for raw, line in zip(batch, lines, strict=True):
+                self.line_number += 1
+                size = len(raw)
+                if isinstance(line, BadLineError):
+                    is_last = self.line_number == batch_last_line_number and not self._peek_batch()
+                    if self.is_export:
+                        yield from self._retry_without_whitespace(raw, line, is_last=is_last)
+                    else:
+                        yield from self._handle_bad_line(raw, line, is_last=is_last)
+                elif self.last_line is None:  # This line should be the header.
+                    yield from self._accept_line(raw, line, is_last=False)
                 else:
-                    last_line = self.last_line = line
-                    yield new_tuple(ScannedLine, (line, number, offset, path, len(raw)))
-                # If a bad line is torn, `_check_line` has reported that.
-                lacks_newline = raw[-1] != _NEWLINE and not isinstance(line, BadLineError)
-                offset += len(raw)
-            batch = self._read_batch() if read_ahead is None else read_ahead
-        if is_empty or (self.newest and lacks_newline):
-            yield TornTail(path, offset, bytes=0)
+                    self.last_line = line
+                    yield new_tuple(ScannedLine, (line, self.line_number, self.offset, self.path, size))
+                self.offset += size
+            # Only a valid line counts here. A bad line without a newline was already handled above.
+            lacks_final_newline = batch[-1][-1] != _NEWLINE and not isinstance(lines[-1], BadLineError)
+            batch = self._next_batch()
+        if self.newest and lacks_final_newline:
+            yield TornTail(self.path, self.offset, bytes=0)
+
+    def _peek_batch(self) -> list[bytes]:
+        """Read the next batch of lines, and keep it for `_next_batch` to return."""
+        self.peeked_batch = self._read_batch()
+        return self.peeked_batch
+
+    def _next_batch(self) -> list[bytes]:
+        """Return the next batch of lines, which is empty at the end of the input."""
+        batch = self._read_batch() if self.peeked_batch is None else self.peeked_batch
+        self.peeked_batch = None
+        return batch
 
     def _read_batch(self) -> list[bytes]:
         """Read a size-bounded batch of lines from a file, or a single line from a stream, which may block."""
@@ -269,21 +288,23 @@ class _SegmentScanner:
             self.deferred_error = error  # return the lines read so far first
         return lines
 
-    def _check_line(self, raw: bytes, line: SegmentLine | BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
-        """Yield the items for a segment's first line, which must be a header, or for a line that failed to decode.
-
-        In an exported log, a line is decoded again without surrounding whitespace, and blank lines are ignored.
-        """
-        if isinstance(line, BadLineError) and self.is_export:
-            content = raw.strip()
-            if content.startswith(_LINE_PREFIXES):
-                [line] = decode_lines([content + b"\n"])
-            elif not content and not self._exceeds_skip_limit():  # The limit ends an endless run of blank lines.
-                return
+    def _retry_without_whitespace(self, raw: bytes, error: BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
+        """Handle a line of an export that failed to decode with `error`, possibly just because of added whitespace."""
+        content = raw.strip()
+        if not content and not self._has_long_invalid_prefix():
+            return  # Ignore a blank line, unless the input seems to be an endless run of blank lines.
+        if not content.startswith(_LINE_PREFIXES):  # This is not a log line, so decoding it again cannot help.
+            yield from self._handle_bad_line(raw, error, is_last=is_last)
+            return
+        [line] = decode_lines([content + b"\n"])
         if isinstance(line, BadLineError):
             yield from self._handle_bad_line(raw, line, is_last=is_last)
-            return
-        lacks_header = not self.last_line and not isinstance(line, SegmentHeader)
+        else:
+            yield from self._accept_line(raw, line, is_last=is_last)
+
+    def _accept_line(self, raw: bytes, line: SegmentLine, *, is_last: bool) -> Iterator[ScanItem]:
+        """Yield a decoded line. Unless `skip_bad` is set, a first line that is not a header counts as a bad line."""
+        lacks_header = self.last_line is None and not isinstance(line, SegmentHeader)
         if lacks_header and not self.skip_bad:
             error = BadLineError("segment does not start with a header")
             yield from self._handle_bad_line(raw, error, is_last=is_last)
@@ -292,7 +313,10 @@ class _SegmentScanner:
         yield ScannedLine(line, self.line_number, self.offset, self.path, len(raw))
 
     def _handle_bad_line(self, raw: bytes, error: BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
-        """Report an undecodable line as a torn tail, or as skipped if that is allowed. Otherwise raise BadDataError."""
+        """Handle an invalid line: an unknown event, a newer log format, a torn tail or corruption.
+
+        A torn tail, or a line that the caller asked to skip, is yielded as such. Anything else raises BadDataError.
+        """
         if isinstance(error, UnknownEventError):
             if not self.skip_unknown:
                 raise self._bad_data_error(
@@ -303,19 +327,21 @@ class _SegmentScanner:
         if isinstance(error, NewerFormatError):
             raise self._bad_data_error(f"is not supported: {error}", upgrade_command()) from None
 
-        may_be_torn = is_last and self.newest
+        may_be_torn = is_last and self.newest  # A crash can tear only the last line of the newest segment.
         if may_be_torn and (tail_items := self._read_torn_tail(raw)):
             yield from tail_items
-            return
-        if self._exceeds_skip_limit():
+        else:
+            yield self._skip_corrupt_line_or_raise(error)
+
+    def _skip_corrupt_line_or_raise(self, error: BadLineError) -> SkippedLine:
+        """Return the report that a corrupt line is skipped, or raise BadDataError if the scan must stop."""
+        if self._has_long_invalid_prefix():  # Give up even with `skip_bad`, because the input may be endless.
             raise BadDataError(
                 f"{self.path} is not an event log: no valid record in {self.line_number} lines", "exo replay --help"
             )
         if self.skip_bad:
-            yield SkippedLine(self.path, self.line_number, self.offset, str(error), unknown=False)
-            return
-        looks_like_log = self.may_be_log or bool(self.last_line)
-        if not looks_like_log:
+            return SkippedLine(self.path, self.line_number, self.offset, str(error), unknown=False)
+        if not self.starts_like_log and self.last_line is None:  # No valid line has been seen either.
             raise BadDataError(f"{self.path} is not an event log", "exo replay --help")
         raise self._bad_data_error(f"is corrupt: {error}", f"exo replay --skip-bad {quote_path(self.path)}") from None
 
@@ -331,16 +357,21 @@ class _SegmentScanner:
             ]
         return [TornTail(self.path, self.offset, len(raw))] if self._is_torn(raw, unpadded) else []
 
-    def _exceeds_skip_limit(self) -> bool:
+    def _has_long_invalid_prefix(self) -> bool:
         return self.last_line is None and (self.line_number > _MAX_SKIPPED_LINES or self.offset > _MAX_SKIPPED_BYTES)
 
     def _recover_line(self, unpadded: bytes) -> SegmentLine | None:
-        """Decode a line whose newline was replaced by trailing zeros. Return None if the line is incomplete."""
+        """Decode a last line that a crash cut off just before its newline.
+
+        Unwritten disk blocks read as zeros, and `unpadded` is the line without those trailing zeros. Return None if
+        the line is incomplete, or if it is the segment's first line but not a header.
+        """
         try:
             line = decode_line(unpadded)
         except BadLineError:
             return None
-        return line if self.last_line or isinstance(line, SegmentHeader) else None
+        lacks_header = self.last_line is None and not isinstance(line, SegmentHeader)
+        return None if lacks_header else line
 
     def _is_torn(self, raw: bytes, unpadded: bytes) -> bool:
         """Return whether a bad last line is an interrupted write. `unpadded` is `raw` without trailing zeros.
@@ -430,30 +461,36 @@ def _read_compressed_lines(path: Path) -> Iterator[bytes]:
 
 
 def _tail_segment(path: Path, directory: Path | None, wait: Callable[[], None]) -> Iterator[bytes]:
-    """Yield complete lines as they are appended, until the segment is finished."""
+    """Yield complete lines as they are appended to a segment, until the segment can no longer grow.
+
+    `directory` is watched for a newer segment, and is None for a standalone file. `wait` is called between polls.
+    """
     with path.open("rb", buffering=0) as file:
-        line_offset = 0
-        partial = b""  # The unterminated line that starts at `line_offset`.
-        is_final_read = False
-        while True:
-            chunk = os.pread(file.fileno(), _TAIL_CHUNK_BYTES, line_offset + len(partial))
-            partial += chunk
-            *complete_lines, partial = partial.split(b"\n")
-            for line in complete_lines:
-                line_offset += len(line) + 1
-                yield line + b"\n"
-            if len(partial) > MAX_LOG_LINE_BYTES:
-                yield partial  # Stop waiting for its newline, so that the caller reports it as corrupt.
-            if chunk:  # Read on to the end of the file.
-                continue
-            if is_final_read:
-                return
-            # Reread the partial line next time, because a restarting node truncates it.
-            partial = b""
-            # A finished segment is read once more, for lines that were written just before it finished.
-            is_final_read = _is_segment_finished(path, directory, os.fstat(file.fileno()).st_ino)
-            if not is_final_read:
-                wait()
+        fd = file.fileno()
+        offset = yield from _read_complete_lines(fd, offset=0)
+        while not _is_segment_finished(path, directory, os.fstat(fd).st_ino):
+            wait()
+            offset = yield from _read_complete_lines(fd, offset)
+        # Read once more, for lines that were written just before the segment finished.
+        yield from _read_complete_lines(fd, offset)
+
+
+def _read_complete_lines(fd: int, offset: int) -> Generator[bytes, None, int]:
+    """Yield the complete lines from `offset` to the end of a file, and return the offset at which to resume.
+
+    An unterminated last line is left to be read again, because a restarting node may truncate that line.
+    """
+    unterminated = b""
+    while True:
+        chunk = os.pread(fd, _TAIL_CHUNK_BYTES, offset)
+        offset += len(chunk)
+        *complete_lines, unterminated = (unterminated + chunk).split(b"\n")
+        for line in complete_lines:
+            yield line + b"\n"
+        if len(unterminated) > MAX_LOG_LINE_BYTES:
+            yield unterminated  # The consumer rejects this oversized line as corrupt, and stops iterating.
+        if not chunk:
+            return offset - len(unterminated)
 
 
 def _is_segment_finished(path: Path, directory: Path | None, inode: int) -> bool:

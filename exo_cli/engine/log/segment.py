@@ -174,7 +174,7 @@ class SegmentWriter:
             self._sync_if_enabled()
 
     def truncate(self, offset: int) -> None:
-        """Truncate a torn tail at `offset` and terminate the last line if needed."""
+        """Truncate a torn tail at `offset`, which must follow the header, and terminate the last line if needed."""
         assert self._fd is not None, "the log is closed"
         os.ftruncate(self._fd, offset)
         self.end_offset = offset

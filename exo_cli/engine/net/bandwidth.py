@@ -33,8 +33,12 @@ class BandwidthServer:
         self._lock = trio.Lock()
 
     async def offer(self, host: str) -> BandwidthTestOffer | None:
-        """Start listening on `host`. Return None if other tests keep the server busy or no port is free."""
-        with suppress(OSError), trio.move_on_after(TEST_SECONDS / 2):
+        """Wait for earlier tests to end, start listening on `host`, and return the port and token for the sender.
+
+        Return None if the wait times out, or if no port is free (`_serve` then raises OSError).
+        """
+        max_wait_seconds = TEST_SECONDS / 2  # Answer well before the sender's request times out, after `TEST_SECONDS`.
+        with suppress(OSError), trio.move_on_after(max_wait_seconds):
             offer: BandwidthTestOffer | None = await self._nursery.start(self._serve, choose_bind_host(host))
             return offer
         return None

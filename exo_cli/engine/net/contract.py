@@ -57,6 +57,9 @@ class Transport(Protocol):
     async def request(self, address: str, payload: bytes, *, timeout_seconds: float, data: bool = False) -> bytes:
         """Send a request to `address`, without retries, and return the response.
 
+        With `data=True`, the request goes to the peer's data socket, which serves long-running requests such as long
+        polls. Otherwise it goes to the peer's control socket.
+
         Raises:
             trio.BrokenResourceError: the peer is unreachable, or disconnected before responding.
             trio.TooSlowError: no response arrived within `timeout_seconds`.

@@ -31,9 +31,11 @@ class HandshakeReaper:
 
     def __init__(self, ports: Collection[int]) -> None:
         self._ports = ports
-        self._first_seen: dict[_ConnectionKey, float] = {}
+        self._first_seen: dict[_ConnectionKey, float] = {}  # When each pending connection was first found.
         self._logged_hosts: set[str] = set()
-        self._next_scan_at = self._overloaded_until = float("-inf")
+        self._next_scan_at = float("-inf")
+        self._poll_fast_until = float("-inf")  # Polling speeds up after a scan finds too many pending connections.
+        # A scan runs early if the process has more open descriptors than this. The first scan sets the real threshold.
         self._rescan_above_fd_count = 0
         self.poll_seconds = _POLL_SECONDS
 
@@ -81,8 +83,8 @@ class HandshakeReaper:
         """Set the time of the next full scan, and how often to count the descriptors until then."""
         self._next_scan_at = now + _SCAN_INTERVAL_SECONDS
         if is_overloaded:
-            self._overloaded_until = self._next_scan_at
-        if now < self._overloaded_until:
+            self._poll_fast_until = self._next_scan_at
+        if now < self._poll_fast_until:
             self.poll_seconds = _OVERLOADED_POLL_SECONDS
         elif has_pending:
             self.poll_seconds = _POLL_SECONDS

@@ -61,31 +61,34 @@ def _load_refcount_api(kind: str) -> tuple[Any, Any] | None:
 def close_endpoint(endpoint: pynng.Dialer | pynng.Listener, grace_seconds: float, *, with_socket: bool = False) -> None:
     """Close a dialer or listener now, but hold a reference so that nng frees it only after `grace_seconds`.
 
-    Until then, closing its socket blocks. With `with_socket`, the socket is closed when the reference is released.
-
     nng 1.11 frees an endpoint without waiting for a connect or accept that is just completing. The completing thread
     then locks a freed mutex and aborts. nng 1.12 fixes the cause (`nni_task_abort`), but pynng 0.9 bundles 1.11.
-    """
-    refcount_api = _load_refcount_api("dialer" if isinstance(endpoint, pynng.Dialer) else "listener")
-    acquire_reference, release_reference = refcount_api or (None, None)
-    reference = ctypes.c_void_p()  # It stays null unless `acquire_reference` exists and succeeds.
 
-    # This closure also keeps the socket from being garbage-collected meanwhile, since its finalizer would block.
-    def finish_closing() -> None:
-        if release_reference is not None and reference.value:
-            release_reference(reference)
+    Closing the endpoint's socket blocks while the reference is held. To avoid that wait, pass `with_socket`: a timer
+    thread then closes the socket after the grace period.
+    """
+    kind = "dialer" if isinstance(endpoint, pynng.Dialer) else "listener"
+    acquire_reference, release_reference = _load_refcount_api(kind) or (_do_nothing, _do_nothing)
+    reference = ctypes.c_void_p()  # `acquire_reference` sets this pointer if it succeeds.
+
+    # The socket's finalizer would block too. Capturing `endpoint` here keeps the socket from being garbage-collected.
+    def end_grace_period() -> None:
+        release_reference(reference)
         if with_socket:
             endpoint.socket.close()
 
     try:
-        if acquire_reference is not None:
-            acquire_reference(ctypes.byref(reference), endpoint.id)
+        acquire_reference(ctypes.byref(reference), endpoint.id)
         endpoint.close()
     finally:
         if reference.value:
-            _call_later(grace_seconds, finish_closing)
-        else:  # Nothing holds the endpoint, so waiting would not help.
-            finish_closing()
+            _call_later(grace_seconds, end_grace_period)
+        elif with_socket:  # No reference is held, so there is nothing to wait for.
+            endpoint.socket.close()
+
+
+def _do_nothing(*_args: object) -> None:
+    """Stand in for a private function that this build of nng does not export."""
 
 
 def _call_later(seconds: float, callback: Callable[[], None]) -> None:
@@ -99,17 +102,22 @@ def _call_later(seconds: float, callback: Callable[[], None]) -> None:
 
 
 def close_socket(sock: pynng.Socket) -> None:
-    """Close a socket, after giving its TLS listeners and connecting dialers the grace period of `close_endpoint`."""
-    may_be_connecting = len(sock.pipes) < len(sock.dialers)  # A dialer has a pipe once it is connected.
-    connecting_dialers = sock.dialers if may_be_connecting else ()
-    if connecting_dialers and isinstance(sock, pynng.Req0):
-        # A REQ socket has one dialer. This case is routine while a peer is down, so close it without blocking.
-        close_endpoint(connecting_dialers[0], GRACE_SECONDS, with_socket=True)
+    """Close a socket safely. nng 1.11 can crash if it frees a dialer or listener that is just completing a connection.
+
+    Such endpoints are closed first, with a grace period before nng frees them. The period is shorter where the caller
+    has to wait for it.
+    """
+    has_unconnected_dialer = len(sock.pipes) < len(sock.dialers)  # A dialer has a pipe once it is connected.
+    dialers_at_risk = sock.dialers if has_unconnected_dialer else ()  # Any of the dialers may be the unconnected one.
+    if dialers_at_risk and isinstance(sock, pynng.Req0):
+        # This case is routine while a peer is down, so do not block. A REQ socket has only one dialer, and
+        # `with_socket` closes `sock` itself in the background.
+        close_endpoint(dialers_at_risk[0], GRACE_SECONDS, with_socket=True)
         return
     tls_listeners = [listener for listener in sock.listeners if listener.url.startswith("tls")]
-    for endpoint in (*connecting_dialers, *tls_listeners):
+    for endpoint in (*dialers_at_risk, *tls_listeners):
         close_endpoint(endpoint, BLOCKING_GRACE_SECONDS)
-    sock.close()
+    sock.close()  # This blocks until the grace periods end.
 
 
 def reclaim_unsent_message(message: pynng.Message) -> None:

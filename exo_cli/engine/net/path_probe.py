@@ -18,21 +18,24 @@ from collections.abc import Container
 from contextlib import ExitStack
 from math import inf
 from statistics import median_low
+from typing import NamedTuple
 
 from exo_cli.engine.core.scheduler.link_diagnosis import PathSample
 from exo_cli.engine.net.addresses import join_address
 from exo_cli.engine.net.interfaces import list_interfaces
 from exo_cli.engine.net.local_network import describe_network_error
 
-_RECORD_BYTES = 16_000
-_RECORD_HEADER = b"\x16\x03\x03" + _RECORD_BYTES.to_bytes(2)
+_TLS_RECORD_BYTES = 16_000
+_TLS_RECORD_HEADER = b"\x16\x03\x03" + _TLS_RECORD_BYTES.to_bytes(2)
 _SMALL_BYTES = 128
+_MAX_SEGMENT_BYTES = _TLS_RECORD_BYTES * 2 // 3  # leaves part of the TLS record for the packet train
 _HANDSHAKE_SPACING_SECONDS = 0.025
 _SYN_RETRANSMIT_SECONDS = 0.9  # kernels wait one second
 _CONNECT_SECONDS = 1.5
 _ACK_SECONDS = 1.6  # allows three retransmissions
+_ACK_EXTRA_RTTS = 4  # extends that timeout on slow paths
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.002, 0.02
-_LAST_POLL_SECONDS = 0.1  # the longest poll after the last SYN
+_MAX_POLL_AFTER_LAST_SYN_SECONDS = 0.1
 _SO_NWRITE = 0x1024  # macOS
 _LOCAL_ERRORS = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL}
 
@@ -49,8 +52,11 @@ def probe_path(host: str, port: int, handshakes: int = 1) -> PathSample | None:
 def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSample:
     """Time the TCP handshakes, then the acknowledgment of a small segment and of a full-size one.
 
-    A thorough probe also measures throughput with a packet train, and the traffic on the local interface. Once a send
-    times out, the later sends are skipped.
+    A thorough probe also measures throughput with a packet train, and the traffic on the local interface. A send that
+    times out is recorded as taking `inf` seconds, and the later sends are skipped.
+
+    The peer expects TLS and would reject arbitrary bytes. All the sends therefore form one TLS record that is never
+    completed, so the peer just keeps waiting for the rest.
     """
     is_thorough = handshakes > 1
     started_at = time.monotonic()
@@ -62,18 +68,17 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
         return PathSample(handshakes, lost=handshakes, error=f"{connector.error} ({join_address(host, port)})")
     rtts = _drop_retransmitted(connector.handshake_times, is_thorough=is_thorough)
     rtt_seconds = median_low(rtts) if rtts else 0.0
-    timeout_seconds = _ACK_SECONDS + 4 * rtt_seconds
+    timeout_seconds = _ACK_SECONDS + _ACK_EXTRA_RTTS * rtt_seconds
 
-    small_seconds, _ = _send(connection, _RECORD_HEADER + bytes(_SMALL_BYTES), timeout_seconds)
-    max_segment_bytes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
-    segment_bytes = min(max_segment_bytes, _RECORD_BYTES * 2 // 3)  # Leave part of the record for the train.
+    small_seconds, _ = _send(connection, _TLS_RECORD_HEADER + bytes(_SMALL_BYTES), timeout_seconds)
+    segment_bytes = min(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG), _MAX_SEGMENT_BYTES)
     segment_seconds = inf
     if small_seconds < inf:
         segment_seconds, _ = _send(connection, bytes(segment_bytes), timeout_seconds)
 
     train_rate = None
     if is_thorough and segment_seconds < inf:
-        train = bytes(_RECORD_BYTES - _SMALL_BYTES - segment_bytes - 1)  # one byte short of ending the TLS record
+        train = bytes(_TLS_RECORD_BYTES - _SMALL_BYTES - segment_bytes - 1)  # one byte short of ending the TLS record
         train_seconds, acked_bytes = _send(connection, train, timeout_seconds)
         transfer_seconds = min(train_seconds, timeout_seconds) - rtt_seconds
         train_rate = round(acked_bytes / max(_MIN_POLL_SECONDS, transfer_seconds))
@@ -81,9 +86,15 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
     if counters_before:
         traffic_bytes = _count_traffic_bytes(connection, counters_before)
         traffic_rate = round(traffic_bytes / (time.monotonic() - started_at))
-    lost = handshakes - len(rtts)
     return PathSample(
-        handshakes, lost, "", rtt_seconds, small_seconds, segment_seconds, segment_bytes, train_rate, traffic_rate
+        handshakes,
+        lost=handshakes - len(rtts),
+        rtt_seconds=rtt_seconds,
+        small_seconds=small_seconds,
+        segment_seconds=segment_seconds,
+        segment_bytes=segment_bytes,
+        bytes_per_second=train_rate,
+        traffic_bytes_per_second=traffic_rate,
     )
 
 
@@ -92,6 +103,13 @@ def _drop_retransmitted(handshake_times: list[float], *, is_thorough: bool) -> l
     lower_quartile_seconds = sorted(handshake_times)[len(handshake_times) // 4] if is_thorough else 0.0
     cutoff_seconds = lower_quartile_seconds + _SYN_RETRANSMIT_SECONDS / 2  # Half, since the times are lower bounds.
     return [seconds for seconds in handshake_times if seconds < cutoff_seconds]
+
+
+class _PendingHandshake(NamedTuple):
+    """The time of a handshake's SYN, and the last time at which the SYN was known to have no reply."""
+
+    sent_at: float
+    last_unanswered_at: float
 
 
 class _Connector:
@@ -103,8 +121,7 @@ class _Connector:
         self._family = family
         self._target = target
         self._selector = stack.enter_context(selectors.DefaultSelector())
-        # For each socket, the time of its SYN and of the last poll that found no reply.
-        self._pending: dict[socket.socket, tuple[float, float]] = {}
+        self._pending: dict[socket.socket, _PendingHandshake] = {}
         self.connection: socket.socket | None = None
         self.handshake_times = list[float]()
         self.error = "connection timed out"
@@ -117,12 +134,18 @@ class _Connector:
             if n_unsent and time.monotonic() >= next_syn_at:
                 next_syn_at = self._send_syn() + _HANDSHAKE_SPACING_SECONDS
                 n_unsent -= 1
-            polled_at = time.monotonic()
-            ages = [polled_at - sent_at for sent_at, _ in self._pending.values()]
-            limit_seconds = next_syn_at - polled_at if n_unsent else _LAST_POLL_SECONDS
-            poll_seconds = _choose_poll_seconds(ages, limit_seconds)
-            events = self._selector.select(poll_seconds) if n_unsent or self._pending else []
-            self._update_pending(answered={key.fileobj for key, _ in events}, polled_at=polled_at)
+            now = time.monotonic()
+            if n_unsent:
+                self._poll_for_replies(now, max_seconds=next_syn_at - now)
+            elif self._pending:
+                self._poll_for_replies(now, max_seconds=_MAX_POLL_AFTER_LAST_SYN_SECONDS)
+
+    def _poll_for_replies(self, now: float, max_seconds: float) -> None:
+        """Wait once for replies to the pending handshakes, for at most `max_seconds`, and update those handshakes."""
+        # A handshake is timed only as precisely as it is polled, so polls are short while a handshake is young.
+        handshake_ages = [now - handshake.sent_at for handshake in self._pending.values()]
+        events = self._selector.select(_choose_poll_seconds(handshake_ages, max_seconds))
+        self._update_pending(answered={key.fileobj for key, _ in events}, polled_at=now)
 
     def _send_syn(self) -> float:
         """Start a handshake, and return the time of its SYN."""
@@ -131,30 +154,39 @@ class _Connector:
         now = time.monotonic()
         if error_code in {0, errno.EINPROGRESS}:
             self._selector.register(sock, selectors.EVENT_WRITE)
-            self._pending[sock] = now, now
+            self._pending[sock] = _PendingHandshake(sent_at=now, last_unanswered_at=now)
         else:
             self.error = _describe_error(error_code)
         return now
 
     def _update_pending(self, answered: Container[object], polled_at: float) -> None:
-        """After a poll, end the handshakes that were answered or have timed out."""
-        for sock, (sent_at, unanswered_at) in list(self._pending.items()):
-            # Wait for a retransmitted SYN only while there is no connection yet.
+        """After a poll that began at `polled_at`, end the handshakes that were answered or have timed out."""
+        for sock, handshake in list(self._pending.items()):
+            # Wait long enough for a retransmitted SYN only while there is no connection yet.
             timeout_seconds = _SYN_RETRANSMIT_SECONDS if self.connection else _CONNECT_SECONDS
-            if sock not in answered and polled_at - sent_at < timeout_seconds:
-                self._pending[sock] = sent_at, polled_at
-                continue
-            self._selector.unregister(sock)
-            del self._pending[sock]
-            if sock not in answered:
-                sock.close()  # timed out
-            elif error_code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                self.error = _describe_error(error_code)
+            if sock in answered:
+                self._stop_polling(sock)
+                self._record_reply(sock, handshake)
+            elif polled_at - handshake.sent_at >= timeout_seconds:
+                self._stop_polling(sock)
+                sock.close()
             else:
-                if self.connection:
-                    self.connection.close()
-                self.connection = sock
-                self.handshake_times.append(unanswered_at - sent_at)
+                self._pending[sock] = handshake._replace(last_unanswered_at=polled_at)
+
+    def _stop_polling(self, sock: socket.socket) -> None:
+        self._selector.unregister(sock)
+        del self._pending[sock]
+
+    def _record_reply(self, sock: socket.socket, handshake: _PendingHandshake) -> None:
+        """Record why an answered handshake failed, or else keep its connection and record its duration."""
+        if error_code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            self.error = _describe_error(error_code)
+            return  # The exit stack closes the socket.
+        if self.connection:
+            self.connection.close()
+        self.connection = sock
+        # Record a lower bound. The current time would include any delay in scheduling this thread.
+        self.handshake_times.append(handshake.last_unanswered_at - handshake.sent_at)
 
 
 def _open_socket(stack: ExitStack, family: socket.AddressFamily) -> socket.socket:

@@ -63,7 +63,7 @@ class RingLink:
         self._acknowledged = self._sent = self._queued = self._received = 0
         self._outgoing_pipes: list[int] = []
         self._newest_incoming_pipe: int | None = None
-        self._heard_at = self._dialed_at = time.monotonic()  # The last acknowledgment, and the last dial.
+        self._last_ack_at = self._dialed_at = time.monotonic()
         self._send_lock = threading.Lock()
         self._closed = threading.Event()
         self._incoming = pynng.Pair0(
@@ -132,7 +132,7 @@ class RingLink:
     def _raise_if_interrupted_or_timed_out(self, start: float) -> None:
         if self._is_interrupted():
             raise ConnectionError("the runner was told to leave its group")
-        if time.monotonic() - max(start, self._heard_at) > self._GIVE_UP_SECONDS:
+        if time.monotonic() - max(start, self._last_ack_at) > self._GIVE_UP_SECONDS:
             raise ConnectionError(f"{self._next_address} has not answered for {self._GIVE_UP_SECONDS:g} s")
 
     def _flush(self, *, block: bool) -> bool:
@@ -159,6 +159,7 @@ class RingLink:
         self._newest_incoming_pipe = pipe.id
 
     def _maintain(self) -> None:
+        """Until the link is closed, periodically exchange acknowledgments, redial if needed and resend messages."""
         n_received_before = 0
         poll_seconds = self._POLL_SECONDS
         while not self._closed.wait(poll_seconds):
@@ -166,10 +167,12 @@ class RingLink:
                 self._exchange_acknowledgments()
                 self._replace_dead_connections()
                 self._flush_unless_sending()
-            # Each round wakes nng's threads a dozen times, so a quiet link that works sends only heartbeats.
-            has_recent_ack = time.monotonic() - self._heard_at < self._REDIAL_SECONDS / 2
-            is_idle = has_recent_ack and not self._unacknowledged and n_received_before == self._received
-            poll_seconds = self._IDLE_POLL_SECONDS if is_idle else self._POLL_SECONDS
+            # Each round wakes nng's threads a dozen times, so poll less often while the link is healthy and idle.
+            # A healthy link has had an acknowledgment within half of the redial timeout.
+            is_healthy = time.monotonic() - self._last_ack_at < self._REDIAL_SECONDS / 2
+            has_new_messages = self._received != n_received_before
+            is_idle = not self._unacknowledged and not has_new_messages
+            poll_seconds = self._IDLE_POLL_SECONDS if is_healthy and is_idle else self._POLL_SECONDS
             n_received_before = self._received
 
     def _flush_unless_sending(self) -> None:
@@ -186,7 +189,7 @@ class RingLink:
         with contextlib.suppress(pynng.TryAgain):
             while True:
                 self._acknowledged = int.from_bytes(self._outgoing.recv(block=False))
-                self._heard_at = time.monotonic()
+                self._last_ack_at = time.monotonic()
 
     def _replace_dead_connections(self) -> None:
         """Close all incoming connections but the newest, and redial the next rank if its acknowledgments stopped."""
@@ -194,7 +197,7 @@ class RingLink:
         for pipe in self._incoming.pipes:
             if pipe.id != self._newest_incoming_pipe:
                 pipe.close()
-        if time.monotonic() - max(self._heard_at, self._dialed_at) > self._REDIAL_SECONDS:
+        if time.monotonic() - max(self._last_ack_at, self._dialed_at) > self._REDIAL_SECONDS:
             for dialer in self._outgoing.dialers:
                 close_endpoint(dialer, BLOCKING_GRACE_SECONDS)
             self._dialed_at = time.monotonic()

@@ -92,11 +92,13 @@ class SubscriptionReader:
         return messages
 
     async def _wait_for_messages(self) -> None:
-        """Wait until a source is readable. Without descriptor polling, receive the first message into the buffer."""
-        if self._descriptor is not None:
-            await self._wait_readable(self._descriptor)
-            self._selector.select(0)  # a nested kqueue stays readable until it is polled
+        """Wait until any source has a message."""
+        selector_fd = self._descriptor  # The selector's own epoll or kqueue descriptor, which covers all sources.
+        if selector_fd is not None:
+            await self._wait_readable(selector_fd)
+            self._selector.select(0)  # A kqueue's descriptor stays readable until its events are collected.
             return
+        # This platform cannot wait on the selector. Receive from all sources at once, until one message is buffered.
         async with trio.open_nursery() as nursery:
             for source in self._sources:
                 nursery.start_soon(self._receive_one, source, nursery.cancel_scope)

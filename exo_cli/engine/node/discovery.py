@@ -308,26 +308,22 @@ class KnownPeerTracker:
 
 
 def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
-    """Return the current peers, master first, followed by previously known ones up to the size limit."""
-    state = replica.state
-    members = replica.membership.peer_addresses(state, replica.node_id)
-    master_first = sorted(members, key=lambda node_id: (node_id != state.master, node_id))
-    addresses = {node_id: members[node_id] for node_id in master_first}
-    names = {node_id: state.nodes[node_id].facts.name for node_id in addresses}
-    retired: tuple[str, ...] = ()
-    if previous.cluster_id == state.cluster_id:
-        in_use = {replica.address, *members.values()}
-        retired = tuple(address for address in previous.retired if address not in in_use)
-        for node_id, old_address in previous.addresses.items():
-            if old_address in in_use:
-                continue
-            if node_id in members:  # The member has moved to another address.
-                retired += (old_address,)
-            else:  # The peer is absent, but may rejoin.
-                addresses[node_id] = old_address
-        names = previous.names | names
-    addresses = dict(list(addresses.items())[:MAX_KNOWN_PEERS])
+    """Merge the cluster's current members into the previously known peers.
 
+    The result lists the master, the other members, and then the absent peers that may rejoin, up to the size limit.
+    It also records each peer's name, which peers are client nodes, and the *retired* addresses: those where no peer is
+    expected any more, and which status reports therefore omit.
+    """
+    state = replica.state
+    if previous.cluster_id != state.cluster_id:
+        previous = KnownPeers()  # Forget the peers of another cluster.
+    members = replica.membership.peer_addresses(state, replica.node_id)  # Addresses by node ID.
+    master_first = sorted(members, key=lambda node_id: (node_id != state.master, node_id))
+    absent_peers, retired = _classify_unused_addresses(previous, members, own_address=replica.address)
+    all_addresses = {node_id: members[node_id] for node_id in master_first} | absent_peers
+    addresses = dict(list(all_addresses.items())[:MAX_KNOWN_PEERS])
+
+    names = previous.names | {node_id: state.nodes[node_id].facts.name for node_id in members}
     absent_clients = set(previous.clients) - state.nodes.keys()
     clients = absent_clients | {node_id for node_id in members if state.nodes[node_id].facts.is_client}
     return KnownPeers(
@@ -335,8 +331,29 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
         addresses=addresses,
         names={node_id: names.get(node_id, node_id) for node_id in addresses},
         clients=tuple(node_id for node_id in addresses if node_id in clients),
-        retired=retired[-MAX_KNOWN_PEERS:],
+        retired=tuple(retired[-MAX_KNOWN_PEERS:]),
     )
+
+
+def _classify_unused_addresses(
+    previous: KnownPeers, members: dict[str, str], own_address: str
+) -> tuple[dict[str, str], list[str]]:
+    """Split the previously known addresses that no member uses now into two groups.
+
+    Return the addresses of absent peers that may rejoin, by node ID, and the retired addresses, where no peer is
+    expected any more. `members` has the current address of each other member, by node ID.
+    """
+    in_use = {own_address, *members.values()}
+    absent_peers = dict[str, str]()
+    retired = [address for address in previous.retired if address not in in_use]
+    for node_id, old_address in previous.addresses.items():
+        if old_address in in_use:
+            continue
+        if node_id in members:  # The member has moved to another address.
+            retired.append(old_address)
+        else:
+            absent_peers[node_id] = old_address
+    return absent_peers, retired
 
 
 def exclude_peers(peers: KnownPeers, node_ids: set[str]) -> KnownPeers:

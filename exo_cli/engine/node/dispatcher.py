@@ -109,29 +109,47 @@ class RequestDispatcher:
         return await self._event_loop.handle_peer_request(envelope)
 
     async def _dispatch_data(self, envelope: Envelope) -> Message:
-        """Answer a request on the data socket: a poll, a link probe, a model request or a generation request.
-
-        Remote RPC clients and nodes that are still joining send an empty cluster ID. Only polls are served to them.
-        """
+        """Answer a request on the data socket: a poll, a link probe, a model request or a generation request."""
         body = envelope.body
-        cluster_id = self._event_loop.replica.state.cluster_id
-        # A poll's `after` maps each stream to the last frame received. An RPC stream is always polled alone.
-        if isinstance(body, PollRequest) and len(body.after) == 1:
-            [stream_id] = body.after
-            if self._relay.has_stream(stream_id):
-                frames = await self._relay.poll(stream_id, body.after[stream_id], body.wait_seconds)
-                return PollResponse(control={stream_id: frames})
-        if isinstance(body, PollRequest) and envelope.cluster == "":
-            return PollResponse(unknown=tuple(body.after))  # A client may poll only the relay's streams.
-        if isinstance(body, LinkProbe) and envelope.cluster in {"", cluster_id}:
-            # A joining node's probe is rejected below, but it still shows that the node is alive.
-            self._link_health.record_contact(envelope.source, body, trio.current_time())
-
-        if envelope.cluster != cluster_id:
-            return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")
+        if isinstance(body, PollRequest):
+            return await self._answer_poll(envelope, body)
         if isinstance(body, LinkProbe):
-            offer = await self._bandwidth.offer(body.bandwidth_host) if body.bandwidth_host else None
-            return offer or Ack()
+            return await self._answer_link_probe(envelope, body)
+        if rejection := self._reject_if_other_cluster(envelope):
+            return rejection
         if isinstance(body, ModelRequest) and isinstance(self._store, SharingStore):
             return await self._store.handle_request(envelope.source, body)
         return await self._requests.handle_peer_request(body)
+
+    async def _answer_poll(self, envelope: Envelope, poll: PollRequest) -> Message:
+        """Answer a long poll for the new frames of one RPC stream, or of generation streams.
+
+        `poll.after` maps each stream ID to the last frame received. Only this cluster may poll generation streams.
+        """
+        if len(poll.after) == 1:  # An RPC stream is always polled alone.
+            [stream_id] = poll.after
+            is_rpc_stream = self._relay.has_stream(stream_id)
+            if is_rpc_stream:
+                frames = await self._relay.poll(stream_id, poll.after[stream_id], poll.wait_seconds)
+                return PollResponse(control={stream_id: frames})  # `control` is the field for RPC frames.
+        if envelope.cluster == "":  # A remote RPC client has no cluster ID. Tell it that its stream does not exist.
+            return PollResponse(unknown=tuple(poll.after))
+        if rejection := self._reject_if_other_cluster(envelope):
+            return rejection
+        return await self._requests.handle_peer_request(poll)
+
+    async def _answer_link_probe(self, envelope: Envelope, probe: LinkProbe) -> Message:
+        """Record a peer's probe as a sign of life, and acknowledge it or offer the bandwidth test that it asks for."""
+        # A node that is still joining has no cluster ID. Its probe is rejected, but still shows that the node is alive.
+        if envelope.cluster in {"", self._event_loop.replica.state.cluster_id}:
+            self._link_health.record_contact(envelope.source, probe, trio.current_time())
+        if rejection := self._reject_if_other_cluster(envelope):
+            return rejection
+        offer = await self._bandwidth.offer(probe.bandwidth_host) if probe.bandwidth_host else None
+        return offer or Ack()
+
+    def _reject_if_other_cluster(self, envelope: Envelope) -> ErrorResponse | None:
+        cluster_id = self._event_loop.replica.state.cluster_id
+        if envelope.cluster == cluster_id:
+            return None
+        return self._reject("other_cluster", f"this node belongs to cluster {cluster_id}")

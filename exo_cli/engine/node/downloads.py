@@ -119,18 +119,23 @@ class DownloadManager:
     async def _report_spare_copy(
         self, get_state: Callable[[], State], instance: Instance, nursery: trio.Nursery
     ) -> None:
-        """Correct the log if it is wrong about whether this node has a complete copy of the model."""
+        """Correct the event log if it is wrong about whether this node has a spare copy of an instance's model.
+
+        A spare copy is a complete copy of a model that this node does not run. The caller passes only such models.
+        """
         card = instance.model_card
-        path = await trio.to_thread.run_sync(self._store.find, card, None)
+        all_layers = None  # As a layer range, None selects the whole model.
+        path = await trio.to_thread.run_sync(self._store.find, card, all_layers)
         is_present = path is not None
         logged = get_state().downloads.get(self._node_id, {}).get(card.model_id)
-        is_logged_as_present = logged is not None and logged.has_layers(None)  # None means the whole model.
+        is_logged_as_present = logged is not None and logged.has_layers(all_layers)
         if is_present == is_logged_as_present:
             return
         if not self._is_unused_here(get_state(), instance):
-            return  # The model was placed here during the search for its files.
+            return  # The model was placed on this node during the search for its files.
         if is_present:
-            self.start(instance, nursery)  # completes without fetching anything
+            # The log learns of a copy from a completed download. This download finds the files and fetches nothing.
+            self.start(instance, nursery)
         else:
             await self.report_pending(card.model_id)
 
@@ -183,23 +188,31 @@ class DownloadManager:
         return None
 
     async def _find_damaged_files(self, instance: Instance) -> tuple[str, ...]:
-        """Return up to `MAX_DAMAGED_FILES` files of a shard that were once complete, but are now missing or corrupt."""
+        """Return up to `MAX_DAMAGED_FILES` files of a shard that were once complete, but are now missing or corrupt.
+
+        A split model or a local (non-hub) model is hashed to find corrupt files, and corrupt downloads are deleted.
+        """
         card = instance.model_card
         layers = self._shard_layers(instance)
-        if await self.find(instance) is not None and not self._is_split(instance):
-            return ()  # A complete copy is trusted, unless the model is split.
-        list_incomplete = partial(trio.to_thread.run_sync, self._store.list_incomplete_files, card, layers)
-        # Files that an unfinished download has yet to fetch are not damaged. List them before the check deletes any.
-        was_complete = self._completed.get(card.model_id) == (card, layers)
-        never_fetched = [] if was_complete else await list_incomplete()
-        if self._is_split(instance) or card.digest:  # Only split models and local models are hashed.
-            await self._check_files(instance)  # This deletes corrupt downloads.
-        is_complete_after_check = await self.find(instance) is not None
-        if is_complete_after_check:
+        if await self._has_all_files(instance) and not self._is_split(instance):
             return ()
-        incomplete = await list_incomplete()
-        damaged = [name for name in incomplete if name not in never_fetched]
+        list_incomplete = partial(trio.to_thread.run_sync, self._store.list_incomplete_files, card, layers)
+
+        # Files that an unfinished download has yet to fetch are not damaged. Note them before anything is deleted.
+        has_download_finished = self._completed.get(card.model_id) == (card, layers)
+        never_fetched = [] if has_download_finished else await list_incomplete()
+
+        is_local_model = bool(card.digest)
+        if self._is_split(instance) or is_local_model:
+            await self._check_files(instance)  # This hashes the files and deletes corrupt downloads.
+        if await self._has_all_files(instance):
+            return ()
+        damaged = [name for name in await list_incomplete() if name not in never_fetched]
         return tuple(damaged[:MAX_DAMAGED_FILES])
+
+    async def _has_all_files(self, instance: Instance) -> bool:
+        """Return whether all the files that this node's shard needs are on disk."""
+        return await self.find(instance) is not None
 
     async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
@@ -249,7 +262,7 @@ class DownloadTracker:
         self._model_id = model_id
         self._downloaded = 0
         self._total = 0
-        self._last_reported = (-1, -1)
+        self._last_reported: tuple[int, int] | None = None  # The downloaded and total bytes at the last report.
         self.layers: LayerRanges | None = None
         self.damaged_files: tuple[str, ...] = ()
 

@@ -251,9 +251,14 @@ class EventLoop:
             await self._rotate()
 
     async def _reset_log(self, header: SegmentHeader, repair: LogRepair | None) -> None:
-        """Move the log to the snapshot in `header`. If that fails, it stays pending until the next append."""
-        # If an earlier reset failed, the log on disk may still be another cluster's, and cannot be repaired.
-        self._pending_repair = repair if self._pending_reset is None else None
+        """Make the log continue from the snapshot in `header`. A failed reset is retried before the next append.
+
+        With a `repair`, the log keeps the records that it shares with the master's log. Otherwise the log starts over.
+        """
+        # A reset also happens when the node joins another cluster. If an earlier reset failed, the log on disk may
+        # therefore still belong to the old cluster, and must not be repaired.
+        has_earlier_reset_failed = self._pending_reset is not None
+        self._pending_repair = None if has_earlier_reset_failed else repair
         self._pending_reset = header
         await self._try_write(self._apply_pending_reset)
 
@@ -373,20 +378,29 @@ class EventLoop:
     def _add_log_to_request(self, request: SendRequest) -> SendRequest:
         """Add the local log's term boundaries to a `GetSnapshot` request; return any other request unchanged.
 
-        The master uses them to find the last shared record. A log of another cluster shares none.
+        The master uses the boundaries to find the last record that both logs share.
         """
-        if isinstance(request.message, GetSnapshot) and self.replica.cluster_id == self.replica.state.cluster_id:
-            with suppress(BadDataError, OSError):
+        if not isinstance(request.message, GetSnapshot):
+            return request
+        master_cluster_id = self.replica.cluster_id
+        log_cluster_id = self.replica.state.cluster_id
+        if log_cluster_id == master_cluster_id:  # While the node joins another cluster, the logs share no records.
+            with suppress(BadDataError, OSError):  # If the log is unreadable, request a plain snapshot.
                 return replace(request, message=build_snapshot_request(self.log))
         return request
 
-    def _add_log_to_response(self, reply: SendResponse) -> Message:
-        """Fill a `LogTail` or `Snapshot` response with log records; return any other response unchanged."""
-        assert isinstance(reply.reply_to, ResponseFuture), "reply_to must be a future"
-        request = reply.reply_to.envelope.body if reply.reply_to.envelope else None
-        response = reply.message
+    def _add_log_to_response(self, effect: SendResponse) -> Message:
+        """Return the response in `effect`, with records from the log added if it is a `Snapshot` or a `LogTail`.
+
+        If the log is unreadable, a snapshot is sent without records, and a tail tells the follower to get a snapshot.
+        """
+        future = effect.reply_to
+        assert isinstance(future, ResponseFuture), "reply_to must be a future"
+        request = future.envelope.body if future.envelope else None
+        response = effect.message
         if isinstance(request, GetSnapshot) and isinstance(response, Snapshot) and request.term_ends:
-            with suppress(BadDataError, OSError):  # The snapshot is usable without a repair.
+            # `term_ends` describes the follower's log, so the snapshot can carry the records that the follower lacks.
+            with suppress(BadDataError, OSError):
                 return attach_repair(self.log, request, response)
         if isinstance(request, GetLogTail) and isinstance(response, LogTail):
             try:

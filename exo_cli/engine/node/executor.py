@@ -111,6 +111,10 @@ class ActionExecutor:
     """Executes planner actions and feeds their outcomes back to the replica.
 
     It makes no decisions. Each runner's reports arrive in order, and the last one describes how the process exited.
+
+    A *runner* is the process that serves one shard of an instance, and each start of a runner is a new *attempt*.
+    `process.local` is the planner's `LocalRunner` record of the current attempt. The ranks of a split model connect to
+    each other in a *ring*. A *spare* process has left its ring, but keeps its weights for the next attempt.
     """
 
     def __init__(
@@ -287,35 +291,40 @@ class ActionExecutor:
                 process.enqueue(LimitThreads(threads=limit))
 
     async def _on_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
-        """Pass a runner's status to the replica. An idle rank of a split model first gets a ring port."""
-        local = process.local
+        """Pass a runner's status to the replica. An idle rank of a split model first gets a ring port.
+
+        A status is dropped while the process is leaving its ring, or if a rank other than 0 reports that it is running.
+        """
+        runner = process.local
         if isinstance(status, RunnerFailed | RunnerShutdown):
             await self._on_exit(process, status)
             return
-        if process.disconnected is not None:
-            # The process is leaving its group, which the replica sees as a shutdown. Idle means that it has left.
-            if isinstance(status, RunnerIdle):
-                process.disconnected.set()
+        left_ring_event = process.disconnected  # This event exists only while the process is leaving its ring.
+        if left_ring_event is not None:
+            if isinstance(status, RunnerIdle):  # The process becomes idle once it has left.
+                left_ring_event.set()
             return
-        if status.type == "RunnerRunning" and local.shard.rank != 0:
-            return  # Only rank 0 reports that it is generating.
-        if isinstance(status, RunnerIdle) and local.shard.world_size > 1:
+        if status.type == "RunnerRunning" and runner.shard.rank != 0:
+            return
+        if isinstance(status, RunnerIdle) and runner.shard.world_size > 1:
             endpoint = self._reserve_ring_endpoint(process)
             if endpoint is None:
                 self._fail_runner(process, f"no free ring port in {min(self._ring_ports)}-{max(self._ring_ports)}")
                 return
             status = RunnerIdle(ring_endpoint=endpoint)
-        await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+        await self._enqueue(RunnerChanged(runner.runner_id, runner.attempt, status))
 
     async def _on_exit(self, process: _RunnerProcess, status: RunnerFailed | RunnerShutdown) -> None:
-        local = process.local
-        if isinstance(status, RunnerShutdown) and process.error is not None:  # This node stopped it for that error.
+        """Report a runner's exit to the replica. A shutdown that `process.error` caused counts as a failure."""
+        runner = process.local
+        if isinstance(status, RunnerShutdown) and process.error is not None:
+            # This node sets `process.error` only before the runner starts to load, so the phase is reported as idle.
             status = RunnerFailed(error_message=process.error, phase="RunnerIdle")
         # Release the runner ID and port before reporting the exit: the next action may reuse them.
         self._release(process)
         if isinstance(status, RunnerFailed) and status.cause in MEMORY_CAUSES:
             await self.report_facts()  # Refresh the memory facts, so that the next placement sees the shortage.
-        await self._enqueue(RunnerChanged(local.runner_id, local.attempt, status))
+        await self._enqueue(RunnerChanged(runner.runner_id, runner.attempt, status))
 
     def _fail_runner(self, process: _RunnerProcess, error: str) -> None:
         """Start to shut down a runner, whose exit is then reported as a failure with `error`."""
@@ -370,29 +379,39 @@ class ActionExecutor:
             await self.shut_down(runner_id)
             return
 
-        # Ask the process to leave its ring. `_on_status` sets the event once it has.
-        local = process.local
-        process.disconnected = trio.Event()
-        process.enqueue(Disconnect())
-        with trio.move_on_after(DISCONNECT_SECONDS):
-            await process.disconnected.wait()
-        is_alive = self._processes.get(runner_id) is process
-        if process.disconnected.is_set() and is_alive:
-            # Offer the process as a spare. The reported shutdown lets the planner create the runner again.
-            process.disconnected = None
+        old_runner = process.local
+        has_left_ring = await self._leave_ring(process)
+        if has_left_ring and self._is_alive(process):
+            process.disconnected = None  # Let `_on_status` forward this process's statuses again.
             process.is_spare = True
             if process.ring_socket is not None:
-                process.ring_socket.close()
-            await self._enqueue(RunnerChanged(runner_id, local.attempt, RunnerShutdown()))
+                process.ring_socket.close()  # Free the ring port. The next attempt reserves a new port.
+            # The reported shutdown lets the planner create the runner again.
+            await self._enqueue(RunnerChanged(runner_id, old_runner.attempt, RunnerShutdown()))
             await trio.sleep(SPARE_SECONDS)
 
-        was_reused = process.local is not local  # `_create_runner` gives a spare process the next attempt's `local`.
-        if not was_reused:
+        was_reused = process.local is not old_runner  # `_create_runner` replaces the record when it reuses a process.
+        if not was_reused:  # This includes a process that failed to leave its ring. `_on_exit` reports the exit.
             process.is_spare = False
             await process.handle.stop()
 
+    async def _leave_ring(self, process: _RunnerProcess) -> bool:
+        """Ask a process to leave its ring, and return whether it did so within `DISCONNECT_SECONDS`."""
+        process.disconnected = trio.Event()  # `_on_status` sets this event once the process has left.
+        process.enqueue(Disconnect())
+        with trio.move_on_after(DISCONNECT_SECONDS):
+            await process.disconnected.wait()
+        return process.disconnected.is_set()
+
+    def _is_alive(self, process: _RunnerProcess) -> bool:
+        """Return whether a process is still registered under its runner ID. An exit or a replacement removes it."""
+        return self._processes.get(process.local.runner_id) is process
+
     def _connect_ring(self, instance_id: str, runner_id: str) -> None:
-        """Send a rank the endpoints and key of its ring, or fail it if an endpoint or an RDMA link is missing."""
+        """Send a rank the endpoints and key of its ring, or fail it if an endpoint or an RDMA link is missing.
+
+        Also record whether the process could later join a new ring without reloading its weights.
+        """
         instance = self._state().instances.get(instance_id)
         process = self._processes.get(runner_id)
         if instance is None or process is None:
@@ -412,13 +431,20 @@ class ActionExecutor:
         rank = process.local.shard.rank
         own_port = ring[rank].rpartition(":")[2]
         ring[rank] = f"{process.bind_host}:{own_port}"
-        uses_ring_key = instance.engine == "mlx" or instance.uses_rpc
-        secret = self._secret() if uses_ring_key else None
-        key = secret.derive_ring_key(instance_id).text if secret else None
-        # Only an MLX pipeline over TLS can later join a new ring. `shares` means tensor parallelism.
-        is_mlx_pipeline = not instance.shares and not instance.uses_rpc
-        process.can_rejoin = key is not None and instance.prefers_tls and is_mlx_pipeline
+
+        key = self._derive_ring_key(instance)
+        is_tensor_parallel = bool(instance.shares)
+        is_mlx_pipeline = instance.engine == "mlx" and not is_tensor_parallel
+        uses_tls = key is not None and instance.prefers_tls
+        process.can_rejoin = is_mlx_pipeline and uses_tls
         process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
+
+    def _derive_ring_key(self, instance: Instance) -> str | None:
+        """Return the key that an instance's ranks share, or None if the engine uses none or there is no secret."""
+        is_llamacpp_split = instance.uses_rpc
+        engine_uses_key = instance.engine == "mlx" or is_llamacpp_split
+        secret = self._secret() if engine_uses_key else None
+        return secret.derive_ring_key(instance.instance_id).text if secret else None
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
         """Make sure that a runner's model, draft and adapter are on disk, and tell it to load them."""
@@ -452,11 +478,10 @@ class ActionExecutor:
 
     async def _fail_load(self, process: _RunnerProcess, instance: Instance) -> None:
         """Fail a runner whose files could not be downloaded, unless it has exited or its instance is gone."""
-        runner_id = process.local.runner_id
-        if self._processes.get(runner_id) is process and instance.instance_id in self._state().instances:
-            # The download's report has the cause, and the next attempt waits for the download.
+        if self._is_alive(process) and instance.instance_id in self._state().instances:
+            # A generic message is enough here, because the download reports the exact cause separately.
             process.error = f"the files of {instance.model_card.model_id} are missing or failed verification"
-            await self.shut_down(runner_id)
+            await self.shut_down(process.local.runner_id)
 
     def _start_download(self, instance_id: str, model_id: str) -> None:
         """Start downloading one of an instance's models: its main model, draft or adapter."""
@@ -464,8 +489,9 @@ class ActionExecutor:
             # The deletion was committed after planning. The planner waits for a final report on every download.
             self._nursery.start_soon(self._downloads.report_pending, model_id)
             return
-        components = (part for part in instance.components if part.model_card.model_id == model_id)
-        self._downloads.start(next(components, instance), self._nursery)
+        # Each component is itself an `Instance`, which stands for the files of one of these models.
+        matching = (component for component in instance.components if component.model_card.model_id == model_id)
+        self._downloads.start(next(matching, instance), self._nursery)  # Without a match, download the main model.
 
     def _find_process(self, instance_id: str) -> _RunnerProcess | None:
         """Return an instance's local process. It can outlive the instance in the state, while a node is lost."""

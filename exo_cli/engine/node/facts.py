@@ -88,9 +88,11 @@ class FactsProbe:
 
 
 def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerProcess]:
-    """Yield an entry for each GPU shard of another node on this host, with the GPUs whose use it cannot measure.
+    """Yield a placeholder runner for each GPU shard that a neighbor (another node on this host) runs.
 
-    This node must not report that VRAM as used by other programs, or it would count twice in the shared pool.
+    If a neighbor cannot measure its runner's VRAM, that VRAM would count twice: as the shard's reservation, and as use
+    by other programs in this node's report. A placeholder prevents that by naming the affected GPUs, if there are any.
+    For a named GPU, the memory monitor reports the free VRAM from before the runner loaded.
     """
     host = state.nodes[node_id].facts.host if node_id in state.nodes else None
     if host is None:
@@ -103,9 +105,10 @@ def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerPr
         facts = state.nodes[shard.node_id].facts
         if facts.host is None or facts.host.host_id != host.host_id:
             continue
-        # A discrete GPU on which that node reports no runner memory, despite the shard, is one that it cannot measure.
+        # The shard does use VRAM. If the neighbor reports none for a discrete GPU, the neighbor cannot measure it.
         unmeasured = {device.device_id for device in facts.devices if not device.runner_bytes and not device.shares_ram}
         device_ids = [part.device_id for part in shard.devices if part.device_id in unmeasured]
+        # The placeholder has no process of its own and reserves no bytes. Only its device IDs matter.
         yield RunnerProcess(pid=None, device_bytes=dict.fromkeys(device_ids, 0))
 
 
@@ -130,22 +133,30 @@ class FactsReporter:
             await self._event_loop.enqueue(FactsChanged(facts))
 
     def _list_runners(self) -> list[RunnerProcess]:
-        """List the runner processes on this host, with the memory that is reserved for each."""
+        """List this node's runners with their memory reservations, then placeholders for other nodes on this host.
+
+        This node's entries are saved in `_runners`. A runner whose reservations become unknown keeps its saved entry.
+        """
         replica = self._event_loop.replica
         previous = self._runners
         self._runners = {}
-        has_mlx_gpu = any(device.runs_mlx for device in replica.facts.devices)
         for runner_id, pid in self._runner_pids().items():
-            shard = replica.state.shard_of_runner(runner_id)
-            may_use_any_device = shard is not None and has_mlx_gpu and not shard.devices and not shard.offload
-            # A runner has no shard while it waits for a lost node, for example.
-            if shard is None or may_use_any_device:  # Its reservations are unknown, so keep the last ones, if any.
-                self._runners[pid] = previous.get(pid) or RunnerProcess(pid)
-                continue
-            device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
-            host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
-            self._runners[pid] = RunnerProcess(pid, device_bytes, host_bytes)
+            self._runners[pid] = self._read_reservations(runner_id, pid) or previous.get(pid) or RunnerProcess(pid)
         return [*self._runners.values(), *list_unattributed_neighbors(replica.state, replica.node_id)]
+
+    def _read_reservations(self, runner_id: str, pid: int) -> RunnerProcess | None:
+        """Return a runner with the GPU and host memory reserved for it, or None if the state does not say."""
+        replica = self._event_loop.replica
+        shard = replica.state.shard_of_runner(runner_id)
+        if shard is None:  # A runner has no shard while it waits for a lost node, for example.
+            return None
+        # A shard that an older exo version placed names no devices, although MLX may be running it on the GPU.
+        names_no_devices = not shard.devices and not shard.offload
+        if names_no_devices and any(device.runs_mlx for device in replica.facts.devices):
+            return None
+        device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
+        host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
+        return RunnerProcess(pid, device_bytes, host_bytes)
 
     async def _wait_for_endpoint_change(self) -> None:
         """Return once the network endpoints differ from the reported ones. With a fixed address, wait forever."""

@@ -40,6 +40,7 @@ COMPUTING_CPUS = 0.25
 """A load that uses this much converts weights or compiles kernels. Its threads also block, on locks or on a GPU."""
 _KINDS = (ConditionKind.MEMORY_PRESSURE, ConditionKind.CPU_THROTTLED, ConditionKind.DISK_SLOW)
 _LOADING_STATUSES = frozenset({"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp"})
+_Runners = Collection[tuple[LocalRunner, RunnerHandle]]
 
 
 @dataclass(slots=True)
@@ -49,12 +50,15 @@ class _Alarm:
     detail: str = ""
     _streak: int = 0
 
+    @property
+    def is_raised(self) -> bool:
+        return bool(self.detail)
+
     def update(self, finding: str) -> None:
         """Debounce one sample. `finding` describes the problem, or is empty if the sample is healthy."""
-        is_raised = bool(self.detail)
-        contradicts_alarm = bool(finding) != is_raised
+        contradicts_alarm = bool(finding) != self.is_raised
         self._streak = self._streak + 1 if contradicts_alarm else 0
-        needed_samples = CLEAR_SAMPLES if is_raised else RAISE_SAMPLES
+        needed_samples = CLEAR_SAMPLES if self.is_raised else RAISE_SAMPLES
         if self._streak >= needed_samples:
             self.detail = finding
             self._streak = 0
@@ -66,7 +70,7 @@ class HostMonitor:
     def __init__(
         self,
         board: ConditionBoard,
-        list_runners: Callable[[], Collection[tuple[LocalRunner, RunnerHandle]]],
+        list_runners: Callable[[], _Runners],
         root: Path = ROOT,
     ) -> None:
         self._board = board
@@ -74,10 +78,11 @@ class HostMonitor:
         self._root = root
         self._initial_cpus = usable_cpu_count(root)
         self._alarms = {kind: _Alarm() for kind in _KINDS}
-        self._threads: dict[int, dict[str, ThreadUsage]] = {}
-        self._paging: dict[str, PagingCounters] = {}
-        self._quotas: dict[str, CpuQuota] = {}
-        self._paged_in_bytes: int | None = None
+        # The counters from the previous sample. The next sample is compared with them to compute rates.
+        self._threads: dict[int, dict[str, ThreadUsage]] = {}  # By PID, then by thread ID.
+        self._paging: dict[str, PagingCounters] = {}  # By cgroup path, or under `MACHINE` for the whole machine.
+        self._quotas: dict[str, CpuQuota] = {}  # By cgroup path.
+        self._paged_in_bytes: int | None = None  # Only on macOS.
 
     async def run(self) -> None:
         while True:
@@ -86,29 +91,40 @@ class HostMonitor:
             self.check(trio.current_time() - started_at)
 
     def check(self, seconds: float) -> None:
-        """Update the memory, CPU and disk alarms from a sample taken `seconds` after the previous one."""
+        """Update the memory, CPU and disk alarms from a sample taken `seconds` after the previous one.
+
+        Each `_find_*` step returns a description of the problem that it found, or "" if there is none.
+        """
         runners = self._list_runners()
-        all_pids = (os.getpid(), *(handle.pid for _, handle in runners))
-        reads_weights = any(_reads_weights(runner) for runner, _ in runners)
-        memory_pressure = self._find_thrashing(all_pids, seconds, reads_weights=reads_weights)
-        memory_pressure = memory_pressure or self._find_macos_pressure(seconds, reads_weights=reads_weights)
-        self._alarms[ConditionKind.MEMORY_PRESSURE].update(memory_pressure)
+        memory_problem = self._find_memory_problem(runners, seconds)
+        self._alarms[ConditionKind.MEMORY_PRESSURE].update(memory_problem)
 
-        # Sample the threads of the runners that are not idle. During a load, sample the node too, for its I/O.
-        busy_pids = [handle.pid for runner, handle in runners if runner.status_name != "RunnerReady"]
         loading = {handle.pid: runner for runner, handle in runners if _is_loading(runner)}
-        sampled_pids = [*busy_pids, os.getpid()] if loading else busy_pids
-        usage = self._sample_threads(sampled_pids)
+        pids_to_sample = _list_busy_pids(runners)
+        if loading:
+            pids_to_sample.append(os.getpid())  # The node's own I/O is part of a load.
+        usage = self._sample_threads(pids_to_sample)
+        self._alarms[ConditionKind.CPU_THROTTLED].update(self._find_cpu_problem(runners, usage, seconds))
 
-        throttling = self._find_throttling(all_pids, has_runners=bool(runners))
-        starvation = _find_starvation([usage[pid] for pid in busy_pids if pid in usage], seconds)
-        self._alarms[ConditionKind.CPU_THROTTLED].update(throttling or starvation)
+        disk_problem = _find_slow_load(loading, usage, seconds)
+        # Paging also slows a load, so do not blame the disk while memory is short.
+        self._alarms[ConditionKind.DISK_SLOW].update("" if memory_problem else disk_problem)
 
-        slow_load = _find_slow_load(loading, usage, seconds)
-        self._alarms[ConditionKind.DISK_SLOW].update("" if memory_pressure else slow_load)  # Paging also slows a load.
-
-        raised = (self._board.build(kind, alarm.detail) for kind, alarm in self._alarms.items() if alarm.detail)
+        raised = (self._board.build(kind, alarm.detail) for kind, alarm in self._alarms.items() if alarm.is_raised)
         self._board.report("host", *raised)
+
+    def _find_memory_problem(self, runners: _Runners, seconds: float) -> str:
+        """Describe any thrashing or macOS memory pressure in the last `seconds`, or return "" if there is none."""
+        reads_weights = any(_reads_weights(runner) for runner, _ in runners)
+        thrashing = self._find_thrashing(_list_node_and_runner_pids(runners), seconds, reads_weights=reads_weights)
+        return thrashing or self._find_macos_pressure(seconds, reads_weights=reads_weights)
+
+    def _find_cpu_problem(self, runners: _Runners, usage_by_pid: Mapping[int, ThreadUsage], seconds: float) -> str:
+        """Describe a CPU quota that is too small or a runner that other programs starve, or return "" if neither."""
+        throttling = self._find_throttling(_list_node_and_runner_pids(runners), has_runners=bool(runners))
+        busy_runner_usage = [usage_by_pid[pid] for pid in _list_busy_pids(runners) if pid in usage_by_pid]
+        starvation = _find_starvation(busy_runner_usage, seconds)
+        return throttling or starvation
 
     def _sample_threads(self, pids: Iterable[int]) -> dict[int, ThreadUsage]:
         """Return what each process tree has used since the previous sample, if that included it."""
@@ -149,42 +165,58 @@ class HostMonitor:
         return ""
 
     def _find_throttling(self, pids: Iterable[int], *, has_runners: bool) -> str:
-        """Describe the smallest CPU quota that starves the node or its runners, or return "" if none does."""
+        """Take a new sample of the cgroup CPU quotas, and describe the smallest one that is too tight, or return "".
+
+        A quota that is small compared with the node's initial CPU count is too tight while it throttles. A quota below
+        `MIN_CPUS` is also too tight whenever the node has runners, even idle ones.
+        """
         previous = self._quotas
         self._quotas = read_cpu_quotas(pids, self._root)
-        is_raised = bool(self._alarms[ConditionKind.CPU_THROTTLED].detail)
+        is_alarm_raised = self._alarms[ConditionKind.CPU_THROTTLED].is_raised
         initial_cpus = self._initial_cpus
-        for scope, quota in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
-            before = previous.get(scope, quota)  # A new cgroup has no periods to compare yet.
+        for cgroup, quota in sorted(self._quotas.items(), key=lambda item: item[1].cpus):
+            before = previous.get(cgroup, quota)  # A new cgroup has no periods to compare yet.
             n_periods = quota.n_periods - before.n_periods
             n_throttled = quota.n_throttled - before.n_throttled
             is_mostly_throttled = 2 * n_throttled > n_periods
-            # A raised alarm lasts as long as the quota, or it would clear whenever a request ends.
-            is_starving = is_mostly_throttled or is_raised
-            # A quota below `MIN_CPUS` is too small for any runner, even one that is idle and not throttled now.
-            if quota.cpus < MIN_CPUS and (is_starving or has_runners):
+            # Throttling pauses between requests. To keep the alarm from flapping, a raised alarm counts as throttling.
+            is_throttling = is_mostly_throttled or is_alarm_raised
+            if quota.cpus < MIN_CPUS and (is_throttling or has_runners):
                 return f"a cgroup quota allows {quota.cpus:.0%} of one CPU"
-            if quota.cpus < MIN_CPU_SHARE * initial_cpus and is_starving:
+            if quota.cpus < MIN_CPU_SHARE * initial_cpus and is_throttling:
                 return f"a cgroup quota allows {quota.cpus:g} of the {initial_cpus} CPUs that the node started with"
         return ""
 
 
+def _list_node_and_runner_pids(runners: _Runners) -> tuple[int, ...]:
+    return (os.getpid(), *(handle.pid for _, handle in runners))
+
+
+def _list_busy_pids(runners: _Runners) -> list[int]:
+    """Return the PIDs of all runners except the ready ones, which are loaded and just wait for a request."""
+    return [handle.pid for runner, handle in runners if runner.status_name != "RunnerReady"]
+
+
 def _describe_paging(before: PagingCounters, current: PagingCounters, seconds: float, *, reads_weights: bool) -> str:
-    """Describe the thrashing or the severe memory stalls between two samples, or return "" if there are none."""
-    if reads_weights:  # Weights that are read from disk on purpose count as refaults, but never as swapping.
+    """Describe the thrashing or the severe memory stalls between two samples, or return "" if there are none.
+
+    `reads_weights` means that a runner is reading weights from disk on purpose. Such reads cause refaults and stalls
+    even when memory is fine, so only swapping then counts as paging, and stalls alone are not reported.
+    """
+    if reads_weights:
         paged_in_bytes = current.swapped_in_bytes - before.swapped_in_bytes
     else:
         paged_in_bytes = current.refaulted_bytes - before.refaulted_bytes
     paging_rate = paged_in_bytes / seconds
     fault_count = current.major_faults - before.major_faults
     is_paging = fault_count >= MIN_MAJOR_FAULTS_PER_SECOND * seconds and paging_rate >= MIN_PAGING_BYTES_PER_SECOND
-    thrashing = f"is thrashing, and pages in {format_bytes(round(paging_rate))}/s" if is_paging else ""
-    if current.stall_seconds is None:  # The kernel does not report stalls, so the paging alone decides.
-        return thrashing
-    stall_share = (current.stall_seconds - (before.stall_seconds or 0)) / seconds
-    if is_paging and stall_share >= MIN_STALL_SHARE:
-        return thrashing
-    if stall_share >= SEVERE_STALL_SHARE and not reads_weights:
+
+    stall_share = None  # The share of the time spent waiting for memory. Not every kernel reports it.
+    if current.stall_seconds is not None:
+        stall_share = (current.stall_seconds - (before.stall_seconds or 0)) / seconds
+    if is_paging and (stall_share is None or stall_share >= MIN_STALL_SHARE):
+        return f"is thrashing, and pages in {format_bytes(round(paging_rate))}/s"
+    if stall_share is not None and stall_share >= SEVERE_STALL_SHARE and not reads_weights:
         return f"waits for memory {min(stall_share, 1):.0%} of the time"
     return ""
 
@@ -200,19 +232,21 @@ def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:
 def _find_slow_load(loading: Mapping[int, LocalRunner], usage: Mapping[int, ThreadUsage], seconds: float) -> str:
     """Describe a load that is blocked on a slow disk, or return "" if there is none.
 
-    `loading` and `usage` are keyed by PID. I/O is measured for the node's whole process tree, because the node reads a
-    model's headers before its runner does.
+    Both mappings are keyed by PID. `usage` has the growth of the counters during the last `seconds`, for each process
+    together with its descendants. The node's entry therefore includes its runners. I/O is taken from that entry,
+    because the node reads a model's headers before its runner does.
     """
-    process_tree = usage.get(os.getpid(), ThreadUsage())
-    # A file that is mapped from FUSE or the network counts as no I/O, but its pages become resident.
-    rate = round(max(process_tree.io_bytes, process_tree.resident_bytes) / seconds)
-    if not process_tree.is_blocked or rate >= MIN_DISK_BYTES_PER_SECOND:
+    node_usage = usage.get(os.getpid(), ThreadUsage())
+    # A file that is mapped from FUSE or the network counts as no I/O, but reading it makes the RSS grow.
+    rss_growth_bytes = node_usage.resident_bytes
+    read_rate = round(max(node_usage.io_bytes, rss_growth_bytes) / seconds)
+    if not node_usage.is_blocked or read_rate >= MIN_DISK_BYTES_PER_SECOND:
         return ""
+    max_waiting_cpu_seconds = COMPUTING_CPUS * seconds  # A runner that used more CPU was computing, not waiting.
     for pid, runner in loading.items():
-        is_waiting = usage.get(pid, ThreadUsage()).cpu_seconds < COMPUTING_CPUS * seconds
-        if is_waiting:
+        if usage.get(pid, ThreadUsage()).cpu_seconds < max_waiting_cpu_seconds:
             card = runner.instance.model_card
-            return f"it reads {format_bytes(rate)}/s while loading {card.path or card.model_id}"
+            return f"it reads {format_bytes(read_rate)}/s while loading {card.path or card.model_id}"
     return ""
 
 

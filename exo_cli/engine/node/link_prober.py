@@ -79,16 +79,17 @@ class LinkProber:
         self._replica = event_loop.replica
         self._discovery = discovery
         self._board = board
-        self.health = LinkHealth(self._replica.node_id)
-        self._tracker = LinkTracker(self._replica.node_id)
+        self.health = LinkHealth(self._replica.node_id)  # Detects faults, such as packet loss, on the paths to peers.
+        self._tracker = LinkTracker(self._replica.node_id)  # Keeps the latency and bandwidth of each link.
         self._limiter = trio.CapacityLimiter(_MAX_CONCURRENT_PROBES)
         self._bandwidth_lock = trio.Lock()  # concurrent transfers would compete for links and the CPU
-        self._counters: dict[str, dict[int, TcpCounters]] = {}
+        self._counters: dict[str, dict[int, TcpCounters]] = {}  # The last TCP sample, by remote IP and socket ID.
         self._sampled_at = self._next_sample_at = self._next_beacon_at = float("-inf")
-        self._settled = trio.Event()
-        self._is_reporting = False
+        self._settled = trio.Event()  # Set once all links are measured and the results are in the cluster state.
+        self._is_report_in_flight = False
         self._logged_refusals: set[ReportRefusal] = set()
-        self._journaled_keys: set[tuple[str, ...]] | None = None
+        # Identifies the link conditions that were last written to the journal. It is None before the first write.
+        self._journaled_condition_keys: set[tuple[str, ...]] | None = None
         discovery.on_beacon(self._record_beacon)
 
     async def run(self) -> None:
@@ -121,33 +122,37 @@ class LinkProber:
         """Post the link conditions, and journal any change, which is the only record if the master is unreachable."""
         self._board.report("links", *conditions)
         keys = {condition.key for condition in conditions}
-        if keys != self._journaled_keys:
-            self._journaled_keys = keys
+        if keys != self._journaled_condition_keys:
+            self._journaled_condition_keys = keys
             fields = {f"condition_{number}": each.model_dump(mode="json") for number, each in enumerate(conditions)}
             self._event_loop.diagnostics.journal.record(LINK_CONDITIONS_ENTRY, **fields)
 
     def _poll_edges(self, nursery: trio.Nursery, now: float) -> None:
-        """Start the due link measurements, and send changed edges and refusals to the master, one report at a time."""
+        """Start the due link measurements, give the tracker the known link faults, and report changes to the master.
+
+        A report has the changed edges (measured links) and refusals (peers with another protocol version). Once every
+        measurement is finished and reported, the callers of `measure_all` are woken.
+        """
         state = self._replica.state
         tracker = self._tracker
         for link in tracker.take_due(state, now):
             nursery.start_soon(self._test, link)
         tracker.set_faults(self.health.faults(now))
-        if self._is_reporting:
+        if self._is_report_in_flight:
             return
         edge_report = tracker.pending_report(state)
         have_refusals_changed = set(self._event_loop.network.refusals.values()) != self._logged_refusals
         if edge_report or have_refusals_changed:
-            self._is_reporting = True
+            self._is_report_in_flight = True  # `_send_reports` clears this flag when it ends.
             nursery.start_soon(self._send_reports, edge_report)  # in the background: a bad link may block it
-        if not edge_report and tracker.is_settled and self.health.is_settled:
-            self._settled.set()  # Every probe has a result and every edge is logged, so `measure_all` may return.
+        if not edge_report and tracker.is_settled and self.health.is_settled:  # Every probe has a result.
+            self._settled.set()
 
     async def _send_reports(self, report: Command | None) -> None:
         await self._report_refusals()
         if report:
             await self._report(report)
-        self._is_reporting = False
+        self._is_report_in_flight = False
 
     @property
     def is_connected(self) -> bool:
@@ -203,11 +208,12 @@ class LinkProber:
         self.health.record(probe, sample, trio.current_time())
 
     async def _greet(self, address: str, greeting: LinkProbe) -> None:
-        """Send a greeting to `address`, and record an answer as a sign of life of that peer."""
+        """Ping the data socket at `address` to show that this node is alive. An answer shows that the peer is alive."""
         with suppress(trio.BrokenResourceError, trio.TooSlowError, InvalidMessageError):
             response = await self._event_loop.network.request_at(address, greeting, GREETING_SECONDS, data=True)
-            # While this node is joining, it has no cluster ID and peers reject it, so any response counts.
+            # Peers reject the requests of a node that has not joined yet, so until then a rejection also counts.
             if isinstance(response.body, Ack) or not self._replica.is_member:
+                # `record_contact` takes a probe that describes the peer, whereas `greeting` describes this node.
                 self.health.record_contact(response.source, LinkProbe(address=address), trio.current_time())
 
     async def _sample_traffic(self, hosts: set[str]) -> None:

@@ -112,29 +112,36 @@ class ModelServer:
         return checksums
 
     async def _get_card(self, name: str) -> ModelCardResponse:
-        """Return a stored model's card, or the progress of hashing it. A model without a commit is pinned first."""
+        """Return a stored model's card, or an empty response if the model is absent or cannot be shared.
+
+        A local model has no hub commit, so it is first pinned: its files are hashed into a digest, and this node is
+        recorded as its origin. If the hashing takes long, the response has only the hashing progress.
+        """
         try:
             card = await trio.to_thread.run_sync(self._store.stored_card, name)
             if card and not card.commit:
                 card = await self._store.pin(card.model_copy(update={"origin": self._node_id}))
         except (ExoError, OSError) as error:
-            if isinstance(error, ExoError) and error.code == "hashing":
+            if isinstance(error, ExoError) and error.code == "hashing":  # `pin` raises this while it is still hashing.
                 return ModelCardResponse(hashing=error.message)
             _LOG.warning("cannot share %s: %s", name, error)
             return ModelCardResponse()
         return ModelCardResponse(card=card)
 
     async def _get_inventory(self, source: str, request: GetModelInventory) -> ModelInventory:
-        """Tell a peer how many bytes of each model file this node has (`here`), and its download status (`doing`).
+        """Tell the peer `source` how much of a model this node has, and whether this node is downloading the model.
 
-        Unhashed files are hashed first. If that takes a while, the response gives only the hashing progress.
+        In the response, `here` has the available bytes of each file, and `doing` is the download status. Unhashed files
+        are hashed first. If that takes a while, the response gives only the hashing progress.
+
+        If both nodes are waiting to download the model, the peer is noted, so that only one of them uses the hub.
         """
         key = (request.model_id, request.commit)
-        coordinator = self._coordinators.get(key)
-        activity = coordinator.status if coordinator else "nothing"
+        coordinator = self._coordinators.get(key)  # None unless this node is downloading the model.
+        download_status = coordinator.status if coordinator else "nothing"
         layers = coordinator.layers if coordinator else None
         layer_range = (layers.start, layers.stop) if layers else None
-        if coordinator and request.waits:  # The peer, too, is waiting to download this model.
+        if coordinator and request.waits:
             coordinator.record_request(source)
 
         hashed_bytes = 0
@@ -143,17 +150,17 @@ class ModelServer:
             nonlocal hashed_bytes
             hashed_bytes = read_bytes
 
-        reader, unhashed = await self._open(key)
-        if unhashed:
+        reader, files_to_hash = await self._open(key)
+        if files_to_hash:
             with suppress(OSError), trio.move_on_after(_INVENTORY_WAIT_SECONDS) as scope:
-                await integrity.hash_files(self._store.checksums, unhashed, on_progress)
-            if scope.cancelled_caught:
+                await integrity.hash_files(self._store.checksums, files_to_hash, on_progress)
+            if scope.cancelled_caught:  # Report "fetching", so that the peer waits for the files and asks again.
                 return ModelInventory(doing="fetching", hashed_bytes=hashed_bytes)
-            reader, _ = await self._open(key)  # Reopen the copy, now that its checksums are known.
+            reader, _ = await self._open(key)  # Reopen the copy, so that its manifest has the new checksums.
         if reader is None:
-            return ModelInventory(doing=activity, layers=layer_range)
+            return ModelInventory(doing=download_status, layers=layer_range)
         sizes = await trio.to_thread.run_sync(reader.available_bytes)
-        return ModelInventory(doing=activity, layers=layer_range, manifest=reader.manifest_json, here=sizes)
+        return ModelInventory(doing=download_status, layers=layer_range, manifest=reader.manifest_json, here=sizes)
 
     async def _get_chunk(self, source: str, request: GetFileChunk) -> FileChunk:
         """Read a chunk of a model file for a peer, and tell the peer how long to wait before its next request."""
@@ -199,20 +206,34 @@ class ModelServer:
         return reader, unhashed
 
     def _open_pinned(self, card: ModelCard) -> tuple[TransferSource | None, list[Path]]:
-        """Open a local model: the user's original files if they match the digest, or else the copy from a peer."""
+        """Open a local model: the user's original files if they match the digest, or else the replica from a peer.
+
+        Return a reader, or None if there is neither, and the files that the caller should hash before opening again.
+        """
         pinned = self._store.pinned
         if original := pinned.find_original(card):
             return ExternalSource(*original), []
-        folder, manifest = pinned.replica(card)
-        # A local copy that is not fully hashed may yet turn out to be the original, so have the caller hash it.
-        candidate_files = [file for candidate in pinned.candidates(card).values() for file in candidate.values()]
-        is_hashed = all(map(self._store.checksums.get, candidate_files))
-        reader = TransferSource(folder, manifest) if manifest else None
-        unhashed = [] if is_hashed else candidate_files
-        return reader, unhashed
+        replica_folder, manifest = pinned.replica(card)
+        files_to_hash = self._list_files_to_hash(card)
+        reader = TransferSource(replica_folder, manifest) if manifest else None
+        return reader, files_to_hash
+
+    def _list_files_to_hash(self, card: ModelCard) -> list[Path]:
+        """Return all files of the copies that may be a local model's original, or [] if all are already hashed.
+
+        A copy can be recognized as the original only after its files are hashed.
+        """
+        files = list[Path]()
+        for paths_by_name in self._store.pinned.candidates(card).values():
+            files += paths_by_name.values()
+        are_all_hashed = all(map(self._store.checksums.get, files))
+        return [] if are_all_hashed else files
 
     def _open_commit(self, name: str, commit: str) -> tuple[TransferSource | None, list[Path]]:
-        """Open a hub commit: a complete, undamaged copy outside exo's folders, or else exo's own download."""
+        """Open a hub commit: a complete, undamaged copy outside exo's folders, or else exo's own download.
+
+        Return a reader and the files that still need hashing, or `(None, [])` if this node has no copy of the commit.
+        """
         own_folders = self._store.own_folders(name)
         folder = self._store.complete_folder(name, commit)
         if folder and folder not in own_folders and (opened := self._open_external(folder, name, commit)):
@@ -220,6 +241,7 @@ class ModelServer:
         for folder in own_folders:
             manifest = read_manifest(folder)
             if manifest and manifest.commit == commit:
+                # This hashes nothing. It copies already cached checksums into the manifest, and saves the manifest.
                 manifest = integrity.fill_checksums(self._store.checksums, folder, manifest, save=True)
                 return TransferSource(folder, manifest), integrity.unhashed_files(folder, manifest)
         return None, []

@@ -2,12 +2,14 @@
 
 `model_server` is the serving side of a transfer and `peer_download` the receiving side. A *card* is a model's metadata.
 A local model has no hub commit: it is *pinned* to the `digest` of its files, and `origin` is the node that supplied it.
+A card's `revision` is its hub commit or its digest. Peers request a model's files by that revision.
 """
 
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -49,6 +51,14 @@ from exo_cli.engine.system.concurrency import run_with_background
 HUB_HEAD_START_SECONDS = 4.0
 _LOG = logging.getLogger(__name__)
 _POLL_SECONDS = 0.25
+
+
+class _NoSource(NamedTuple):
+    """Why no peer supplies a model, a command to suggest to the user, and whether retrying is pointless."""
+
+    reason: str
+    hint: str
+    is_permanent: bool
 
 
 class SharingStore(ModelStore):
@@ -129,17 +139,25 @@ class SharingStore(ModelStore):
 
     async def gguf_headers(self, card: ModelCard) -> list[Header]:
         """Return the headers of a GGUF model's parts, from a peer if this node lacks the files."""
-        if card.source == "gguf" and card.revision and await trio.to_thread.run_sync(self.find, card) is None:
+        if card.source != "gguf" or not card.revision:  # Peers identify a model's files by its revision.
+            return await super().gguf_headers(card)
+        local_path = await trio.to_thread.run_sync(self.find, card)
+        if local_path is None:
             addresses = self._peer_addresses()
-            request = GetModelInventory(model_id=card.model_id, commit=card.revision, waits=False)
-            responses = await query_peers(self._request_peer, addresses, request)
+            responses = await self._query_inventories(addresses, card.model_id, card.revision)
             for node_id, response in responses.items():
                 manifest = parse_manifest(response.manifest) if isinstance(response, ModelInventory) else None
                 if manifest is None:
                     continue
-                with suppress(ValueError, trio.BrokenResourceError, trio.TooSlowError):
+                with suppress(ValueError, trio.BrokenResourceError, trio.TooSlowError):  # Try the next peer.
                     return await read_peer_headers(self._request_peer, addresses[node_id], card.model_id, manifest)
         return await super().gguf_headers(card)
+
+    async def _query_inventories(self, addresses: dict[str, str], model_id: str, revision: str) -> dict[str, Message]:
+        """Ask peers which files of a model they have, and return the responses of the reachable peers by node ID."""
+        # `waits=False` tells the peers that this node is only asking, and is not waiting to download from the hub.
+        request = GetModelInventory(model_id=model_id, commit=revision, waits=False)
+        return await query_peers(self._request_peer, addresses, request)
 
     # Integrity
 
@@ -183,8 +201,10 @@ class SharingStore(ModelStore):
         """Download the needed files from peers where available, and the rest from the hub."""
         if card.revision is None:  # Peers identify a model's files by its revision.
             return await super().fetch(card, on_progress, layers)
-        if card.own_code and (card.digest or not self._trusts_code):
-            # Peers never transfer Python code, so their weights help only if it is trusted and the hub can supply it.
+        is_local_model = card.digest is not None
+        # Peers never transfer a model's custom Python code. Their weights are useless unless the hub supplies the code.
+        can_get_code_from_hub = self._trusts_code and not is_local_model
+        if card.own_code and not can_get_code_from_hub:
             return await super().fetch(card, on_progress, layers)
         key = (card.model_id, card.revision)
         on_progress = monotonic_progress(on_progress)
@@ -193,7 +213,7 @@ class SharingStore(ModelStore):
             on_progress(downloaded_bytes, total_bytes)
             await trio.sleep(_POLL_SECONDS)
         started_at = trio.current_time()
-        is_offline = self.is_offline or card.digest is not None  # The hub cannot supply a local model.
+        is_offline = self.is_offline or is_local_model  # The hub cannot supply a local model.
         coordinator = DownloadCoordinator(
             self._node_id, started_at, is_offline=is_offline, layers=layers, link_rate=self._link_rate
         )
@@ -204,7 +224,7 @@ class SharingStore(ModelStore):
                 await PeerDownloader(
                     self, card, selection, coordinator, self._request_peer, self._peer_addresses, on_progress
                 ).run()
-                # Tell peers whether this node now downloads the rest from the hub.
+                # Tell peers whether this node now fetches the rest from the hub, or does nothing more to get the files.
                 coordinator.status = "nothing" if is_offline else "fetching"
             return await super().fetch(card, on_progress, layers)
         finally:
@@ -220,27 +240,36 @@ class SharingStore(ModelStore):
     async def _explain_no_source(self, card: ModelCard) -> tuple[str, str, bool]:
         """Return why no peer supplies a local model, a hint, and whether the failure is permanent."""
         if card.own_code:
-            return "peers never transfer a model's Python code", manual_copy_hint(card), True
-        hint = Hint(f"exo delete {quote(card.model_id)}", "then place it again")
+            return _NoSource("peers never transfer a model's Python code", manual_copy_hint(card), is_permanent=True)
         if card.origin == self._node_id:
-            return "no peer has a copy", hint, True
+            return _NoSource("no peer has a copy", _place_again_hint(card), is_permanent=True)
 
         # Ask the node that supplied the model, if it is still a member.
-        origin = {node_id: address for node_id, address in self._peer_addresses().items() if node_id == card.origin}
-        request = GetModelInventory(model_id=card.model_id, commit=card.digest or "", waits=False)
-        responses = await query_peers(self._request_peer, origin, request)
-        for node_id, response in responses.items():
-            host = self._node_name(node_id)
-            if not isinstance(response, ModelInventory):
-                return f"{host} was started with --no-share", manual_copy_hint(card), True
-            if response.doing != "nothing":
-                break  # It is still hashing or downloading the files, so a retry may succeed.
-            if (manifest := parse_manifest(response.manifest)) is None:
-                return f"the files on {host} have changed or cannot be shared", hint, True
-            withheld = [name for name, size in manifest.files.items() if response.here.get(name) != size]
-            if withheld:
-                return f"{withheld[0]} on {host} is missing or is a symlink to another file", hint, True
-        return "no reachable node has a copy", "exo node list", False
+        origin_id = card.origin or ""
+        addresses = self._peer_addresses()
+        origin_only = {origin_id: addresses[origin_id]} if origin_id in addresses else {}
+        responses = await self._query_inventories(origin_only, card.model_id, card.digest or "")
+        if origin_id in responses and (problem := self._diagnose_origin(card, origin_id, responses[origin_id])):
+            return problem
+        return _NoSource("no reachable node has a copy", "exo node list", is_permanent=False)
+
+    def _diagnose_origin(self, card: ModelCard, origin_id: str, response: Message) -> _NoSource | None:
+        """Return the permanent problem that the origin's response to an inventory request reveals, if any."""
+        host = self._node_name(origin_id)
+        if not isinstance(response, ModelInventory):  # Only a node that shares its models answers with an inventory.
+            return _NoSource(f"{host} was started with --no-share", manual_copy_hint(card), is_permanent=True)
+        is_hashing_or_downloading = response.doing != "nothing"
+        if is_hashing_or_downloading:
+            return None  # A retry may succeed.
+        hint = _place_again_hint(card)
+        if (manifest := parse_manifest(response.manifest)) is None:
+            return _NoSource(f"the files on {host} have changed or cannot be shared", hint, is_permanent=True)
+        available_bytes = response.here
+        unavailable = [name for name, size in manifest.files.items() if available_bytes.get(name) != size]
+        if unavailable:
+            reason = f"{unavailable[0]} on {host} is missing or is a symlink to another file"
+            return _NoSource(reason, hint, is_permanent=True)
+        return None
 
     def _node_name(self, node_id: str) -> str:
         node = self._state().nodes.get(node_id)
@@ -256,3 +285,7 @@ class SharingStore(ModelStore):
             for node_id, node in self._state().nodes.items()
             if node.facts.addresses and node_id != self._node_id
         }
+
+
+def _place_again_hint(card: ModelCard) -> Hint:
+    return Hint(f"exo delete {quote(card.model_id)}", "then place it again")

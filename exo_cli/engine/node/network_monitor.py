@@ -90,7 +90,11 @@ class NetworkMonitor:
             await self._event_loop.enqueue(AddressChanged(self._address))
 
     def _poll_isolation(self) -> bool:
-        """Count the polls in a row at which no peer can reach this node. Return True at every `ISOLATED_POLLS`th."""
+        """Return whether no peer could reach this node for `ISOLATED_POLLS` polls in a row. Each call is one poll.
+
+        On True, the caller may switch the node to another IP address. The count then starts again from zero, so that
+        peers have time to reach the new address.
+        """
         replica = self._event_loop.replica
         now = trio.current_time()
         is_reachable = replica.is_member and any(
@@ -99,7 +103,7 @@ class NetworkMonitor:
         self._isolated_polls = 0 if is_reachable else self._isolated_polls + 1
         is_isolated = self._isolated_polls == ISOLATED_POLLS
         if is_isolated:
-            self._isolated_polls = 0  # Give the next address as many polls.
+            self._isolated_polls = 0
         return is_isolated
 
     def _find_better_host(self) -> str | None:

@@ -104,8 +104,9 @@ def _inline_message(message: ChatMessage) -> ChatMessage:
     """Rewrite a tool result, or a message's calls, as plain text in the generic format."""
     if message.role == "tool":
         return ChatMessage(role="user", content=f"<tool_response>\n{message.content}\n</tool_response>")
-    calls = [
-        f"{GENERIC_FORMAT.start}\n{GENERIC_FORMAT.format_header(call.name)} {call.arguments}}}\n{GENERIC_FORMAT.end}"
-        for call in message.calls
-    ]
+    calls = []
+    for call in message.calls:
+        json_prefix = GENERIC_FORMAT.format_header(call.name)  # For example: {"name": "get_time", "arguments":
+        call_json = json_prefix + " " + call.arguments + "}"
+        calls.append(f"{GENERIC_FORMAT.start}\n{call_json}\n{GENERIC_FORMAT.end}")
     return message.model_copy(update={"content": "\n".join(filter(None, [message.content, *calls])), "calls": ()})

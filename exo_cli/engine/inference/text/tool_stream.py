@@ -1,12 +1,15 @@
 """Stream the arguments of a tool call as JSON while the model generates them, in any format.
 
-No format needs an incremental parser. A cursor character and the closing delimiters are appended to the incomplete
-call, and the format's own parser reads that. The JSON before the cursor is a prefix of the final arguments.
+No format needs an incremental parser. Instead, a *sentinel* character is appended to the incomplete call to mark where
+the output stops, followed by the missing closing delimiters. With § as the sentinel, `{"city": "Os` becomes
+`{"city": "Os§"}`, which the format's ordinary parser can read. The parsed arguments are serialized as JSON, and the
+JSON before the sentinel is a prefix of the final arguments.
 """
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from exo_cli.engine.core.models.tool_syntax import KEY
@@ -17,9 +20,9 @@ from exo_cli.engine.inference.text.tool_literals import close_literal
 from exo_cli.engine.inference.text.tool_parser import ParsedCall, ToolCallParser, derive_call_id
 from exo_cli.engine.inference.text.tool_values import coerce_to_schema
 
-_CURSOR = "\ufdd0"  # a Unicode noncharacter
+_SENTINEL = "\ufdd0"  # a Unicode noncharacter
 _HOLD_CHARACTERS = 32
-"""The text just before the cursor may still become a closing tag, or a number or boolean."""
+"""The text just before the sentinel may still become a closing tag, or a number or boolean."""
 _REPARSE_DIVISOR = 256
 """A call is parsed again once it has grown by this fraction, which keeps the total work linear."""
 
@@ -29,15 +32,18 @@ class CallStreamer:
 
     The deltas never form valid JSON, so a client cannot mistake a truncated or malformed call for a complete one.
     A short call is emitted only once it is complete.
+
+    A *section* is the run of calls between the format's start and end markers. The *open call* is the one still being
+    generated. A *header* is a `ToolCall` with an ID and a name but no arguments.
     """
 
     def __init__(self, parser: ToolCallParser) -> None:
         self._parser = parser
         self._header: ToolCall | None = None  # The emitted ID and name of the open call.
         self._sent = ""  # The emitted prefix of its arguments.
-        self._n_headers = 0
-        self._n_completed = 0  # The calls of this section that were emitted whole.
-        self._reparse_at_length = 0
+        self._n_headers_sent = 0  # Counted over the whole response, to derive unique call IDs.
+        self._n_completed_in_section = 0  # The number of complete calls emitted from the current section.
+        self._next_parse_text_length = 0  # To save work, `update` does not parse until the text is this long.
 
     @property
     def has_started(self) -> bool:
@@ -45,24 +51,30 @@ class CallStreamer:
         return self._header is not None
 
     def update(self, text: str) -> Iterator[TextDelta | ToolCall]:
-        """Parse `text`, the calls generated so far, and yield newly completed calls and new arguments of the last."""
-        if len(text) < self._reparse_at_length:
+        """Parse `text`, the section so far. Yield newly completed calls, then new arguments of the open call.
+
+        Nothing is yielded until the text parses and the open call has some arguments that are safe to stream.
+        """
+        if len(text) < self._next_parse_text_length:
             return
-        if _CURSOR in text or self._parser.reader.may_have_closed_value(text):  # The cursor's place would be unclear.
+        # The sentinel that is appended below must be unique, and must land inside an unfinished argument value.
+        if _SENTINEL in text or self._parser.reader.may_have_closed_value(text):
             return
-        self._reparse_at_length = len(text) + len(text) // _REPARSE_DIVISOR
+        # Parsing after every token would take quadratic time, so the text must grow by a fixed fraction between parses.
+        self._next_parse_text_length = len(text) + len(text) // _REPARSE_DIVISOR
         try:
-            *earlier_calls, open_call = self._parse_incomplete(text.rstrip() + _CURSOR)
+            *earlier_calls, open_call = self._parse_incomplete(text.rstrip() + _SENTINEL)
             schema = self._parser.schemas.get(open_call.name, {})
             stable_json = _serialize_stable_prefix(open_call.arguments, schema)
-            if not stable_json:  # Earlier calls also wait until the open one has something to stream.
+            if not stable_json:
                 return
-            completed = [self._parser.create_call(*call) for call in earlier_calls[self._n_completed :]]
+            completed = [self._parser.create_call(*call) for call in earlier_calls[self._n_completed_in_section :]]
         except (ValueError, RecursionError):  # The text does not parse yet, or has no call to unpack.
             return
-        self._n_completed += len(completed)
-        yield from map(self._assign_streamed_id, completed)
-        if len(earlier_calls) == self._n_completed:  # Otherwise this parse found fewer calls than were emitted.
+        self._n_completed_in_section += len(completed)
+        for call in completed:
+            yield self._assign_streamed_id(call)  # A call that was partly streamed keeps the ID from its header.
+        if len(earlier_calls) == self._n_completed_in_section:  # Otherwise this parse missed an already emitted call.
             yield from self._stream_arguments(open_call, stable_json)
 
     def _stream_arguments(self, call: ParsedCall, stable_json: str) -> Iterator[TextDelta | ToolCall]:
@@ -71,8 +83,8 @@ class CallStreamer:
         if not has_grown:
             return
         if self._header is None:
-            self._n_headers += 1
-            call_id = call.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers}")
+            self._n_headers_sent += 1
+            call_id = call.call_id or derive_call_id(f"{self._parser.task_id} header {self._n_headers_sent}")
             self._header = ToolCall(id=call_id, name=call.name, arguments="")
             yield self._header
         delta = stable_json[len(self._sent) :]
@@ -81,11 +93,11 @@ class CallStreamer:
 
     def finish(self, calls: Sequence[ToolCall]) -> list[ToolCall]:
         """Reset for the next section, and return those of this section's `calls` that were not yet emitted whole."""
-        remaining = list(map(self._assign_streamed_id, calls[self._n_completed :]))
+        remaining = list(map(self._assign_streamed_id, calls[self._n_completed_in_section :]))
         self._header = None
         self._sent = ""
-        self._n_completed = 0
-        self._reparse_at_length = 0
+        self._n_completed_in_section = 0
+        self._next_parse_text_length = 0
         return remaining
 
     def _assign_streamed_id(self, call: ToolCall) -> ToolCall:
@@ -103,27 +115,35 @@ class CallStreamer:
         return call.model_copy(update={"id": header.id if matches_deltas else derive_call_id(header.id)})
 
     def _parse_incomplete(self, text: str) -> list[ParsedCall]:
-        """Parse text that ends with the cursor. Return [] unless the cursor is in a string of the last call."""
-        for closed in self._close(text):
-            calls = self._parser.read_calls(closed)
-            if calls and _CURSOR in _get_last_string(calls[-1].arguments):
+        """Parse the calls in `text`, which ends with the sentinel, by trying each way to add the closing delimiters.
+
+        Return [] if no completion parses with the sentinel inside the last string of the last call.
+        """
+        for completion in chain(self._complete_tagged_value(text), self._complete_quoted_value(text)):
+            calls = self._parser.read_calls(completion)
+            if calls and _SENTINEL in _get_last_string(calls[-1].arguments):
                 return calls
         return []
 
-    def _close(self, text: str) -> Iterator[str]:
-        """Yield `text`, which ends inside a string, with each sequence of delimiters that could complete its call."""
+    def _complete_tagged_value(self, text: str) -> Iterator[str]:
+        """Yield candidate completions of a call that is cut off between tags, as in `<parameter=city>Os`."""
         syntax = self._parser.format.arguments
-        if syntax.value_end:  # Values are between tags.
-            # An element that is named after its key is closed by the end of the call.
-            value_end = "" if KEY in syntax.value_end else syntax.value_end
-            yield text + value_end + syntax.closing
-            if syntax.escape:  # The cursor may be in an escaped section, which must be closed first.
-                _, escape_end = syntax.escape
-                yield text + escape_end + value_end + syntax.closing
-        # Values may be quoted literals, so close the quote and the open brackets.
+        if not syntax.value_end:  # This format does not put values between tags.
+            return
+        # Omit a closing tag that depends on the argument's name, like `</city>`. The call's closing tag implies it.
+        tag_has_name_placeholder = KEY in syntax.value_end
+        value_end = "" if tag_has_name_placeholder else syntax.value_end
+        yield text + value_end + syntax.closing
+        if syntax.escape:  # The text may stop inside an escape such as `<![CDATA[`, which must be closed first.
+            _, escape_end = syntax.escape
+            yield text + escape_end + value_end + syntax.closing
+
+    def _complete_quoted_value(self, text: str) -> Iterator[str]:
+        """Yield candidate completions of a call that is cut off inside a quoted string, as in `{"city": "Os`."""
+        format_quotes = self._parser.format.arguments.quotes  # Empty if the format uses only JSON's double quote.
         body = self._parser.strip_start(text)
-        for quote in syntax.quotes or ('"',):
-            yield close_literal(body, quote, syntax.quotes)
+        for closing_quote in format_quotes or ('"',):  # Any of these quotes may have opened the string.
+            yield close_literal(body, quote=closing_quote, quotes=format_quotes)
 
 
 def _get_last_string(value: Any) -> str:
@@ -133,27 +153,37 @@ def _get_last_string(value: Any) -> str:
 
 
 def _serialize_stable_prefix(arguments: Any, schema: Mapping[str, Any]) -> str:
-    """Return the prefix of the arguments' JSON that more output cannot change. Their last string has the cursor.
+    """Return the prefix of an incomplete call's JSON arguments that further model output cannot change.
 
-    Raises ValueError if the arguments cannot be JSON.
+    The last string in `arguments` contains the sentinel. Raises ValueError if the arguments cannot be JSON.
     """
     if not isinstance(arguments, dict) or not arguments:
         return ""
     last_key, last_value = next(reversed(arguments.items()))
     properties = schema.get("properties")
     value_schema = properties.get(last_key) if isinstance(properties, dict) else None
-    json_type = value_schema.get("type") if isinstance(value_schema, dict) else None
-    if isinstance(last_value, str) and json_type in ("array", "object"):
-        with suppress(ValueError):  # The string is incomplete JSON between tags, so close and decode it.
-            nested = coerce_to_schema(DECODER.decode(close_literal(last_value)), value_schema, schema)
-            arguments = {**arguments, last_key: nested}
+    declared_type = value_schema.get("type") if isinstance(value_schema, dict) else None
+    if isinstance(last_value, str) and declared_type in ("array", "object"):
+        # The parser left an unfinished array or object as text, such as `["a", "b`. Complete that text and decode it.
+        with suppress(ValueError):
+            decoded = DECODER.decode(close_literal(last_value))
+            arguments = {**arguments, last_key: coerce_to_schema(decoded, value_schema, schema)}
 
-    before_cursor, has_cursor, _ = encode_json(arguments).partition(_CURSOR)
-    if not has_cursor:
+    before_sentinel, has_sentinel, _ = encode_json(arguments).partition(_SENTINEL)
+    if not has_sentinel:
         return ""
-    n_held_back = _HOLD_CHARACTERS
-    open_string, _, _ = _get_last_string(arguments).partition(_CURSOR)
-    starts_like_literal = open_string.lstrip().startswith(("[", "{", "(", '"', "'"))
-    if starts_like_literal and json_type != "string":  # Once complete, it may decode to another value, so hold it all.
-        n_held_back += len(json.dumps(open_string, ensure_ascii=False))
-    return before_cursor[:-n_held_back].encode().decode()  # Encoding rejects lone surrogates.
+    n_unstable = _count_unstable_characters(_get_last_string(arguments), declared_type)
+    return before_sentinel[:-n_unstable].encode().decode()  # Encoding rejects lone surrogates.
+
+
+def _count_unstable_characters(last_string: str, declared_type: object) -> int:
+    """Return how many characters of JSON before the sentinel may still change as the model continues `last_string`.
+
+    The last few characters are always unstable, because they could turn out to be a closing tag, a number or a boolean.
+    """
+    unfinished, _, _ = last_string.partition(_SENTINEL)
+    starts_like_literal = unfinished.lstrip().startswith(("[", "{", "(", '"', "'"))
+    if starts_like_literal and declared_type != "string":
+        # The whole string is unstable. For example, the text `[1, 2` may later be decoded as a list.
+        return _HOLD_CHARACTERS + len(json.dumps(unfinished, ensure_ascii=False))
+    return _HOLD_CHARACTERS
