@@ -14,6 +14,7 @@ from exo_cli.engine.system.software.installation import cpu_kernels_install_comm
 
 _MIN_MISSED_FRACTION = 0.02
 """MLX takes many times longer per weight, so even this much shows in the speed."""
+_MATRIX_NAMES = ("weight", "ggml_bytes")
 
 
 def check_device(config: EngineConfig) -> None:
@@ -38,21 +39,23 @@ def check_device(config: EngineConfig) -> None:
 
 def check_matmul_kernels(model: Any) -> None:
     """Report a fallback if a noticeable fraction of a model's matrices, by bytes, did not get the CPU kernels."""
-    matrices = []
-    for module in model.modules():
-        is_quantized_or_quantizable = "scales" in module or hasattr(module, "to_quantized")
-        if is_quantized_or_quantizable:
-            matrices += [(module, module[name]) for name in ("weight", "ggml_bytes") if name in module]
-    total_bytes = sum(matrix.nbytes for _, matrix in matrices)
-    without_kernel = [module for module, _ in matrices if not hasattr(module, "cpu_matmul")]
-    # Embeddings, which have `as_linear`, do not count: looking up rows costs the same either way.
-    missed = [module for module in without_kernel if not hasattr(module, "as_linear")]
+    modules = [module for module in model.modules() if _has_matrix(module)]
+    # A matrix is either a `weight`, or a GGUF file's quantized blocks (`ggml_bytes`), which always get a kernel.
+    total_bytes = sum(module[name].nbytes for module in modules for name in _MATRIX_NAMES if name in module)
+    # Embeddings, which have `as_linear`, need no kernel, because looking up rows is just as fast in MLX.
+    missed = [module for module in modules if not hasattr(module, "cpu_matmul") and not hasattr(module, "as_linear")]
     fraction = sum(module.weight.nbytes for module in missed) / max(1, total_bytes)
     if fraction > _MIN_MISSED_FRACTION:
         largest = max(missed, key=lambda module: module.weight.nbytes)
         example = f"{type(largest).__name__} {'x'.join(map(str, largest.weight.shape))}"
         cause = f"no kernel fits the shape or format of {fraction:.0%} of its weights, such as {example}"
         report_fallback(FallbackKind.MATMUL_KERNELS, cause)
+
+
+def _has_matrix(module: Any) -> bool:
+    """Return whether a module holds a weight matrix, as linear layers, experts and embeddings do."""
+    is_quantized_or_quantizable = "scales" in module or hasattr(module, "to_quantized")
+    return is_quantized_or_quantizable and any(name in module for name in _MATRIX_NAMES)
 
 
 def check_instruction_set() -> None:

@@ -167,16 +167,18 @@ class LocalModelRunner:
         self._model = model
         self._eager = eager
         self.kv_caches = KVCacheStore(model.new_cache, allows_padded_prefill=model.allows_padded_prefill)
-        self.rank_cache = RankCache(self.kv_caches, frozenset)
+        # Placeholders are the caches of other ranks' layers, and an unsharded model has none.
+        self.rank_cache = RankCache(self.kv_caches, get_placeholders=lambda: frozenset())
         self._steps = 0
+        # With only one rank, these `ModelRunner` methods are plain calls to the local caches.
         self.fork = self.kv_caches.fork
         self.trim = self.kv_caches.trim
         self.add_to_batch = self.kv_caches.add_to_batch
         self.remove_from_batch = self.kv_caches.remove_from_batch
         self.drop = self.kv_caches.drop
-        self.clear = self.rank_cache.clear
         self.save_checkpoint = self.kv_caches.save_checkpoint
         self.restore_checkpoint = self.kv_caches.restore_checkpoint
+        self.clear = self.rank_cache.clear  # This clears `kv_caches`, and also the prefix cache's eviction plan.
         self.available_bytes = device.available_bytes
 
     @property
@@ -213,16 +215,20 @@ class LocalModelRunner:
         return self._model.compute_logits(hidden)
 
     def decode(self, tokens: mx.array, batch: int, n_tentative: int = 0, n_recomputed: int = 0) -> LogitsFuture:
-        """Start a decode step on tokens [B, L], and return a function that computes its logits; see `ModelRunner`."""
+        """Start a step of the decode batch with index `batch`, and return a function that computes its logits.
+
+        The last `n_tentative` positions are speculative, so `trim` may discard them. The first `n_recomputed` of the
+        tokens [B, L] only rebuild the cache after a rollback, and get no logits.
+        """
         self.kv_caches.prepare_decode(batch, tokens.shape[1], n_tentative)
         cache = self.kv_caches.batch_cache(batch)
         hidden = self._model.forward_tokens(tokens, cache)
         self._steps += 1
         if self._steps % _EVALUATE_CACHE_EVERY_STEPS == 0:  # Cache arrays that no output reads would grow the graph.
             mx.async_eval(cache_state(cache))  # type: ignore[no-untyped-call]  # its stub has no types
-        if self.is_lazy:
+        if self.is_lazy:  # So far MLX has only built the graph. Start computing it while the caller does other work.
             mx.async_eval(hidden)  # type: ignore[no-untyped-call]  # its stub has no types
-        return lambda: self._model.compute_logits(positions_to_rows(hidden, n_recomputed))
+        return lambda: self._model.compute_logits(positions_to_rows(hidden, start=n_recomputed))
 
     def finish_tasks(self, tasks: int) -> None:
         mx.clear_cache()
@@ -241,7 +247,9 @@ class StageSpec:
 class Stage(ModelAdapter):
     """One rank's layers of a model. Stages exchange frames [B, L, W], which usually hold just the hidden states.
 
-    `hidden_size` is the W that this rank receives. `placeholders` holds the indexes of other ranks' leaf caches.
+    Every rank runs the model's own forward pass, and a `PartialPass` skips the layers that are not needed. Only rank 0
+    has the real embedding, final norm and LM head. On other ranks, these modules are stand-ins that return zeros.
+    `hidden_size` is the W that this rank receives. `placeholders` holds the indexes of other ranks' layer caches.
     """
 
     def __init__(self, model: Any, stage_spec: StageSpec) -> None:
@@ -251,27 +259,29 @@ class Stage(ModelAdapter):
         self._local_layers = layers
         self.image_inputs: ImageInputs | None = None
         dataflow = get_dataflow(model)
-        end = len(dataflow.layers)
-        # The activations that enter this stage, that leave it, and that the LM head reads.
-        incoming = dataflow.list_live(layers.start)
-        outgoing = dataflow.list_live(layers.stop)
-        final = dataflow.list_live(end)
-        # Two passes run the local layers, from tokens or from a frame. The embedding and head passes run no layers.
-        self._token_pass = PartialPass(model, layers, incoming=[], outgoing=outgoing)
-        self._frame_pass = PartialPass(model, layers, incoming=incoming, outgoing=outgoing)
-        self._embedding_pass = PartialPass(model, range(0), incoming=[], outgoing=incoming)
-        self._head_pass = PartialPass(model, range(end, end), incoming=final, outgoing=[])
+        n_layers = len(dataflow.layers)
+        # The activations that enter the first local layer, that leave the last local layer, and that enter the LM head.
+        layer_inputs = dataflow.list_live(layers.start)
+        layer_outputs = dataflow.list_live(layers.stop)
+        head_inputs = dataflow.list_live(n_layers)
+        # These two passes run the local layers, starting either from tokens or from another rank's frame.
+        self._token_pass = PartialPass(model, layers, incoming=[], outgoing=layer_outputs)
+        self._frame_pass = PartialPass(model, layers, incoming=layer_inputs, outgoing=layer_outputs)
+        # Rank 0 also has two passes without layers: from tokens to the first layer's inputs, and through the LM head.
+        self._embedding_pass = PartialPass(model, range(0), incoming=[], outgoing=layer_inputs)
+        self._head_pass = PartialPass(model, range(n_layers, n_layers), incoming=head_inputs, outgoing=[])
 
-        received = final if stage_spec.is_first_rank else incoming  # The last stage sends to the first, for the head.
-        self.hidden_size = sum(activation.width for activation in received)
-        owners = enumerate(dataflow.cache_owners)
+        received = head_inputs if stage_spec.is_first_rank else layer_inputs  # The last stage sends back to rank 0.
+        self.hidden_size = sum(activation.width for activation in received)  # The width of a received frame.
+        owners = enumerate(dataflow.cache_owners)  # For each cache, the index of the layer that owns it.
         self.placeholders = frozenset(index for index, owner in owners if owner is not None and owner not in layers)
+        has_known_architecture = is_listed(model)
         # MLA applies its mask to the scores as the most negative float, which can overflow to NaN in a padded position.
-        self.allows_padded_prefill = is_listed(model) and not _uses_mla(model)
-        self._stand_ins = list_outer_stand_ins(model)  # They replace rank 0's embedding and head, and return zeros.
+        self.allows_padded_prefill = has_known_architecture and not _uses_mla(model)
+        self._stand_ins = list_outer_stand_ins(model)  # The list is empty on rank 0.
         self._compute_dtype = _find_norm_dtype(model.layers[layers.start])
-        # A CPU stage sends float32, which would double the KV cache of a GPU stage after it.
-        self._narrows_input = layers.start > 0 and device.on_gpu()
+        # A GPU stage casts its input down to `_compute_dtype`, or float32 from a CPU stage would double the KV cache.
+        self._downcasts_input = layers.start > 0 and device.on_gpu()
 
     def new_cache(self) -> list[Any]:
         return list(import_model_module("cache").make_prompt_cache(self._model))
@@ -286,26 +296,28 @@ class Stage(ModelAdapter):
         return pack_frame(self._embedding_pass.outgoing, arrays)
 
     def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
-        """Run a frame from another rank through the local layers."""
-        arrays = self._unpack(self._frame_pass, hidden, narrows=self._narrows_input)
-        # The model derives the dtype of masks and scales from its embeddings, so their stand-ins take the frame's.
-        # An activation has no `dtype` of its own if it has the type that the model computes in.
-        compute_dtypes = (array.dtype for activation, array in arrays.items() if activation.dtype is None)
-        frame_dtype = next(compute_dtypes, hidden.dtype)
+        """Run the received frame `hidden` [B, L, W] through the local layers, and return the outgoing frame."""
+        arrays = self._unpack(self._frame_pass, hidden, downcasts=self._downcasts_input)
+        # The model derives the dtype of its masks and scales from the embeddings. Here the embedding may be a stand-in
+        # that returns zeros, so give the stand-ins the dtype of the received hidden states.
+        # Only activations with a fixed dtype, such as token IDs, have `activation.dtype` set. Skip those.
+        hidden_dtypes = (array.dtype for activation, array in arrays.items() if activation.dtype is None)
+        hidden_dtype = next(hidden_dtypes, hidden.dtype)
         for module in self._stand_ins:
-            module.dtype = frame_dtype
+            module.dtype = hidden_dtype
+        # The model's forward pass requires tokens, but the layers get `arrays` in place of the tokens' embeddings.
         dummy_tokens = mx.zeros(hidden.shape[:2], mx.int32)
         return self._run_layers(self._frame_pass, dummy_tokens, cache, arrays)
 
     def compute_logits(self, hidden: mx.array) -> mx.array:
         """Return the logits [B, V] for the last position of the last layer's frame (first rank only)."""
-        arrays = self._unpack(self._head_pass, hidden[:, -1:, :], narrows=False)
+        arrays = self._unpack(self._head_pass, hidden[:, -1:, :], downcasts=False)
         return self._head_pass.run_head(mx.zeros((len(hidden), 1), mx.int32), arrays)[:, -1, :]
 
-    def _unpack(self, partial_pass: PartialPass, frame: mx.array, *, narrows: bool) -> Arrays:
-        """Unpack a frame. Narrow it to the compute dtype if `narrows`, or if it holds mixed types and was widened."""
+    def _unpack(self, partial_pass: PartialPass, frame: mx.array, *, downcasts: bool) -> Arrays:
+        """Unpack a frame. Cast it down to the compute dtype if `downcasts`, or if it was widened for mixed types."""
         was_widened = any(each.dtype is not None for each in partial_pass.incoming)
-        return unpack_frame(partial_pass.incoming, frame, self._compute_dtype if narrows or was_widened else None)
+        return unpack_frame(partial_pass.incoming, frame, self._compute_dtype if downcasts or was_widened else None)
 
     def _embed_images(self, tokens: mx.array) -> dict[str, mx.array]:
         """Return the model's keyword argument for the embeddings of a pass with images."""

@@ -56,8 +56,10 @@ from exo_cli.engine.system.software.model_libraries import runs_on_mlx_vlm
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel import StrategyModule
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
+    from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
 _Adapter = TypeVar("_Adapter", bound=ModelAdapter)
+_FALLBACK_CHUNK_TOKENS = INTERLEAVED_CHUNK_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +77,11 @@ class LeaderShard:
 
 
 class ShardLoader:
-    """Loads a shard on construction. All ranks must do so together, because they negotiate over the ring."""
+    """Loads a shard on construction. All ranks must do so together, because they negotiate over the ring.
+
+    `ring` is None if the model has only one rank. `_compute_mode` is a text that names the kernels and precision in
+    use. It is part of the disk cache's key, so that a KV cache is reused only by the mode that computed it.
+    """
 
     def __init__(
         self, config: EngineConfig, ring: "Ring | None", path: Path, on_progress: Progress, cancelled: Cancelled
@@ -84,14 +90,15 @@ class ShardLoader:
         self._ring = ring
         self._path = path
         self._is_gguf = path.is_file()
-        self._is_tensor_parallel = bool(config.instance.shares)
+        self._is_tensor_parallel = bool(config.instance.shares)  # `shares` is empty for other strategies.
         self._stage_spec = StageSpec(
             config.shard.layers, is_first_rank=config.shard.rank == 0, is_split=ring is not None
         )
-        if self._is_tensor_parallel:  # Its ranks cut rows within GGUF blocks, so they need converted weights.
-            self._native_gguf = False
-        else:
-            self._native_gguf = loader.has_gguf_kernels(negotiate_precision(config, tensor_ring=None))
+        # Whether a GGUF model or draft model runs on its quantized blocks as stored, instead of being converted.
+        self._keeps_gguf_blocks = False
+        if not self._is_tensor_parallel:  # Tensor parallelism may cut a matrix in the middle of a block.
+            local_precision = negotiate_precision(config, tensor_ring=None)  # Without a ring, no other rank is asked.
+            self._keeps_gguf_blocks = loader.has_gguf_kernels(local_precision)
         self._open(on_progress)
         self._negotiate()
         self._load(on_progress, cancelled)
@@ -114,7 +121,7 @@ class ShardLoader:
             trusts_code=config.trusts_code,
             on_conversion=report_conversion,
             layers=shard.layers,
-            native_gguf=self._native_gguf,
+            native_gguf=self._keeps_gguf_blocks,
         )
         self._folder = folder
         _check_layer_count(folder, shard.n_layers)
@@ -129,16 +136,20 @@ class ShardLoader:
             self._mtp_head = open_mtp_head(folder) if config.instance.draft == "mtp" else None
 
     def _check_split(self) -> None:
-        """Raise EngineError unless the model can be split as required. A trial split also sets `_supports_batching`."""
+        """Raise EngineError unless the model can be split across the ranks.
+
+        Some architectures need a trial run of their pipeline split. That trial also decides `_supports_batching`.
+        """
         folder = self._folder
-        is_supported = folder.is_native if self._is_tensor_parallel else is_splittable(folder.config)
+        has_known_architecture = folder.is_native  # Tensor parallelism has slicing rules only for these architectures.
+        is_supported = has_known_architecture if self._is_tensor_parallel else is_splittable(folder.config)
         if not is_supported:
             raise EngineError(
                 f"architecture {folder.config.get('model_type')} does not support sharding", "unsupported_model"
             )
         is_pipeline_leader = not self._is_tensor_parallel and self._config.shard.rank == 0
         if is_pipeline_leader and needs_split_check(folder.config["model_type"]):
-            self._supports_batching = _verify_split(folder, self._config.instance)
+            self._supports_batching = _verify_split_and_test_batching(folder, self._config.instance)
 
     def _negotiate(self) -> None:
         """Agree with the other ranks on precision, devices and the disk cache. All must vote in the same order."""
@@ -152,7 +163,7 @@ class ShardLoader:
 
     def _note_requantized_types(self) -> None:
         headers = list(read_gguf_headers(self._path).values())
-        if headers and (types := list_requantized_types(headers, native=self._native_gguf)):
+        if headers and (types := list_requantized_types(headers, native=self._keeps_gguf_blocks)):
             self._add_note(f"requantized from the GGUF file: {', '.join(types)}")
 
     def _negotiate_disk_cache(self) -> bool:
@@ -189,26 +200,24 @@ class ShardLoader:
         self.model_bytes = loader.model_bytes(self._model)
 
     def _install_extensions(self) -> None:
-        """Add the kernels, the adapter, the all-reduce and KV cache quantization to the loaded model."""
-        instance = self._config.instance
-        precision = self.precision
-        self._is_eager, self._compute_mode = self._install_cpu_kernels(self._model, self._adapter)
-        if precision.fast_kernels:
+        """Add the CPU kernels, the LoRA adapter, the socket all-reduce and KV cache quantization, where they apply."""
+        self._has_matmul_kernels, self._compute_mode = self._install_kernels_and_adapter(self._model, self._adapter)
+        if self.precision.fast_kernels:  # Report it if the fast kernels do not fit this CPU or this model.
             check_instruction_set()
             check_matmul_kernels(self._model)
         if self._adapter is not None:
             self.model_bytes += self._adapter.size_bytes
         self._all_reduce = None
-        if self._ring and self._is_tensor_parallel and precision.float32_activations:
-            # These are CPU ranks. They sum over direct sockets if all of them have the fast kernels.
+        # Tensor-parallel ranks have float32 activations only if all are on CPUs. CPU ranks can sum over direct sockets.
+        if self._ring and self._is_tensor_parallel and self.precision.float32_activations:
             key = self._config.resources.ring_key
-            self._all_reduce = self._ring.open_all_reduce(is_usable=precision.fast_kernels, key=key)
-        if instance.kv_bits:
-            card = instance.model_card
+            self._all_reduce = self._ring.open_all_reduce(is_usable=self.precision.fast_kernels, key=key)
+        if kv_bits := self._config.instance.kv_bits:
+            card = self._config.instance.model_card
             if card.layout is None or card.layout.kv_group_size is None:
                 raise EngineError(f"the KV cache of {card.model_id} cannot be quantized", "unsupported_model")
-            quantize_kv_cache(self._model, instance.kv_bits)
-            self._compute_mode += f", {instance.kv_bits}-bit KV cache"
+            quantize_kv_cache(self._model, kv_bits)
+            self._compute_mode += f", {kv_bits}-bit KV cache"
 
     # The roles of a loaded shard
 
@@ -220,13 +229,12 @@ class ShardLoader:
     def create_leader(self, cancelled: Cancelled) -> LeaderShard:
         """Return what rank 0 serves requests with: the model runner, the tokenizer and the scheduler's config."""
         config = self._config
-        instance = config.instance
         folder = self._folder
 
         # Load the parts that only rank 0 has: speculation and image input.
         speculation = vision = None
         mtp = self._load_mtp_drafter()
-        if instance.effective_draft != "none":
+        if config.instance.effective_draft != "none":
             speculation = SpeculationConfig(draft_model=mtp or self._load_draft_model(cancelled))
         if supports_image_input(folder.config):
             from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
@@ -235,18 +243,35 @@ class ShardLoader:
 
         runner, profiler = self._create_model_runner(mtp)
         runner.rank_cache.files = self._open_cache_files()
+        # Older releases saved their prefix cache in another file format, and only for models with one rank.
         legacy_prefixes: Iterable[tuple[list[int], PromptCache]] = ()
         if config.prefixes_folder is not None and self._ring is None:
             legacy_prefixes = read_legacy_prefixes(
                 config.prefixes_folder, folder.path, self._compute_mode, config.resources.adapter_path
             )
+        return LeaderShard(
+            model_runner=runner,
+            tokenizer=self._tokenizer,
+            scheduler_config=self._create_scheduler_config(runner, speculation, vision),
+            default_sampling=folder.sampling,
+            supports_batching=self._supports_batching,
+            profiler=profiler,
+            legacy_prefixes=legacy_prefixes,
+            suppressed_tokens=folder.suppressed_tokens,
+        )
 
-        # Size the prefill chunks to the memory that placement reserved.
+    def _create_scheduler_config(
+        self, runner: ModelRunner, speculation: SpeculationConfig | None, vision: "VisionEncoder | None"
+    ) -> SchedulerConfig:
+        """Return the scheduler's config, with prefill chunks that fit the memory that placement has reserved."""
+        instance = self._config.instance
         budget = reserved_cache_budget(instance, on_cpu=not self._all_on_gpu, fast_kernels=self._all_have_fast_kernels)
         chunk_tokens = budget.memory.chunk_tokens
-        if not instance.model_card.layout:  # No workspace was reserved for larger chunks.
-            chunk_tokens = min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS)
-        scheduler_config = SchedulerConfig(
+        # While other requests are decoding, a prefill runs in quarter chunks, so that those requests wait less.
+        interleaved_chunk_tokens = max(MIN_CHUNK_TOKENS, chunk_tokens // 4)
+        if not instance.model_card.layout:  # Without the layers' sizes, placement reserved no memory for large chunks.
+            chunk_tokens = min(chunk_tokens, _FALLBACK_CHUNK_TOKENS)
+        return SchedulerConfig(
             instance.context_tokens,
             chunk_tokens,
             budget,
@@ -254,30 +279,21 @@ class ShardLoader:
             speculation=speculation,
             vision=vision,
             uses_disk=self._uses_disk,
-            interleaved_chunk_tokens=max(MIN_CHUNK_TOKENS, budget.memory.chunk_tokens // 4),
+            interleaved_chunk_tokens=interleaved_chunk_tokens,
             forward_overhead_tokens=estimate_forward_overhead(budget.memory.layout, on_gpu=self._all_on_gpu),
-        )
-        return LeaderShard(
-            runner,
-            self._tokenizer,
-            scheduler_config,
-            folder.sampling,
-            self._supports_batching,
-            profiler,
-            legacy_prefixes,
-            folder.suppressed_tokens,
         )
 
     def _create_model_runner(self, mtp: MtpDrafter | None) -> tuple[ModelRunner, RankProfiler | None]:
         """Wrap the model in rank 0's runner. Only a split model has a profiler."""
+        is_eager = self._has_matmul_kernels  # The CPU kernels compute at once, whereas MLX's operations are lazy.
         if not self._folder.is_native and self._ring is None:  # An unknown architecture runs as a black box.
             generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
-            return LocalModelRunner(self._capture(generic, self._model), eager=self._is_eager), None
+            return LocalModelRunner(self._capture(generic, self._model), eager=is_eager), None
         stage = self._create_stage(self._model, self._stage_spec)
         if mtp is not None:
             mtp.hidden_states.attach(stage)
         if self._ring is None:
-            return LocalModelRunner(stage, eager=self._is_eager), None
+            return LocalModelRunner(stage, eager=is_eager), None
         leader = self._strategy.Leader(stage, self._ring)
         return leader, RankProfiler(leader)
 
@@ -305,7 +321,7 @@ class ShardLoader:
         if draft is None or path is None:
             return None
         card = draft.model_card
-        folder = loader.open_model_directory(path, self._config.cache_folder, native_gguf=self._native_gguf)
+        folder = loader.open_model_directory(path, self._config.cache_folder, native_gguf=self._keeps_gguf_blocks)
         _check_layer_count(folder, card.n_layers)
         if not has_same_vocabulary(self._tokenizer, load_tokenizer(folder.path, folder.config), card.vocab_size):
             raise EngineError(
@@ -317,7 +333,7 @@ class ShardLoader:
         if is_gguf and device.on_gpu():  # GGUF's float32 norms would promote the activations.
             loader.compute_in_weight_dtype(model)
         self.model_bytes += loader.model_bytes(model)
-        self._install_cpu_kernels(model)
+        self._install_kernels_and_adapter(model, adapter=None)
         return DraftModel(self._create_stage(model, stage_spec), card, target, draft.context_tokens)
 
     def _load_mtp_drafter(self) -> MtpDrafter | None:
@@ -326,10 +342,11 @@ class ShardLoader:
             return None
         loader.materialize(head, self.precision)
         self.model_bytes += loader.model_bytes(head)
-        absorb_latent_attention(head, has_kernels=self._is_eager)
-        if self._is_eager:
+        absorb_latent_attention(head, has_kernels=self._has_matmul_kernels)
+        if self._has_matmul_kernels:  # The target model runs on exo's CPU kernels, so give them to the head too.
             from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 
+            # `fast_kernels` is the setting that allows the kernels to round their inputs to int8.
             install_matmul_kernels(head, self._kernel_thread_count(), int8=self.precision.fast_kernels)
         return MtpDrafter(head, self._model, self._config.instance.context_tokens)
 
@@ -353,10 +370,10 @@ class ShardLoader:
         if self._adapter is not None:
             self._adapter.slice_updates(model)
 
-    def _install_cpu_kernels(self, model: object, adapter: Adapter | None = None) -> tuple[bool, str]:
+    def _install_kernels_and_adapter(self, model: object, adapter: Adapter | None) -> tuple[bool, str]:
         """Install the CPU kernels if they apply, and then the LoRA adapter, which wraps them.
 
-        Return whether kernels now compute eagerly, and a description of the compute mode for the disk cache's key.
+        Return whether any module got a matmul kernel, and a description of the compute mode for the disk cache's key.
         """
         precision = self.precision
         compute_mode = "float32" if precision.float32 else "stored"
@@ -375,13 +392,13 @@ class ShardLoader:
         install_layer_kernels(model)
         if precision.fast_kernels:
             use_float16_caches(model)
-        eager = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
+        has_matmul_kernels = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
         if adapter is not None:
             adapter.attach(model)
         compute_mode += ", by kernels"
         if precision.fast_kernels:
             compute_mode += FAST_KERNELS_MODE
-        return eager, compute_mode
+        return has_matmul_kernels, compute_mode
 
     def _kernel_thread_count(self) -> int:
         """Return the matmul thread count, sharing cores with ranks that other nodes run on this machine."""
@@ -421,7 +438,7 @@ def reserved_cache_budget(instance: Instance, *, on_cpu: bool, fast_kernels: boo
     return CacheBudget(memory, [shard.layers for shard in instance.shards], followers)
 
 
-def _verify_split(folder: loader.ModelDirectory, instance: Instance) -> bool:
+def _verify_split_and_test_batching(folder: loader.ModelDirectory, instance: Instance) -> bool:
     """Run the instance's pipeline split on a shrunken model, and return whether it also decodes batches correctly.
 
     Raises EngineError if the split is wrong. Placement may have skipped this check, or run it with another mlx-lm.
@@ -436,8 +453,10 @@ def _verify_split(folder: loader.ModelDirectory, instance: Instance) -> bool:
 
 
 def _check_layer_count(folder: loader.ModelDirectory, n_layers: int) -> None:
+    """Raise EngineError if the model's config does not have the expected `n_layers` layers."""
     actual_layers = get_text_config(folder.config).get("num_hidden_layers", n_layers)
-    if folder.is_native and actual_layers != n_layers:
+    has_known_architecture = folder.is_native  # An unknown architecture may count its layers in another way.
+    if has_known_architecture and actual_layers != n_layers:
         raise EngineError(
             f"{folder.path.name} has {actual_layers} layers, but the instance expects {n_layers}", "bad_model"
         )

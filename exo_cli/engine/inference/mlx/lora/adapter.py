@@ -1,4 +1,8 @@
-"""Apply an adapter to one rank's part of a model."""
+"""Apply an adapter to one rank's part of a model.
+
+A tied model has no module for its LM head, and computes its logits with `embedding.as_linear`. An adapter unties the
+two if it stores a fully trained copy of either. The head then gets a module of its own, `backbone[_UNTIED_HEAD]`.
+"""
 
 import math
 from collections import defaultdict
@@ -84,24 +88,27 @@ class Adapter:
     def attach(self, model: Any) -> None:
         """Add the updates to the loaded model, and count them in `size_bytes`."""
         modules = dict(model.named_modules())
-        parts = get_model_parts(model)
-        embedding = getattr(parts.backbone, parts.architecture.embedding_name)
         while self._updates:  # Popping releases each update's original arrays once it is materialized.
             path, update = self._updates.popitem()
             update = _materialize(update)
             attach_update(modules[path], update)
             self.size_bytes += update.a.nbytes + update.b.nbytes
+        self._adapt_tied_head(model)
+        mx.clear_cache()
 
-        # A tied model computes its logits with `embedding.as_linear`, so updates to its LM head go there.
-        head = parts.backbone.get(_UNTIED_HEAD, embedding)
+    def _adapt_tied_head(self, model: Any) -> None:
+        """Make a tied model's logits include the adapter's changes to the LM head. Other models are not affected."""
+        parts = get_model_parts(model)
+        embedding = getattr(parts.backbone, parts.architecture.embedding_name)
+        is_untied_by_adapter = _UNTIED_HEAD in parts.backbone  # `_replace_embeddings` adds that module.
+        head = parts.backbone[_UNTIED_HEAD] if is_untied_by_adapter else embedding
         head_updates = [_materialize(update) for update in self._tied_head_updates]
         if head_updates:
             self._tied_head_updates.clear()
             attach_head_updates(head, head_updates)
             self.size_bytes += sum(update.a.nbytes + update.b.nbytes for update in head_updates)
-        if head is not embedding:  # The adapter untied the head, but the model still asks the embedding for logits.
+        if head is not embedding:  # The model still calls `embedding.as_linear`, so redirect that call to the head.
             embedding.as_linear = head.as_linear
-        mx.clear_cache()
 
     def _match_tensors(self, model: Any) -> None:
         """Read this rank's tensors from the adapter, and assign each update to the module that it adapts."""
@@ -212,27 +219,30 @@ def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
 
 
 def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
-    """Install the embedding and LM head that an adapter stores whole. Raises ValueError for any other tensor."""
+    """Install the embedding and LM head weights that an adapter stores in full. Raises ValueError for other tensors.
+
+    PEFT stores two kinds of full weights. A `base_layer` is the frozen weight to which a LoRA update is added. Any
+    other weight is a fully trained copy (`modules_to_save`). Only a trained copy unties the head from the embedding.
+    """
     parts = get_model_parts(model)
     backbone = parts.backbone
     embedding_name = parts.architecture.embedding_name
     is_tied = _HEAD not in parts.language_model
-    # PEFT saves the weight under a LoRA update as `base_layer`, which stays tied. Any other tensor is a fully
-    # trained copy (`modules_to_save`), which unties the head from the embedding.
-    base_layers_first = sorted(tensors, key=lambda name: ".base_layer." not in name)
-    for name in base_layers_first:
+    base_layers = [name for name in tensors if ".base_layer." in name]
+    trained_copies = [name for name in tensors if ".base_layer." not in name]
+    for name in base_layers + trained_copies:  # A base layer replaces the shared weight, so it must precede untying.
         leaf = _leaf_name(name.removesuffix(".weight").removesuffix(".base_layer"))
         if leaf not in {embedding_name, _HEAD} or not name.endswith(".weight"):
             raise ValueError(f"unsupported tensor {name}")
-        unties_head = is_tied and ".base_layer." not in name
-        if unties_head:
-            backbone.setdefault(_UNTIED_HEAD, backbone[embedding_name])  # The head keeps the weight that was shared.
+        if is_tied and name in trained_copies:
+            if _UNTIED_HEAD not in backbone:  # The head starts with the shared weight. `Adapter.attach` puts it to use.
+                backbone[_UNTIED_HEAD] = backbone[embedding_name]
             key = _UNTIED_HEAD if leaf == _HEAD else embedding_name
             _replace_module(backbone, key, name, tensors[name])
-        elif leaf == _HEAD and not is_tied:
-            _replace_module(parts.language_model, _HEAD, name, tensors[name], is_linear=True)
-        else:  # The embedding, or a head that stays tied to it.
+        elif is_tied or leaf == embedding_name:  # In a tied model, the head's base layer is the embedding.
             _replace_module(backbone, embedding_name, name, tensors[name])
+        else:
+            _replace_module(parts.language_model, _HEAD, name, tensors[name], is_linear=True)
 
 
 def _replace_module(parent: Any, key: str, name: str, weight: mx.array, *, is_linear: bool = False) -> None:
@@ -262,10 +272,12 @@ def _slice_update(update: LowRankUpdate, cut: Cut) -> LowRankUpdate:
 
 
 def _materialize(update: LowRankUpdate) -> LowRankUpdate:
-    """Evaluate the factors as contiguous arrays. With equal `ndim`, pad the rank to a multiple of `RANK_MULTIPLE`."""
-    if update.a.ndim == update.b.ndim:
-        rank = update.a.shape[-2]
-        update = pad_rank(update, math.ceil(rank / RANK_MULTIPLE) * RANK_MULTIPLE)
+    """Evaluate the factors as contiguous arrays, and pad the LoRA rank to a multiple that suits the CPU kernels."""
+    # In an update to MLA, one factor is 3-D (per head) and the other is 2-D. `pad_rank` does not support that mix.
+    can_pad = update.a.ndim == update.b.ndim
+    if can_pad:
+        lora_rank = update.a.shape[-2]
+        update = pad_rank(update, math.ceil(lora_rank / RANK_MULTIPLE) * RANK_MULTIPLE)
     update = LowRankUpdate(mx.contiguous(update.a), mx.contiguous(update.b))
     mx.eval(update.a, update.b)
     return update

@@ -33,12 +33,14 @@ def is_adaptable(module: Any) -> bool:
 
 
 def attach_update(module: Any, update: LowRankUpdate) -> None:
-    """Make calls to a module include `update`. Experts that run on exo's CPU kernels also use those for the update."""
+    """Store `update` as `module.lora`, and make each call to the module add the update's output to its result."""
     module.lora = update
     forward = _select_forward(type(module))
-    if forward is _experts_forward and hasattr(module, "cpu_matmul"):
+    is_moe_experts = forward is _experts_forward
+    runs_on_cpu_kernels = hasattr(module, "cpu_matmul")
+    if is_moe_experts and runs_on_cpu_kernels:  # Use the CPU kernels to multiply by the factors A and B as well.
         matmuls = [module.cpu_matmul.with_weight(factor) for factor in (update.a, update.b)]
-        vars(module)["lora_matmuls"] = matmuls  # With a plain assignment, MLX would take the list for parameters.
+        vars(module)["lora_matmuls"] = matmuls  # With a plain assignment, MLX would treat the list as parameters.
         forward = _experts_forward_on_kernels
     patches.override_method(module, "__call__", forward)
 

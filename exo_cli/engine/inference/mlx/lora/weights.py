@@ -60,16 +60,20 @@ def pair_factors(
 
 
 def _build_update(name: str, pair: Mapping[str, mx.array], config: AdapterConfig, embedding_name: str) -> StoredUpdate:
-    """Validate a module's factors, and orient them as A [rank, inputs] and B [outputs, rank]."""
+    """Validate a module's LoRA factors, and orient them so that `b @ a` has the shape of the module's weight."""
     valid_ndims = {(2, 2)} if config.is_peft else {(2, 2), (3, 3)}  # mlx-lm stacks the factors of experts.
     if len(pair) < 2 or (pair["a"].ndim, pair["b"].ndim) not in valid_ndims:
         raise ValueError(f"{name} needs two matrices, A and B")
     a, b = pair["a"], pair["b"]
-    if not config.is_peft and a.ndim == 2:  # mlx-lm stores both factors transposed.
+    # PEFT's factors and mlx-lm's stacked experts are stored as A [..., rank, inputs] and B [..., outputs, rank].
+    if not config.is_peft and a.ndim == 2:  # mlx-lm's other factors are stored transposed.
         a, b = a.T, b.T
-    if name.rpartition(".")[2] == embedding_name:  # An embedding's weight is [inputs, outputs], so transpose `b @ a`.
-        a, b = b.T, a.T
-    if a.shape[-2] != b.shape[-1] or not a.size or not b.size:
+    # Now `b @ a` is [outputs, inputs], like a linear layer's weight. An embedding's weight is [inputs, outputs].
+    is_embedding = name.rpartition(".")[2] == embedding_name
+    if is_embedding:
+        a, b = b.T, a.T  # The transpose of `b @ a` is `a.T @ b.T`.
+    ranks_differ = a.shape[-2] != b.shape[-1]
+    if ranks_differ or a.size == 0 or b.size == 0:  # An empty factor is rejected with the same message.
         raise ValueError(f"the ranks of A and B differ in {name}")
     return StoredUpdate(name, a, b, config)
 
@@ -87,30 +91,34 @@ def convert_layer(
 ) -> Iterator[tuple[str, Any, LowRankUpdate]]:
     """Match a layer's updates, keyed by their path within it, to mlx-lm's modules. Yield (name, module, update).
 
-    As `sanitize` does for weights, this stacks separate experts, and splits fused experts and MLA's `kv_b_proj`.
-    `module` is None if nothing matches. `interleaved` is whether the rows of a fused `gate_up_proj` alternate.
+    `module` is None if nothing matches. mlx-lm keeps all experts in one stack per projection. An adapter has either an
+    update for each expert, or fused updates that cover all experts. `interleaved` is whether the gate and up rows of
+    a fused `gate_up_proj` alternate. Every yielded update is scaled, either here or by the helper that converts it.
     """
     experts = next((module for module in layer.modules() if type(module).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
-    by_projection = defaultdict[str, dict[int, StoredUpdate]](dict)
-    fused = list[StoredUpdate]()
+    has_glu_experts = experts is not None and "down_proj" in experts  # A SwitchMLP has `fc1` and `fc2` instead.
+    # The updates to experts depend on each other, so collect them here and convert them after the loop.
+    per_expert_updates = defaultdict[str, dict[int, StoredUpdate]](dict)
+    fused_updates = list[StoredUpdate]()
     for path, stored in updates.items():
         parent_path, _, leaf = path.rpartition(".")
         parent = _find_module(layer, parent_path)
-        if experts is not None and (match := _EXPERT.fullmatch(path)):  # One expert, to be stacked with the others.
+        if experts is not None and (match := _EXPERT.fullmatch(path)):  # For example, "mlp.experts.3.up_proj".
             expert_index, projection = match.groups()
-            by_projection[projection][int(expert_index)] = stored
-        elif experts is not None and "down_proj" in experts and _FUSED_EXPERTS.fullmatch(path):
-            fused.append(stored)  # All experts at once. Splitting needs to know how many such updates there are.
-        elif leaf == "kv_b_proj" and parent is not None and "embed_q" in parent:  # mlx-lm has split this projection.
+            per_expert_updates[projection][int(expert_index)] = stored
+        elif has_glu_experts and _FUSED_EXPERTS.fullmatch(path):  # For example, "mlp.experts".
+            fused_updates.append(stored)
+        elif leaf == "kv_b_proj" and parent is not None and "embed_q" in parent:  # mlx-lm splits this MLA projection.
             yield from _split_latent_projection(parent, stored)
         else:
             yield stored.name, _find_module(layer, path), stored.scaled()
-    for projection, by_expert in by_projection.items():
+    for projection, by_expert in per_expert_updates.items():
         module = _find_module(experts, projection)
         first_name = next(iter(by_expert.values())).name
         yield first_name, module, _stack_experts(module, by_expert)
-    for stored in fused:
-        yield from _split_fused_experts(experts, stored, is_only_update=len(fused) == 1, interleaved=interleaved)
+    is_only_update = len(fused_updates) == 1  # The layout of a lone fused update is harder to validate.
+    for stored in fused_updates:
+        yield from _split_fused_experts(experts, stored, is_only_update=is_only_update, interleaved=interleaved)
 
 
 def _find_module(module: Any, path: str) -> Any:
@@ -148,7 +156,8 @@ def _split_fused_experts(
 ) -> Iterator[tuple[str, Any, LowRankUpdate]]:
     """Convert an update to transformers 5's fused experts into updates to mlx-lm's gate and up, or down, projections.
 
-    PEFT stores A as [experts * rank, columns] and B as [rows, rank * experts].
+    PEFT stores A as [experts * rank, columns] and B as [rows, rank * experts]. `is_only_update` means that the layer
+    has no other fused update.
     """
     n_experts, hidden_size, inner_size = weight_shape(experts.down_proj)
     rows = stored.b.shape[0]
@@ -156,9 +165,11 @@ def _split_fused_experts(
     # Only the shape tells which parameter the update is for.
     parameters_by_shape = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}
     parameter = parameters_by_shape.get((rows, columns))
-    # Some versions of PEFT swap rows and columns. A square update hides that, unless the layer has a second update.
-    is_ambiguous = is_only_update and rows == columns
-    if parameter is None or stored.a.shape[0] % n_experts or is_ambiguous:
+    # Some versions of PEFT swap rows and columns, which the lookup above cannot detect in a square update. The two
+    # parameters are never both square, so the swap is still detected if the layer also has an update to the other one.
+    may_be_swapped = is_only_update and rows == columns
+    divides_among_experts = stored.a.shape[0] % n_experts == 0
+    if parameter is None or may_be_swapped or not divides_among_experts:
         raise ValueError(f"{stored.name} has an unknown layout of experts; save it with a current version of PEFT")
 
     a = stored.a.reshape(n_experts, -1, columns)  # [experts, rank, columns]
@@ -168,7 +179,10 @@ def _split_fused_experts(
     if parameter == "down_proj":
         yield stored.name, experts.down_proj, update
         return
-    gate, up = (update.b[:, ::2], update.b[:, 1::2]) if interleaved else mx.split(update.b, 2, axis=1)
+    if interleaved:  # The rows alternate: gate, up, gate, up, ...
+        gate, up = update.b[:, ::2], update.b[:, 1::2]
+    else:
+        gate, up = mx.split(update.b, 2, axis=1)
     yield stored.name, experts.gate_proj, LowRankUpdate(update.a, gate)
     yield stored.name, experts.up_proj, LowRankUpdate(update.a, up)
 

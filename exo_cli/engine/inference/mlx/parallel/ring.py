@@ -112,12 +112,12 @@ class FrameHeader:
         return self.target != 0
 
     def select_outputs(self, hidden: mx.array) -> mx.array:
-        """Return the positions of [B, L, D] that need logits, as [N, 1, D].
-
-        A prefill needs only the last, unless prompt logprobs are wanted. Decode skips the first `recomputed`.
-        """
-        is_last_only = self.is_prefill and not self.scores_prompt
-        return hidden[:, -1:, :] if is_last_only else positions_to_rows(hidden, self.recomputed)
+        """Return the positions of `hidden` [B, L, D] that need logits, as [N, 1, D]."""
+        needs_prompt_logprobs = self.scores_prompt
+        if self.is_prefill and not needs_prompt_logprobs:
+            return hidden[:, -1:, :]
+        # After a rejected draft, the first `recomputed` positions of a decode step only rebuild the rolled-back cache.
+        return positions_to_rows(hidden, start=self.recomputed)
 
     def to_ints(self) -> list[int]:
         return [int(getattr(self, name)) for name in self.__slots__]
@@ -340,12 +340,14 @@ class LeaderRank(ABC):
         # Each follower fills in the STOP_TIMER frame that names it. The frames come back in order.
         followers = range(1, self._ring.size)
         for rank in followers:
-            self._ring.send(FrameHeader(Op.STOP_TIMER, rank))
+            self._ring.send(FrameHeader(Op.STOP_TIMER, target=rank))
         compute_seconds = [own_seconds]
         for _ in followers:
             reply = self._ring.receive()
+            # A header has no fields for a time, so the reply reuses two others. An unknown time is sent as -1 seconds.
             seconds, microseconds = reply.source, reply.positions
-            compute_seconds.append(None if seconds < 0 else seconds + microseconds / 1e6)
+            is_known = seconds >= 0
+            compute_seconds.append(seconds + microseconds / 1e6 if is_known else None)
         return compute_seconds
 
     def add_to_batch(self, cache_id: int, count: int, batch: int) -> None:
@@ -370,21 +372,28 @@ class LeaderRank(ABC):
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
         """Set the image inputs of the next forward pass, and send other ranks the fields that they need."""
         self._stage.image_inputs = inputs
+        if inputs is None:
+            return
         for index, name in enumerate(SHARED_FIELDS):
-            value = getattr(inputs, name, None)
+            value = getattr(inputs, name)
             if value is not None:
                 rows, positions, width = value.shape
+                # An IMAGE_INPUT header reuses `target` for the index in `SHARED_FIELDS`, and `source` for the width.
                 header = FrameHeader(Op.IMAGE_INPUT, target=index, source=width, positions=positions, rows=rows)
                 self._ring.send(header, value)
 
     def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
-        """Prefill tokens [B, L] into an unbatched KV cache on all ranks. Return the last logits if requested."""
+        """Prefill tokens [B, L] on all ranks, and return the last position's logits [B, V] if they are requested.
+
+        The KV cache `cache_id` has a row for each of the B prompts, and is not yet part of a decode batch.
+        """
         header = FrameHeader(
             Op.COMPUTE, cache_id, positions=tokens.shape[1], rows=tokens.shape[0], needs_logits=return_logits
         )
-        hidden = self._forward(tokens, self.kv_caches.get(cache_id), header)
+        # `_forward` returns a function, because other ranks may still be computing when this rank's part is done.
+        wait_for_hidden = self._forward(tokens, self.kv_caches.get(cache_id), header)
         release_prefill_buffers()
-        return self.compute_logits(hidden()) if return_logits else None
+        return self.compute_logits(wait_for_hidden()) if return_logits else None
 
     def prefill_hidden(self, cache_id: int, tokens: mx.array) -> mx.array:
         header = FrameHeader(Op.COMPUTE, cache_id, positions=tokens.shape[1], needs_logits=True, scores_prompt=True)
@@ -427,16 +436,24 @@ class LeaderRank(ABC):
 
 
 class FollowerRank(ABC):
-    """Base class for ranks other than 0: executes frames from the ring. Subclasses provide the forward pass."""
+    """Base class for ranks other than 0: executes frames from the ring. Subclasses provide the forward pass.
+
+    `rows` is the store of all this rank's KV caches. `rank_cache` wraps that store, and evicts, saves and loads cached
+    prefixes as rank 0 directs.
+
+    When a pipeline rank fails in a forward pass, it keeps the error in `_failure` and sends FAILED instead of a result.
+    That rank and all later ranks then skip forward passes, until rank 0 sends CLEAR to reset every rank.
+    """
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
         self._stage = stage
         self._ring = ring
         self._is_last_rank = ring.rank == ring.size - 1
         self.rows = KVCacheStore(stage.new_cache)
-        self.rank_cache = RankCache(self.rows, lambda: stage.placeholders, ring.rank)
+        # `RankCache` takes a getter for the placeholders, which are the indexes of other ranks' layer caches.
+        self.rank_cache = RankCache(self.rows, get_placeholders=lambda: stage.placeholders, rank=ring.rank)
         self._failure: Exception | None = None
-        self._is_cache_stale = False  # Whether a failure here or upstream made this rank skip a forward pass.
+        self._has_skipped_pass = False  # Whether this rank or an earlier one has failed since the last CLEAR.
         self._steps = 0
 
     @abstractmethod
@@ -447,31 +464,34 @@ class FollowerRank(ABC):
         """Forget this rank's caches and its failure, without using the ring."""
         self.rank_cache.clear()
         self._failure = None
-        self._is_cache_stale = False
+        self._has_skipped_pass = False
 
     def follow(self) -> tuple[int, Exception | None]:
         """Process frames until END. Return the number of finished tasks and this rank's first error, if any."""
-        first_failure: Exception | None = None  # Unlike `_failure`, it survives CLEAR.
-        while (header := self._receive_frame()).op is not Op.END:
+        first_failure: Exception | None = None  # A CLEAR frame resets `self._failure`, so the error is also kept here.
+        header = self._receive_frame()
+        while header.op is not Op.END:
             if header.op is Op.COMPUTE or header.op is Op.FAILED:
                 self._handle_forward_pass(header)
                 first_failure = first_failure or self._failure
             elif header.op is Op.BROADCAST or header.op is Op.GATHER:
                 self._handle_rank_cache_call(header)
             elif header.op is Op.HEADROOM:
+                # This frame collects the least free memory of all ranks. It reuses `positions` for that number of MiB.
                 least_free_mib = min(header.positions, device.available_bytes() >> 20)
                 self._ring.send(replace(header, positions=least_free_mib))
             elif header.op is Op.START_TIMER or header.op is Op.STOP_TIMER:
                 self._handle_timer(header)
             else:
                 self._handle_cache_op(header)
-        if not self._is_last_rank:
+            header = self._receive_frame()
+        if not self._is_last_rank:  # Pass END on.
             self._ring.send(header)
         mx.clear_cache()
         return header.target, first_failure  # In END, `target` is the number of finished tasks.
 
     def _handle_forward_pass(self, header: FrameHeader) -> None:
-        """Handle a COMPUTE or FAILED frame, and mark the caches as stale if this rank or an earlier one has failed."""
+        """Handle a COMPUTE or FAILED frame, and note whether a failure made this rank skip the forward pass."""
         is_decode = header.op is Op.COMPUTE and not header.is_prefill
         if is_decode and self._failure is None:
             with self._failing_group_on_error():
@@ -479,16 +499,16 @@ class FollowerRank(ABC):
         self._handle_compute(header)
         self._release_buffers(header)
         if header.op is Op.FAILED or self._failure is not None:
-            self._is_cache_stale = True
+            self._has_skipped_pass = True
 
     def _handle_cache_op(self, header: FrameHeader) -> None:
         """Apply a cache operation and pass it on. A rank that has failed applies none until CLEAR resets it."""
-        # A TRIM would remove positions that a skipped forward pass never added.
-        trims_skipped_pass = header.op is Op.TRIM and self._is_cache_stale
+        # If an earlier rank failed, this rank skipped a forward pass. Its cache then lacks the positions to be trimmed.
+        trims_skipped_pass = header.op is Op.TRIM and self._has_skipped_pass
         if header.op is Op.CLEAR:
             self._failure = None
-            self._is_cache_stale = False
-            self.rank_cache.clear()
+            self._has_skipped_pass = False
+            self.rank_cache.clear()  # This also empties the KV cache store, `self.rows`.
         elif self._failure is None and not trims_skipped_pass:
             with self._failing_group_on_error():
                 apply_cache_op(self.rows, header)
@@ -496,18 +516,22 @@ class FollowerRank(ABC):
             self._ring.send(header)
 
     def _receive_frame(self) -> FrameHeader:
-        """Return the next header, after passing on any IMAGE_INPUT frames and giving their fields to the stage."""
-        fields: dict[str, mx.array] = {}
-        while (header := self._ring.receive()).op is Op.IMAGE_INPUT:
-            value = self._ring.receive_hidden(header, header.source)  # `source` is the field's width.
-            fields[SHARED_FIELDS[header.target]] = value
+        """Return the next header other than IMAGE_INPUT, and give the stage the image inputs that came before it."""
+        image_fields: dict[str, mx.array] = {}
+        header = self._ring.receive()
+        while header.op is Op.IMAGE_INPUT:
+            # An IMAGE_INPUT header reuses `target` for an index in `SHARED_FIELDS`, and `source` for the array's width.
+            field_index, width = header.target, header.source
+            value = self._ring.receive_hidden(header, width)  # The array is sent in the same way as hidden states.
+            image_fields[SHARED_FIELDS[field_index]] = value
             if not self._is_last_rank:
                 self._ring.send(header, value)
-        self._stage.image_inputs = ImageInputs(**fields) if fields else None
+            header = self._ring.receive()
+        self._stage.image_inputs = ImageInputs(**image_fields) if image_fields else None
         return header
 
     def _handle_rank_cache_call(self, header: FrameHeader) -> None:
-        """Run the `RankCache` call of a BROADCAST or GATHER, and pass it on. With stale caches, its result is None.
+        """Run the `RankCache` call of a BROADCAST or GATHER, and pass it on. After a failure, its result is None.
 
         A BROADCAST is passed on first, so that ranks run it in parallel. A GATHER carries the results to rank 0.
         """
@@ -515,7 +539,7 @@ class FollowerRank(ABC):
         if header.op is Op.BROADCAST and not self._is_last_rank:
             self._ring.send_json(Op.BROADCAST, [method, args, earlier_results])
         with self._failing_group_on_error():
-            own_result = None if self._is_cache_stale else self.rank_cache.call(method, *args)
+            own_result = None if self._has_skipped_pass else self.rank_cache.call(method, *args)
         if header.op is Op.GATHER:
             self._ring.send_json(Op.GATHER, [method, args, [*earlier_results, own_result]])
 

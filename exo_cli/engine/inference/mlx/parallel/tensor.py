@@ -46,16 +46,22 @@ class Leader(LeaderRank):
             self.max_chunk_tokens = _FIRST_CHUNK_TOKENS
 
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
-        """Send the embeddings to all ranks and run the layers. On a GPU (`is_lazy`), decode does not wait for them."""
+        """Send the embeddings to all ranks and run the layers. Return a function that gives the final hidden states.
+
+        On a GPU, a decode step returns while its layers are still running, and a prefill also resizes later chunks.
+        """
+        is_on_gpu = self.is_lazy
         hidden = self._stage.embed(tokens)
-        guard = _guard_group(self._ring) if self.is_lazy else nullcontext()
+        # On a GPU, this evaluation first waits for the previous step's all-reduces, which may hang or fail.
+        guard = _guard_all_reduces(self._ring) if is_on_gpu else nullcontext()
         with guard:
-            mx.eval(hidden)  # On a GPU, this is the wait for the previous step's all-reduces.
+            mx.eval(hidden)
         self._ring.send(header, hidden)
         _sync_before_prefill(self._ring, header)
         start_time = time.perf_counter()
-        hidden = _run_layers(self._stage, self._ring, hidden, cache, blocking=header.is_prefill or not self.is_lazy)
-        if self.is_lazy and header.is_prefill and tokens.size >= MIN_CHUNK_TOKENS:
+        hidden = _run_layers(self._stage, self._ring, hidden, cache, blocking=header.is_prefill or not is_on_gpu)
+        # Metal aborts GPU work that waits too long for an all-reduce, so a slow link needs shorter prefill chunks.
+        if is_on_gpu and header.is_prefill and tokens.size >= MIN_CHUNK_TOKENS:
             self._resize_chunks(tokens.size, time.perf_counter() - start_time, n_layers=len(cache))
         return lambda: header.select_outputs(hidden)
 
@@ -86,7 +92,7 @@ def _sync_before_prefill(ring: Ring, header: FrameHeader) -> None:
 
 def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache, *, blocking: bool) -> mx.array:
     """Run all layers. Every rank must evaluate the same arrays so that their all-reduce calls match up."""
-    with _guard_group(ring):
+    with _guard_all_reduces(ring):
         hidden = stage.forward_hidden(hidden, cache)
         evaluate = mx.eval if blocking else mx.async_eval
         evaluate(hidden, cache_state(cache))
@@ -94,7 +100,7 @@ def _run_layers(stage: Stage, ring: Ring, hidden: mx.array, cache: PromptCache, 
 
 
 @contextmanager
-def _guard_group(ring: Ring) -> Iterator[None]:
+def _guard_all_reduces(ring: Ring) -> Iterator[None]:
     """Guard a block of all-reduces with the ring's watchdog, and raise any error in it as GroupLostError."""
     try:
         with ring.guard_communication():

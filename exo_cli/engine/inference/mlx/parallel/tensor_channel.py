@@ -74,7 +74,7 @@ class TensorChannel(Channel):
         self.rank = rank
         self.size = len(addresses)
         self._spin_seconds = select_spin_seconds()
-        own_address = split_ring_address(addresses[rank % self.size])
+        own_address = split_ring_address(addresses[rank])
         next_address = split_ring_address(addresses[(rank + 1) % self.size])
         keys = derive_hop_keys(key, addresses, rank)
         try:
@@ -86,7 +86,8 @@ class TensorChannel(Channel):
             self.outgoing = outgoing.socket
             self.opener = Cipher(incoming, (rank - 1) % self.size)
             self.sealer = Cipher(outgoing, rank)
-            # Wait for all ranks: the last one is started only while all others still report that they are connecting.
+            # This vote is a barrier. exo lets the last rank begin connecting only while every other rank has the status
+            # "connecting". A rank that returned as soon as it had both neighbors would leave that status too early.
             self.all_agree(True)
         except OSError as error:
             raise join_error(addresses, rank, error) from error

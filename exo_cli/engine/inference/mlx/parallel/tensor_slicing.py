@@ -1,8 +1,8 @@
 """Reduce mlx-lm's decoder layers to one rank's share, by the rules of `core.models.tensor_split`.
 
-A block is any module with an output projection. Its other members are divided by head or by group, according to the
-names that mlx-lm's architectures have in common, and an all-reduce sums the partial results.
-A group is a KV head with the query heads that share it. In an MLP, each inner feature counts as a head and a group.
+A block is any module with an output projection. Its other members are divided by head or by head group, according to
+the names that mlx-lm's architectures have in common, and an all-reduce sums the partial results.
+A head group is a KV head with the query heads that share it. In an MLP, each inner feature is a head and a head group.
 """
 
 from collections.abc import Sequence
@@ -78,29 +78,41 @@ def _reduce_after_experts(moe: Any, blocks: Sequence[Any], rank: int, group: Any
 
 
 class _BlockSlicer:
-    def __init__(self, block: Any, rank: int, shares: Sequence[int], group: Any) -> None:
-        """Divide the block's heads and groups among the ranks by their `shares`. Raises EngineError if too few."""
+    """Cuts one attention or MLP block down to one rank's heads.
+
+    `_heads` and `_head_groups` are the index ranges that this rank keeps. `_width` is the number of inputs of the
+    output projection, which is the size of all heads together.
+    """
+
+    def __init__(self, block: Any, rank: int, shares: Sequence[int], all_reduce_group: Any) -> None:
+        """Decide which heads each rank keeps. Raises EngineError if the block is too small for that many ranks."""
         self._block = block
-        self._all_reduce_group = group
-        self._output = next(block[name] for name in _OUTPUT_PROJECTIONS if name in block)
-        # The output projection's number of inputs. Quantized weights pack several into each uint32.
-        self._width = self._output.weight.shape[-1] * 32 // getattr(self._output, "bits", 32)
+        self._all_reduce_group = all_reduce_group
+        self._output_projection = next(block[name] for name in _OUTPUT_PROJECTIONS if name in block)
+        self._width = self._output_projection.weight.shape[-1]
+        if hasattr(self._output_projection, "bits"):  # Quantized weights are packed into 32-bit words.
+            self._width = self._width * 32 // self._output_projection.bits
         self._n_heads = _read_count(block, _HEAD_COUNTS) or self._width  # In an MLP, each feature counts as a head.
-        has_groups = "k_proj" in block or "in_proj_qkv" in block
-        self._n_groups = _read_count(block, _GROUP_COUNTS) if has_groups else self._n_heads
-        self._heads_by_rank = self._divide_heads(shares)
-        self._heads, self._groups = self._heads_by_rank[rank]
+        self._head_size = self._width // self._n_heads
+        # Only a block with a key projection, separate or fused, has KV heads. Otherwise each head is its own group.
+        has_kv_heads = "k_proj" in block or "in_proj_qkv" in block
+        self._n_head_groups = _read_count(block, _GROUP_COUNTS) if has_kv_heads else self._n_heads
+        self._ranges_by_rank = self._divide_heads(shares)
+        self._heads, self._head_groups = self._ranges_by_rank[rank]
 
     def _divide_heads(self, shares: Sequence[int]) -> list[HeadRange]:
+        """Divide the heads (an MLP's inner features) by the ranks' `shares`. Raises EngineError if a rank gets none."""
         block = self._block
         dimension = SplitDimension(
-            n_groups=self._n_groups,
-            heads_per_group=self._n_heads // self._n_groups,
-            head_size=self._width // self._n_heads,
-            alignment=getattr(self._output, "group_size", 1),  # A cut must not divide a quantization group.
+            n_groups=self._n_head_groups,
+            heads_per_group=self._n_heads // self._n_head_groups,
+            head_size=self._head_size,
+            # Quantized weights share a scale in runs of `group_size`, and a cut must not divide such a run.
+            alignment=getattr(self._output_projection, "group_size", 1),
         )
-        # Prefer MLP slices that suit the fastest CPU kernels, if there are enough of those for all ranks.
-        if "down_proj" in block and dimension.align_to_kernels().max_ranks >= len(shares):
+        # Cut an MLP at the coarser alignment that the fastest CPU kernels need, if every rank still gets a slice.
+        is_mlp = "down_proj" in block
+        if is_mlp and dimension.align_to_kernels().max_ranks >= len(shares):
             dimension = dimension.align_to_kernels()
         if dimension.max_ranks < len(shares):
             message = f"{type(block).__name__} has too few heads or quantization groups for {len(shares)} ranks"
@@ -111,7 +123,7 @@ class _BlockSlicer:
         """Slice each member of the block by the rule for its name. Raises EngineError for unknown weights."""
         block = self._block
         for name, member in list(block.items()):
-            if member is self._output:
+            if member is self._output_projection:
                 inputs = _to_axis_range(self._heads, self._n_heads, self._width)
                 _cut_module(member, Cut(axis=-1, ranges=[inputs], size=self._width))
             elif name in _FUSED_QKV:
@@ -119,37 +131,44 @@ class _BlockSlicer:
             elif name in _BY_HEAD:
                 self._cut_member(name, self._heads, self._n_heads, n_copies=1)
             elif name in _BY_GROUP:  # Ranks that divide a group's query heads each keep a copy of its KV head.
-                n_copies = sum(part.groups == self._groups for part in self._heads_by_rank)
-                self._cut_member(name, self._groups, self._n_groups, n_copies)
+                n_copies = sum(part.groups == self._head_groups for part in self._ranges_by_rank)
+                self._cut_member(name, self._head_groups, self._n_head_groups, n_copies)
             elif name not in _REPLICATED and not _is_weightless_module(member):
                 raise EngineError(f"cannot divide {type(block).__name__}.{name} among ranks", "unsupported_model")
         self._update_counts()
 
-    def _cut_member(self, name: str, items: range, n_items: int, n_copies: int) -> None:
-        """Slice the member `name` to `items`, of its `n_items` heads or groups. `n_copies` ranks keep this slice."""
+    def _cut_member(self, name: str, kept_heads: range, n_heads: int, n_copies: int) -> None:
+        """Cut the block's array or submodule `name` down to the part that belongs to `kept_heads`.
+
+        The member has `n_heads` heads in all, which are either query heads or KV heads. `n_copies` is the number of
+        ranks that keep these same heads.
+        """
         block = self._block
         member = block[name]
-        if isinstance(member, mx.array):
-            slice_parameter(block, name, 0, [_to_axis_range(items, n_items, len(member))])
+        if isinstance(member, mx.array):  # The array's first axis runs over the heads.
+            slice_parameter(block, name, axis=0, ranges=[_to_axis_range(kept_heads, n_heads, len(member))])
         elif name.endswith("_norm"):
             size = len(member.weight)
-            spans_heads = size > self._width // self._n_heads
-            if spans_heads:  # A norm within each head stays whole.
-                slice_parameter(member, "weight", 0, [_to_axis_range(items, n_items, size)])
-                patches.replace_class(member, _SlicedRMSNorm)
-                member.group = self._all_reduce_group
-                member.divisor = size * n_copies  # The all-reduce counts each copy's sum of squares.
+            normalizes_each_head = size <= self._head_size
+            if normalizes_each_head:
+                return  # All heads use the same weight, so there is nothing to cut.
+            # The norm spans the heads of all ranks, so it has to all-reduce its sum of squares.
+            slice_parameter(member, "weight", axis=0, ranges=[_to_axis_range(kept_heads, n_heads, size)])
+            patches.replace_class(member, _SlicedRMSNorm)
+            member.group = self._all_reduce_group
+            member.divisor = size * n_copies  # The all-reduce counts each head once per rank that keeps it.
         else:
+            # MLA's `embed_q` and `unembed_out` are [heads, outputs, inputs]. Other weights are [..., outputs, inputs].
             has_matrix_per_head = name in {"embed_q", "unembed_out"}
-            axis = 0 if has_matrix_per_head else -2  # Otherwise cut the output rows.
+            axis = 0 if has_matrix_per_head else -2
             size = member.weight.shape[axis]
-            _cut_module(member, Cut(axis, [_to_axis_range(items, n_items, size)], size))
+            _cut_module(member, Cut(axis, [_to_axis_range(kept_heads, n_heads, size)], size))
 
     def _cut_fused_qkv(self, member: Any) -> None:
         """Slice the query, key and value segments of a fused projection or convolution."""
         key_dim = self._block.key_dim
         value_dim = self._block.value_dim
-        keys = _to_axis_range(self._groups, self._n_groups, key_dim)
+        keys = _to_axis_range(self._head_groups, self._n_head_groups, key_dim)
         values = _to_axis_range(self._heads, self._n_heads, value_dim)
         # The outputs are the queries, keys and values in turn. Queries have the same size and heads as keys.
         segments = ((0, keys), (key_dim, keys), (2 * key_dim, values))
@@ -161,7 +180,7 @@ class _BlockSlicer:
         """Set the head counts and sizes that the block has as attributes to those of this rank's slice."""
         block = self._block
         n_heads = len(self._heads)
-        n_groups = len(self._groups)
+        n_groups = len(self._head_groups)
         counts = dict.fromkeys(_HEAD_COUNTS, n_heads) | dict.fromkeys(_GROUP_COUNTS, n_groups)
         counts["num_key_value_groups"] = n_heads // n_groups
         if "conv1d" in block:

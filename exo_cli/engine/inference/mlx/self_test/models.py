@@ -22,6 +22,8 @@ from exo_cli.engine.store.checksums import record_download
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 
 _EXPERTS, _ACTIVE_EXPERTS = 4, 2
+_CHOSEN_EXPERT_FEATURE, _ROUTER_SCALE = 6, 0.5
+_SLOW_DECAY_A_LOG = -3
 _COMMON = {
     "num_hidden_layers": 2,
     "hidden_size": 512,
@@ -112,16 +114,18 @@ def _list_weights(model: Any) -> dict[str, mx.array]:
 
 
 def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) -> NDArray[np.float32]:
+    """Return random values for the weight `name`, adjusted so that a bug shows in the logits but rounding does not."""
     weight = rng.standard_normal(shape, np.float32)
     if name.endswith("embed_tokens.weight"):
-        # Each token marks its experts for the router by a wide margin, so that rounding cannot select others.
-        random_permutations = weight[:, :_EXPERTS].argsort()
-        is_chosen = random_permutations < _ACTIVE_EXPERTS  # Exactly that many per token.
-        weight[:, :_EXPERTS] = np.where(is_chosen, 6, 0)
-    elif name.endswith(("mlp.gate.weight", "router.weight")):  # The router reads only those marks.
-        weight[:] = 0.5 * np.eye(shape[0], shape[1])
-    elif name.endswith("A_log"):
-        weight -= 3  # A recurrent state that decays slowly keeps its errors.
+        # Rounding must not change which experts a token gets. So feature i of a token's embedding is large if the token
+        # is to use expert i, and 0 otherwise.
+        shuffled_indexes = weight[:, :_EXPERTS].argsort()  # Sorting random values gives a permutation for each token.
+        is_chosen = shuffled_indexes < _ACTIVE_EXPERTS  # For example, [2, 0, 3, 1] < 2 chooses experts 1 and 3.
+        weight[:, :_EXPERTS] = np.where(is_chosen, _CHOSEN_EXPERT_FEATURE, 0)
+    elif name.endswith(("mlp.gate.weight", "router.weight")):  # The router scores expert i by feature i alone.
+        weight[:] = _ROUTER_SCALE * np.eye(shape[0], shape[1])
+    elif name.endswith("A_log"):  # Make the recurrent state decay slowly, so that an error in the state stays visible.
+        weight += _SLOW_DECAY_A_LOG
     elif "norm" in name:
         weight[:] = 1 + 0.1 * weight
     elif name.endswith("bias"):
@@ -130,7 +134,7 @@ def _draw_weight(name: str, shape: tuple[int, ...], rng: np.random.Generator) ->
         fan_in = shape[1] if "conv1d" in name else shape[-1]  # A convolution is [channels, kernel, 1].
         weight /= np.sqrt(fan_in)
     if name.endswith(("q_proj.weight", "q_norm.weight")):
-        weight *= 2  # Uniform attention would average a wrong key or value away.
+        weight *= 2  # Sharpen the attention. Nearly uniform attention would hide a single wrong key or value.
     return weight
 
 

@@ -1,8 +1,9 @@
 """What speculation costs on this device, link and context length, from the times of real decode steps.
 
-A window is one forward pass that verifies a draft. Costs are in plain decode steps. They must be measured: attention
-changes its algorithm with the number of queries, CUDA builds a cuDNN plan for each verification, and each position of a
-draft reads its own experts.
+A forward pass is either a plain step, which decodes one token, or a window, which verifies a draft. A length is the
+number of tokens in a draft. Costs and latencies are in plain steps: a latency of 2 takes as long as two plain steps.
+Costs must be measured: attention changes its algorithm with the number of queries, CUDA builds a cuDNN plan for each
+verification, and each position of a draft reads its own experts.
 """
 
 from collections import deque
@@ -11,9 +12,10 @@ from typing import NamedTuple
 
 MAX_DRAFT_TOKENS = 7
 _DRAFT_LENGTHS = (1, 3, MAX_DRAFT_TOKENS)
-_UNMEASURED_COST = 1.1
+_OPTIMISTIC_LATENCY = 1.1
 _MIN_SAMPLES, _MAX_SAMPLES = 2, 5
 """The first pass of a shape may compile its kernels, so one sample says nothing."""
+_MIN_RELIABLE_SAMPLES = 3
 _EXPIRY_PASSES, _COPY_EXPIRY_PASSES = 1024, 64
 """A draft length that has not been timed for this long gets another chance; the longest sooner during a copy."""
 _MAX_CONTEXT_RATIO, _CONTEXT_OFFSET_TOKENS = 1.5, 2048
@@ -33,15 +35,19 @@ def _median_cost(samples: deque[WindowCost]) -> WindowCost:
 
 
 def _extrapolate_latencies(measured: dict[int, WindowCost], *, explore: bool) -> dict[int, float]:
-    """Estimate each length's latency as one plain step, plus the lowest measured cost per draft token."""
+    """Estimate the latency of each draft length, in plain steps, from the lowest measured cost per draft token.
+
+    With `explore`, the longest draft gets an optimistic latency until it has been measured, so that it is tried.
+    """
     if measured:
+        # A window costs 1 for the plain step that it replaces, plus some amount for each draft token.
         lowest_per_token = min((cost.latency - 1) / length for length, cost in measured.items())
         latencies = {length: 1 + max(0.0, lowest_per_token) * length for length in _DRAFT_LENGTHS}
     else:
-        latencies = {1: _UNMEASURED_COST}  # At first offer only length 1, which risks least.
+        latencies = {1: _OPTIMISTIC_LATENCY}  # At first offer only length 1, which risks least.
     if explore and MAX_DRAFT_TOKENS not in measured:
-        # Assume that the longest draft is cheap, since a large fixed cost would otherwise keep it from being tried.
-        latencies[MAX_DRAFT_TOKENS] = _UNMEASURED_COST
+        # Extrapolating from short drafts is too pessimistic if much of their cost does not grow with the length.
+        latencies[MAX_DRAFT_TOKENS] = _OPTIMISTIC_LATENCY
     return latencies
 
 
@@ -49,12 +55,13 @@ class DraftCosts:
     """The measurements of one instance."""
 
     def __init__(self) -> None:
+        # The context size at which the samples were taken. It starts at 1 so that the first `set_context` replaces it.
         self._measured_context = 1
         self._step_seconds: deque[float] = deque(maxlen=_MAX_SAMPLES)
-        self._token_costs: deque[float] = deque(maxlen=_MAX_SAMPLES)
-        self._samples_by_length: dict[int, deque[WindowCost]] = {}
-        self._last_timed: dict[int, int] = {}
-        self._n_passes = 0
+        self._draft_token_costs: deque[float] = deque(maxlen=_MAX_SAMPLES)  # The draft model's times, in plain steps.
+        self._samples_by_length: dict[int, deque[WindowCost]] = {}  # The latest window costs for each draft length.
+        self._n_passes = 0  # The number of plain steps and windows that have been timed.
+        self._last_pass_by_length: dict[int, int] = {}  # The value of `_n_passes` when each length was last timed.
 
     def set_context(self, context_tokens: int) -> None:
         """Forget all measurements if the context has grown or shrunk by more than `_MAX_CONTEXT_RATIO` since them."""
@@ -64,7 +71,7 @@ class DraftCosts:
             self._measured_context = context
             self._samples_by_length = {}
             self._step_seconds.clear()
-            self._token_costs.clear()
+            self._draft_token_costs.clear()
 
     def record_step(self, seconds: float) -> None:
         """Record the time of a plain decode step of a lone request."""
@@ -76,12 +83,13 @@ class DraftCosts:
 
         Return the median latency of that length, in plain steps. `stage_seconds` is the slowest pipeline stage's time.
         """
-        # A window costs at least one step. Otherwise even rejected drafts would pay, and no step would be timed again.
+        # Cap the step time at `seconds`, so that the latency below is at least 1. If a window seemed faster than a
+        # plain step, drafting would always look worthwhile, and no plain step would run again to correct the step time.
         step_seconds = min(median_low(self._step_seconds), seconds)
         samples = self._samples_by_length.setdefault(length, deque(maxlen=_MAX_SAMPLES))
         stage_seconds = min(seconds, stage_seconds)  # A stage cannot outlast its window.
         samples.append(WindowCost(latency=seconds / step_seconds, stage=stage_seconds / step_seconds))
-        self._last_timed[length] = self._n_passes
+        self._last_pass_by_length[length] = self._n_passes  # Samples expire if a length is not timed for a while.
         self._count_pass()
         if len(samples) < _MIN_SAMPLES:  # The first pass may include compilation, so cap it at one step per position.
             return min(samples[0].latency, length + 1)
@@ -102,17 +110,20 @@ class DraftCosts:
 
     def record_draft_token(self, seconds: float) -> None:
         """Record the time that the draft model took per token."""
-        self._token_costs.append(seconds / median_low(self._step_seconds))
+        self._draft_token_costs.append(seconds / median_low(self._step_seconds))
 
     def estimate_draft_token(self, prior: float) -> float:
-        return median_low(self._token_costs) if len(self._token_costs) >= _MIN_SAMPLES else prior
+        return median_low(self._draft_token_costs) if len(self._draft_token_costs) >= _MIN_SAMPLES else prior
 
     def retry_longest(self) -> None:
         """Forget the cost of the longest draft, unless it was timed recently."""
         self._expire(MAX_DRAFT_TOKENS, _COPY_EXPIRY_PASSES)
 
     def estimate_windows(self, *, explore: bool) -> dict[int, WindowCost]:
-        """Return the cost of each draft length that may be tried, or {} until plain steps have been timed."""
+        """Return the cost of each draft length that may be tried, or {} until plain steps have been timed.
+
+        With `explore`, the longest draft is assumed to be cheap until it has been measured.
+        """
         if len(self._step_seconds) < _MIN_SAMPLES:
             return {}
         measured = {
@@ -120,15 +131,19 @@ class DraftCosts:
             for length, samples in self._samples_by_length.items()
             if len(samples) >= _MIN_SAMPLES
         }
+        # Start with an extrapolated cost for every length. Assume that the slowest pipeline stage takes the same
+        # fraction of the latency as it does for the longest measured draft.
         extrapolated = _extrapolate_latencies(measured, explore=explore)
-        # Unmeasured lengths borrow a measured stage fraction, since timing each one alone would idle the pipeline.
         stage_fraction = self._stage_fraction
         costs = {length: WindowCost(latency, latency * stage_fraction) for length, latency in extrapolated.items()}
+
+        # Then refine the measured lengths. The first two samples may both be slow, because of a compilation and a
+        # pause. So a length keeps its more optimistic extrapolated latency until it has a third sample.
         for length, cost in measured.items():
-            # The first two samples may be a compilation and a pause, so use the extrapolation until there is a third.
-            is_reliable = len(self._samples_by_length[length]) > _MIN_SAMPLES
+            is_reliable = len(self._samples_by_length[length]) >= _MIN_RELIABLE_SAMPLES
             latency = cost.latency if is_reliable else extrapolated[length]
-            costs[length] = WindowCost(latency, latency * (cost.stage / cost.latency))
+            measured_stage_fraction = cost.stage / cost.latency
+            costs[length] = WindowCost(latency, stage=latency * measured_stage_fraction)
         return costs
 
     def _count_pass(self) -> None:
@@ -137,5 +152,5 @@ class DraftCosts:
             self._expire(length, _EXPIRY_PASSES)
 
     def _expire(self, length: int, n_passes: int) -> None:
-        if self._n_passes - self._last_timed.get(length, 0) >= n_passes:
+        if self._n_passes - self._last_pass_by_length.get(length, 0) >= n_passes:
             self._samples_by_length.pop(length, None)

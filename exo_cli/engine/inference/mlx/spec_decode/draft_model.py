@@ -29,8 +29,9 @@ def has_same_vocabulary(target: ModelTokenizer, draft: ModelTokenizer, vocab_siz
 class DraftModel:
     """A draft model with one KV cache. `token_cost` is its time per token, in decode steps of the target.
 
-    Sliding windows and recurrent states cannot be trimmed, so they are rewound to snapshots: one from the start of the
-    last draft and, for the conversation's next turn, one from the end of the prompt.
+    The cache must be rewound when a draft is rejected or the prompt changes. Sliding windows and recurrent states
+    cannot be trimmed, so those layers return to a snapshot instead. `_snapshots` holds up to two, by position: one from
+    the start of the last draft and, for the conversation's next turn, one from near the end of the prompt.
     """
 
     hidden_states = None
@@ -53,26 +54,16 @@ class DraftModel:
     ) -> list[int]:
         """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft.
 
-        Each call prefills at most one chunk, so that a long prompt does not stall the response. The draft is empty
-        until the cache has caught up with `tokens`.
+        The first `prompt_length` tokens are the prompt. Each call prefills at most one chunk, so that a long prompt
+        does not stall the response. The draft is empty until the cache has caught up with `tokens`.
         """
         cached_tokens = self._cached_tokens
         self._cached_tokens = []  # An error below leaves the cache unusable.
         # The last token is always fed again, because the draft starts from its logits.
         reusable_length = min(common_prefix_length(cached_tokens, tokens), len(tokens) - 1)
         start = self._rewind(len(cached_tokens), reusable_length)
-
-        # Prefill one chunk. It stops at the end of the prompt's last turn, so that a snapshot can be taken there.
-        turn_end = prompt_length - MAX_GENERATION_SUFFIX_TOKENS if self._needs_snapshots else 0
-        next_stop = turn_end if start < turn_end else len(tokens)
-        chunk_tokens = self._memory.fit_chunk(min(_CHUNK_TOKENS, next_stop - start), position=start)
-        end = start + chunk_tokens
-        logits = self._forward(tokens[start:end])
+        logits, end = self._prefill_chunk(tokens, start, prompt_length)
         has_caught_up = end == len(tokens)
-        if self._needs_snapshots and (end == turn_end or has_caught_up):
-            # Keep the latest snapshot up to the turn's end, and add one at this position.
-            older = [(position, saved) for position, saved in self._snapshots.items() if position <= turn_end]
-            self._snapshots = dict(older[-1:]) | {end: copy.deepcopy(select_checkpointed(self._cache))}
 
         draft = list[int]()
         if has_caught_up:
@@ -85,19 +76,39 @@ class DraftModel:
         self._cached_tokens = tokens[:end] + draft[:-1]  # The last draft token has not been fed to the model.
         return draft
 
-    def _rewind(self, length: int, limit: int) -> int:
-        """Shorten the cache from `length` positions to at most `limit`, and return how many are left."""
-        self._snapshots = {position: saved for position, saved in self._snapshots.items() if position <= limit}
-        n_kept = limit
-        if self._needs_snapshots and limit < length:  # Untrimmable layers can only return to a snapshot.
-            n_kept = max(self._snapshots, default=0)
-        if n_kept == 0:
+    def _prefill_chunk(self, tokens: list[int], start: int, prompt_length: int) -> tuple[mx.array, int]:
+        """Feed one chunk of `tokens`, from index `start`. Return its last position's logits, and its end index."""
+        # A chat template may render the prompt's last tokens differently in the next turn. The tokens before those are
+        # stable, so a snapshot at the end of the stable tokens can be reused in the next turn.
+        stable_length = prompt_length - MAX_GENERATION_SUFFIX_TOKENS
+        must_stop_for_snapshot = self._needs_snapshots and start < stable_length
+        max_end = stable_length if must_stop_for_snapshot else len(tokens)
+        end = start + self._memory.fit_chunk(min(_CHUNK_TOKENS, max_end - start), position=start)
+        logits = self._forward(tokens[start:end])
+        if self._needs_snapshots and end in (stable_length, len(tokens)):
+            self._take_snapshot(end, stable_length)
+        return logits, end
+
+    def _take_snapshot(self, position: int, stable_length: int) -> None:
+        """Snapshot the cache at `position`. Of the older snapshots, keep only the latest within `stable_length`."""
+        stable_positions = [older for older in self._snapshots if older <= stable_length]
+        kept = {older: self._snapshots[older] for older in stable_positions[-1:]}
+        untrimmable_layers = select_checkpointed(self._cache)
+        self._snapshots = kept | {position: copy.deepcopy(untrimmable_layers)}
+
+    def _rewind(self, cached_length: int, max_length: int) -> int:
+        """Shorten the cache from `cached_length` positions to at most `max_length`, and return its new length."""
+        self._snapshots = {position: saved for position, saved in self._snapshots.items() if position <= max_length}
+        new_length = max_length
+        if self._needs_snapshots and max_length < cached_length:  # Go further back, to the latest snapshot.
+            new_length = max(self._snapshots, default=0)
+        if new_length == 0:
             self._cache = self._model.new_cache()
-        elif n_kept < length:
-            trim_cache(self._cache, length - n_kept)
-            # Restoring consumes a snapshot, so pass a copy. Without untrimmable layers, both lists are empty.
-            restore_snapshot(select_checkpointed(self._cache), copy.deepcopy(self._snapshots.get(n_kept, [])))
-        return n_kept
+        elif new_length < cached_length:
+            trim_cache(self._cache, cached_length - new_length)
+            if untrimmable_layers := select_checkpointed(self._cache):  # Restoring consumes a snapshot, so pass a copy.
+                restore_snapshot(untrimmable_layers, copy.deepcopy(self._snapshots[new_length]))
+        return new_length
 
     def _forward(self, tokens: list[int]) -> mx.array:
         """Return the last position's logits over the target's vocabulary, which may be padded differently."""

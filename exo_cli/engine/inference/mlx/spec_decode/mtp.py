@@ -62,7 +62,10 @@ def open_mtp_head(folder: ModelDirectory) -> Any:
 
 
 class MtpDrafter:
-    """Has the interface of `DraftModel`. It drafts only from tokens whose hidden states are in `hidden_states`."""
+    """Has the interface of `DraftModel`. It drafts only from tokens whose hidden states are in `hidden_states`.
+
+    The head has a KV cache of its own, which covers the last `_n_cached` emitted tokens.
+    """
 
     token_cost = _INITIAL_TOKEN_COST
 
@@ -84,48 +87,54 @@ class MtpDrafter:
     ) -> list[int]:
         """Draft `length` tokens after `tokens`, calling `sample` with logits [1, V] and the offset in the draft.
 
-        Return [] if the target has no new hidden states. The head's KV cache is extended with them if they continue it
-        and fit in its context, and is otherwise rebuilt from them alone.
+        Return [] if the target model has produced no new hidden states.
         """
         hidden, is_continuation = self.hidden_states.take()
         if hidden is None:
             return []
         hidden = self._norm(hidden)
         n_new = hidden.shape[1]  # These hidden states produced the last `n_new` tokens.
-        n_cached = self._n_cached
+        fits_context = self._n_cached + n_new + length <= MTP_CONTEXT_TOKENS
+        n_reused = self._n_cached if is_continuation and fits_context else 0
         self._n_cached = 0  # If anything below raises, the cache is unusable and the next call must rebuild it.
         draft_offsets = itertools.count()
 
         def sampler(logits: mx.array) -> mx.array:
             return mx.array([[sample(logits[0], next(draft_offsets))]])
 
-        fits_context = n_cached + n_new + length <= MTP_CONTEXT_TOKENS
-        if is_continuation and n_cached > 0 and fits_context:
+        # Updating the head's cache samples the draft token at offset 0. `draft_block` then samples the others.
+        if n_reused > 0:
             self._extend(tokens[-n_new:], hidden, sampler)
-        else:
-            n_cached = 0
+        else:  # Start a new cache from the new hidden states alone.
             self._head.reset(self._target)
-            target_inputs = tokens[-n_new - 1 : -1]  # The token that the target read at each hidden state.
+            target_inputs = tokens[-n_new - 1 : -1]  # The target read each of these to produce the token after it.
             self._head.prefill_from_target_hidden(mx.array([target_inputs]), hidden, tokens[-1], sampler)
         block_size = length + 1  # mlx-vlm counts the token before the draft too.
-        draft = self._head.draft_block(tokens[-1], hidden[:, -1:], None, block_size, sampler)  # None: an unused cache.
+        unused_cache = None
+        draft = self._head.draft_block(tokens[-1], hidden[:, -1:], unused_cache, block_size, sampler)
         mx.eval(self._head.draft_eval_state())
         self._last_draft = cast("list[int]", draft[0].tolist())
-        self._n_cached = n_cached + n_new
+        self._n_cached = n_reused + n_new
         return list(self._last_draft)
 
     def _extend(self, tokens: list[int], hidden: mx.array, sampler: Callable[[mx.array], mx.array]) -> None:
-        """Advance the head's cache over the newly emitted `tokens`, where `hidden[:, i]` produced `tokens[i]`.
-
-        They are fed in up to two parts: the accepted tokens of the last draft with the one after them, then the rest.
-        """
+        """Add the new `tokens` to the head's cache and sample a draft token. `hidden[:, i]` produced `tokens[i]`."""
+        # Verifying the last draft emitted its accepted tokens and one more. Any later tokens came from other steps.
         n_verified = 1 + common_prefix_length(self._last_draft, tokens[:-1])
-        boundaries = sorted({0, n_verified, len(tokens)})  # The set drops the second part if it is empty.
-        for start, end in itertools.pairwise(boundaries):
-            part = tokens[start:end]
-            n_accepted = len(part) - 1  # mlx-vlm expects accepted draft tokens, followed by one of the target's own.
-            # Only the last part's prediction starts the next draft. `greedy` keeps the other from calling the sampler.
-            is_last = end == len(tokens)
-            self._head.accept_verified_tokens(
-                hidden[:, start:end], mx.array([part]), n_accepted, part, sampler, greedy=not is_last
-            )
+        if n_verified == len(tokens):
+            self._feed_tokens(tokens, hidden, sampler, starts_draft=True)
+            return
+        # The cache still holds the last draft. Feeding the verified tokens separately drops the draft's rejected part.
+        self._feed_tokens(tokens[:n_verified], hidden[:, :n_verified], sampler, starts_draft=False)
+        self._feed_tokens(tokens[n_verified:], hidden[:, n_verified:], sampler, starts_draft=True)
+
+    def _feed_tokens(
+        self, tokens: list[int], hidden: mx.array, sampler: Callable[[mx.array], mx.array], *, starts_draft: bool
+    ) -> None:
+        """Add `tokens` to the head's cache. Only with `starts_draft`, call `sampler` for the token that follows."""
+        # mlx-vlm adds tokens only as the result of a verification: accepted draft tokens, then one token of the target.
+        # It reads the accepted tokens from the array argument, and the last token from the list argument.
+        token_array = mx.array([tokens])
+        n_accepted = len(tokens) - 1
+        # With `greedy`, mlx-vlm takes the argmax instead of calling `sampler`.
+        self._head.accept_verified_tokens(hidden, token_array, n_accepted, tokens, sampler, greedy=not starts_draft)

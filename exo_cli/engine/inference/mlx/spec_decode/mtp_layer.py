@@ -61,16 +61,19 @@ def load_mtp_layer(folder: ModelDirectory) -> MtpLayerHead:
     head = MtpLayerHead(folder.config)
     n_layers = folder.config["num_hidden_layers"]
     head_layers = range(n_layers, n_layers + 1)
+    # The head is a one-layer model, so its tensors are renamed to those of layer 0.
     stored = _rename_weights(open_checkpoint(folder.path, head_layers, n_layers).tensors, index=n_layers)
-    if foreign := read_foreign_quantization(folder.config):
+    if foreign := read_foreign_quantization(folder.config):  # This is a format other than MLX's own, such as FP8.
         prepare_foreign_weights(head.decoder, foreign)
-    weights = head.decoder.sanitize(stored)
-    # Infer the settings from the shapes: the config's settings for these paths describe the target's layer 0.
+    weights = head.decoder.sanitize(stored)  # This lazily converts to mlx-lm's layout, which stacks the experts.
+    # Infer the quantization from the tensors' shapes. The config's entries for layer 0 describe the target model.
     quantize_modules(head.decoder, {"group_size": None, "bits": None}, weights)
     head.decoder.load_weights(list(weights.items()))
-    check_decoded(head)
-    mx.eval(stored)  # Metal aborts a conversion that waits for the disk.
-    mx.eval(head.parameters())  # Stacking the experts holds them twice, so do it before the target is loaded.
+    check_decoded(head)  # This raises EngineError if any weight is still raw FP8.
+    # Read the files before the conversion runs, because Metal aborts GPU work that waits for the disk.
+    mx.eval(stored)
+    # Run the conversion now, while the target is not yet loaded. Stacking the experts briefly doubles their memory.
+    mx.eval(head.parameters())
     head.eval()
     return head
 

@@ -16,10 +16,12 @@ _LEARNING_RATE = 0.08
 _LOOKUP_PRIORS = (0.0, 0.1, 0.2, 0.4, 0.55, 0.7, 0.8, 0.85, 0.93)
 """The initial acceptance rate by the length of the matched n-gram. Longer matches share the last entry."""
 _MAX_NGRAM_TOKENS = 32
-_EDIT_TOKENS = 8
-"""After a match of this length ends, the text may resume within as many tokens, as when a name is replaced."""
+_MIN_COPY_TOKENS = 8
+"""A match of this length means that the response is copying earlier text."""
+_MAX_EDIT_TOKENS = 8
+"""A copy may resume after an edit of up to this many tokens, as when a name is replaced."""
 _RESUMED_MATCH_TOKENS = 6
-"""The match length that such a resumption counts as."""
+"""A resumed copy is trusted as much as a match of this length."""
 _MODEL_PRIOR = 0.75
 _PROBE_INTERVAL_TOKENS = 48
 """How often a draft model that has backed off is tried again."""
@@ -31,36 +33,40 @@ class PromptLookup:
     The match is the earlier occurrence of that suffix, so `tokens[_match_end]` is the predicted token. Acceptance rates
     are kept by match length. Every prediction is scored, drafted or not, so the rates stay current while speculation is
     backed off. `n_correct` is the length of the current run of correct predictions.
+
+    A long match is a copy of earlier text, which is called the original. A wrong prediction breaks the copy off. The
+    cause is often a small edit, such as a replaced name, so the copy may resume within the next few tokens.
     """
 
     def __init__(self, tokens: Sequence[int]) -> None:
         self.tokens = list(tokens)
-        # With one character per token, `str.rfind` does the search and no index is needed.
+        # `_text` has one character per token, so that string methods can search for runs of tokens.
         self._text = "".join(chr(token % sys.maxunicode) for token in tokens)
-        self._rates = list(_LOOKUP_PRIORS)
-        self.n_correct = 0
+        self._rates = list(_LOOKUP_PRIORS)  # The acceptance rate for each match length.
+        self.n_correct = 0  # The number of correct predictions in a row.
         self._match_length = self._match_end = 0
-        self._resume_start = self._resume_deadline = 0
+        self._break_index = 0  # The index in the original text at which the last copy broke off.
+        self._resume_before_length = 0  # That copy may resume only while `tokens` is shorter than this.
         self._find_match()
 
     def append(self, token: int) -> None:
         """Append an emitted token, update the acceptance rate of its prediction, and extend or replace the match."""
         is_correct = self._match_length > 0 and token == self.tokens[self._match_end]
         self.n_correct = self.n_correct + 1 if is_correct else 0
-        rate_index = self._rate_index(0)  # the rate for matches of the current length
+        rate_index = self._rate_index(extra_length=0)  # Select the rate for matches of the current length.
         self._rates[rate_index] = _update_rate(self._rates[rate_index], is_correct)
 
         self.tokens.append(token)
-        self._text += chr(token % sys.maxunicode)
+        self._text += chr(token % sys.maxunicode)  # `_text` has one character per token, for string searches.
         if is_correct:
             self._match_length += 1
             self._match_end += 1
         else:
-            if self._match_length >= _EDIT_TOKENS:  # A long copy broke off, and may resume after a small edit.
-                self._resume_start = self._match_end
-                self._resume_deadline = len(self.tokens) + _EDIT_TOKENS
+            if self._match_length >= _MIN_COPY_TOKENS:  # A copy broke off, and may resume after a small edit.
+                self._break_index = self._match_end
+                self._resume_before_length = len(self.tokens) + _MAX_EDIT_TOKENS
             self._find_match()
-        self._resume_match()
+        self._try_resuming_copy()  # Even a match that predicted correctly is replaced if it is short.
 
     def acceptance_rates(self, length: int = MAX_DRAFT_TOKENS) -> list[float]:
         """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
@@ -70,8 +76,8 @@ class PromptLookup:
         """Return the tokens after the match, repeating them if they reach the end of the sequence."""
         return list(islice(cycle(self.tokens[self._match_end : self._match_end + length]), length))
 
-    def _rate_index(self, offset: int) -> int:
-        return min(self._match_length + offset, len(self._rates) - 1)
+    def _rate_index(self, extra_length: int) -> int:
+        return min(self._match_length + extra_length, len(self._rates) - 1)
 
     def _find_match(self) -> None:
         """Find the longest suffix that also occurs earlier, and the end of its latest such occurrence."""
@@ -85,19 +91,23 @@ class PromptLookup:
             self._match_length = length
             self._match_end = start + length
 
-    def _resume_match(self) -> None:
-        """Resume a long match that just broke off, if the latest token occurs shortly after the place where it did."""
-        is_break_recent = len(self.tokens) < self._resume_deadline
-        has_long_match = self._match_length >= _RESUMED_MATCH_TOKENS
-        if has_long_match or not is_break_recent:
+    def _try_resuming_copy(self) -> None:
+        """Move the match back to a copy that recently broke off, if the latest token continues the original text.
+
+        For example, copying "a = old + 1" breaks off at "old" when "new" is emitted. The copy resumes at the next "+".
+        """
+        is_break_recent = len(self.tokens) < self._resume_before_length
+        has_equally_good_match = self._match_length >= _RESUMED_MATCH_TOKENS
+        if has_equally_good_match or not is_break_recent:
             return
-        latest_position = len(self._text) - 1
-        search_end = min(self._resume_start + _EDIT_TOKENS, latest_position)  # The token must not find itself.
-        position = self._text.find(self._text[latest_position], self._resume_start, search_end)
-        if position >= 0:
-            self._match_length = _RESUMED_MATCH_TOKENS
-            self._match_end = position + 1
-            self._resume_deadline = 0  # Resume only once per break.
+        # Look for the latest token in the original, just after the break. `_text` has one character per token.
+        latest_index = len(self._text) - 1
+        search_end = min(self._break_index + _MAX_EDIT_TOKENS, latest_index)  # The token must not find itself.
+        found_index = self._text.find(self._text[latest_index], self._break_index, search_end)
+        if found_index >= 0:
+            self._match_length = _RESUMED_MATCH_TOKENS  # Only one token matches, but trust it like a longer match.
+            self._match_end = found_index + 1
+            self._resume_before_length = 0  # Resume only once per break.
 
 
 class ModelProposer:

@@ -19,17 +19,21 @@ _MAX_COMBINED_PASS_POSITIONS = 8
 class BatchRunner:
     """Runs one decode batch from rank 0, and rolls back its rejected draft tokens.
 
-    A position is tentative while `discard` may remove it. A rollback to a snapshot also removes accepted positions.
-    These are lost, and are computed again before or with the next step.
+    A position is tentative while `discard` may remove it. A recurrent state can only return to the start of a forward
+    pass, so `discard` may also remove accepted tokens from the cache. These lost tokens are fed to the model again,
+    before or with the next step. Only a batch of one row has drafts, and so only such a batch has lost tokens.
+
+    `_hidden_states` is a log of that one row's hidden states, from which a multi-token prediction head drafts.
     """
 
     def __init__(self, model_runner: ModelRunner, batch: int, hidden_states: HiddenStateLog | None = None) -> None:
+        """`batch` is the index of the decode batch in `model_runner`."""
         self._model_runner = model_runner
         self._batch = batch
         self._hidden_states = hidden_states
-        self._recent_tokens: list[int] = []
-        self._lost_tokens: list[int] = []
-        self._next_rope_positions: mx.array | None = None
+        self._undoable_tokens: list[int] = []  # The inputs of the forward passes that a rollback could still undo.
+        self._lost_tokens: list[int] = []  # The accepted tokens that a rollback has removed from the cache.
+        self._next_rope_positions: mx.array | None = None  # Where the cache ends, if images have shifted the positions.
 
     @property
     def n_lost(self) -> int:
@@ -39,62 +43,69 @@ class BatchRunner:
     def decode(self, tokens: mx.array, n_tentative: int = 0, rope_positions: mx.array | None = None) -> LogitsFuture:
         """Start a step with tokens [B, 1], or [1, L] for a batch of one row. Its logits are [B * L, V].
 
+        The step first feeds any lost tokens to the model again. Those tokens get no logits.
+
         Args:
             tokens: The next tokens of each row.
             n_tentative: How many of the last positions, of this step and earlier ones, `discard` may remove.
             rope_positions: The position of each row's first token [B, 1, 1], if images have shifted it.
         """
-        # Compute the lost positions in a pass of their own, or else prepend them to this one.
+        # If one pass would be too long, give the lost tokens their own pass. Otherwise prepend them to `tokens`.
         if self.n_lost + tokens.shape[1] > _MAX_COMBINED_PASS_POSITIONS:
-            self._recompute_lost()
+            self._recompute_lost_tokens()
         n_lost = self.n_lost
         if n_lost:
             tokens = mx.concatenate([mx.array([self._lost_tokens], tokens.dtype), tokens], axis=1)
             rope_positions = self._next_rope_positions  # `discard` has moved this back to the first lost token.
             self._lost_tokens = []
 
-        # Remember the tokens that a rollback could lose.
-        n_positions = tokens.shape[1]
-        if n_tentative < n_positions:  # No position of an earlier step is tentative any more.
-            self._recent_tokens = []
-        if n_tentative:
-            first_row = cast("list[list[int]]", tokens.tolist())[0]
-            self._recent_tokens += first_row
-            self._next_rope_positions = None if rope_positions is None else rope_positions + n_positions
-
+        self._remember_for_rollback(tokens, n_tentative, rope_positions)
         future = self._forward(tokens, rope_positions, n_tentative, n_recomputed=n_lost)
-        if self._hidden_states:
+        if self._hidden_states:  # Wrap the future, so that it also logs the hidden states of the new tokens.
             return self._hidden_states.track(future, tokens[:, n_lost:], self._batch)
         return future
 
+    def _remember_for_rollback(self, tokens: mx.array, n_tentative: int, rope_positions: mx.array | None) -> None:
+        """Record the tokens [B, L] of a forward pass and where they end, if `discard` could still undo the pass."""
+        n_positions = tokens.shape[1]
+        # The tentative positions are the last ones. If they start within this pass, all earlier passes are final.
+        if n_tentative < n_positions:
+            self._undoable_tokens = []
+        if n_tentative:
+            first_row = cast("list[list[int]]", tokens.tolist())[0]
+            self._undoable_tokens += first_row
+            self._next_rope_positions = None if rope_positions is None else rope_positions + n_positions
+
     def discard(self, count: int) -> None:
         """Remove the last `count` positions, which must be tentative."""
-        n_removed = self._model_runner.trim(count, self._batch)
-        # A rollback to a snapshot can remove more than `count`. The accepted tokens before the rejected ones are lost.
-        self._lost_tokens = self._recent_tokens[-n_removed:-count]
-        self._recent_tokens = []  # All remaining positions are final.
+        n_removed = self._model_runner.trim(count, self._batch)  # A rollback to a snapshot can exceed `count`.
+        removed_tokens = self._undoable_tokens[-n_removed:]
+        # Only the last `count` of those were rejected. The others were accepted, and must be fed to the model again.
+        self._lost_tokens = removed_tokens[:-count]
+        self._undoable_tokens = []  # All remaining positions are final.
         if self._next_rope_positions is not None:
             self._next_rope_positions = self._next_rope_positions - n_removed
-        if self._hidden_states:
+        if self._hidden_states:  # The logged hidden states of the lost tokens are still valid, so they are kept.
             self._hidden_states.discard(count)
 
     def add(self, cache_id: int, count: int) -> None:
-        """Move the `count` rows of a detached cache into the batch."""
-        self._recompute_lost()
+        """Move the `count` rows of the KV cache `cache_id` into the batch."""
+        self._recompute_lost_tokens()  # Tokens that a rollback removed can be fed again only while there is one row.
         self._model_runner.add_to_batch(cache_id, count, self._batch)
-        if self._hidden_states:
+        if self._hidden_states:  # The log follows a single row, so it starts over whenever the rows change.
             self._hidden_states.clear()
 
     def remove(self, row: int, cache_id: int) -> None:
-        """Remove a row from the batch. Its KV cache is completed and stored as `cache_id`, or freed if that is 0."""
-        if cache_id:
-            self._recompute_lost()
+        """Remove a row from the batch. Its KV cache is stored as `cache_id`, or freed if that is 0."""
+        # Only a batch of one row has lost tokens, so any lost tokens belong to the row that is leaving.
+        if cache_id:  # A stored cache must include the accepted tokens that a rollback has removed.
+            self._recompute_lost_tokens()
         self._lost_tokens = []
         self._model_runner.remove_from_batch(row, cache_id, self._batch)
-        if self._hidden_states:
+        if self._hidden_states:  # The log follows a single row, so it starts over whenever the rows change.
             self._hidden_states.clear()
 
-    def _recompute_lost(self) -> None:
+    def _recompute_lost_tokens(self) -> None:
         if tokens := self._lost_tokens:
             self._lost_tokens = []
             self._forward(mx.array([tokens]), self._next_rope_positions, n_tentative=0, n_recomputed=len(tokens))

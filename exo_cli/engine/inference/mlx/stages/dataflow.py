@@ -2,6 +2,10 @@
 
 Only arrays with a fixed size per token can cross a stage boundary. Each rank builds its own masks and positions.
 Whatever else layers share, such as a cache, goes unnoticed here: `split_check` finds the cuts that it rules out.
+
+The two passes, called short and long, differ only in their number of positions. Activations are the arrays whose size
+is proportional to that number. A layer's call is viewed as the tree [args, kwargs, result]. A node is any value in that
+tree, and its path is the keys that lead to it: (0, 1) is `args[1]`, and (1, "mask") is `kwargs["mask"]`.
 """
 
 from collections.abc import Iterator
@@ -21,7 +25,7 @@ from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 RESULT = 2
 """A call is the tree [args, kwargs, result]."""
 PROBE_DTYPE = mx.bfloat16
-_PROBE_ROWS, _PROBE_LENGTHS = 11, (2, 5)
+_PROBE_BATCH_SIZE, _PROBE_LENGTHS = 11, (2, 5)
 """No model has 11 heads or residual streams, so the batch axis is known by its size."""
 
 
@@ -100,7 +104,7 @@ def probing(model: Any) -> Iterator[PromptCache]:
 
 
 class _Call(NamedTuple):
-    """The nodes of a layer's call, before and after it."""
+    """The nodes of a layer's call by path: the arguments `before` the call, and the arguments and result `after` it."""
 
     before: dict[Path, Any]
     after: dict[Path, Any]
@@ -115,61 +119,96 @@ def _trace_dataflow(model: Any) -> Dataflow:
     slots = find_layer_slots(model)
     with probing(model) as cache:
         short_calls, long_calls = (_record_calls(model, slots, cache, length) for length in _PROBE_LENGTHS)
+    # Both maps are keyed by `id(object)`, and grow as the helpers below visit the layers in order.
     activations_by_id: dict[int, Activation] = {}
     owners_by_cache_id: dict[int, int] = {}
     layers = []
-    for index, (short, long) in enumerate(zip(short_calls, long_calls, strict=True)):
-        layer = LayerFlow()
-        for path, node in long.before.items():
-            # An input comes from outside the layers (producer -1), unless an earlier layer has produced it.
-            if activation := _to_activation(short.before.get(path), node, producer=-1):
-                layer.inputs[path] = activations_by_id.setdefault(id(node), activation)
-            if is_cache(node):
-                for leaf in iter_leaf_caches([node]):
-                    owner = owners_by_cache_id.setdefault(id(leaf), index)  # The first layer to be given it.
-                    layer.owns_cache |= owner == index
-        _add_outputs(layer, index, short, long, activations_by_id)
-        layers.append(layer)
+    for index, (short_call, long_call) in enumerate(zip(short_calls, long_calls, strict=True)):
+        inputs = _register_inputs(short_call, long_call, activations_by_id)
+        owns_cache = _claim_caches(index, long_call, owners_by_cache_id)
+        outputs = _register_outputs(index, short_call, long_call, activations_by_id)
+        result_nodes = _find_other_result_nodes(long_call, outputs)
+        layers.append(LayerFlow(inputs, outputs, result_nodes, owns_cache))
     cache_owners = [owners_by_cache_id.get(id(leaf)) for leaf in iter_leaf_caches(cache)]
     return Dataflow(slots, layers, cache_owners)
 
 
-def _add_outputs(
-    layer: LayerFlow, index: int, short: _Call, long: _Call, activations_by_id: dict[int, Activation]
-) -> None:
-    """Add to `layer` the activations that it returns or stores in an argument, and the other nodes of its result."""
-    argument_paths = {id(node): path for path, node in long.before.items() if _is_mutable(node)}
-    for path, node in long.after.items():
-        is_in_result = path[0] == RESULT
-        if not is_in_result and node is long.before.get(path):
-            continue  # An unchanged argument.
-        if activation := _to_activation(short.after.get(path), node, producer=index):
+def _register_inputs(
+    short_call: _Call, long_call: _Call, activations_by_id: dict[int, Activation]
+) -> dict[Path, Activation]:
+    """Return the activations among a layer's arguments, and add the new ones to `activations_by_id`."""
+    inputs = {}
+    for path, node in long_call.before.items():
+        # Producer -1 stands for the code outside the layers, such as the embedding.
+        if activation := _to_activation(short_call.before.get(path), node, producer=-1):
+            # If an earlier layer has produced this array, keep the activation that names that layer.
+            inputs[path] = activations_by_id.setdefault(id(node), activation)
+    return inputs
+
+
+def _claim_caches(index: int, call: _Call, owners_by_cache_id: dict[int, int]) -> bool:
+    """Make layer `index` the owner of each cache in its arguments that has no owner yet. Return whether it owns any."""
+    caches = [node for node in call.before.values() if is_cache(node)]
+    owners = [owners_by_cache_id.setdefault(id(leaf), index) for leaf in iter_leaf_caches(caches)]
+    return index in owners
+
+
+def _register_outputs(
+    index: int, short_call: _Call, long_call: _Call, activations_by_id: dict[int, Activation]
+) -> dict[Path, Activation]:
+    """Return the activations that layer `index` returns or stores in an argument. Add them to `activations_by_id`."""
+    outputs = {}
+    for path, node in long_call.after.items():
+        is_unchanged_argument = path[0] != RESULT and node is long_call.before.get(path)
+        if is_unchanged_argument:
+            continue
+        if activation := _to_activation(short_call.after.get(path), node, producer=index):
+            # A layer may output one array at several paths, which must all share one activation.
             known = activations_by_id.get(id(node))
-            if known is None or known.producer != index:  # One array may be an output at several paths.
+            is_repeated_output = known is not None and known.producer == index
+            if not is_repeated_output:
                 activations_by_id[id(node)] = activation
-            layer.outputs[path] = activations_by_id[id(node)]
-        elif is_in_result:  # Not an activation. Note which argument it is, if any, to imitate a skipped layer.
-            is_inside_returned_argument = any(layer.result_nodes.get(path[:end]) for end in range(len(path)))
-            if not is_inside_returned_argument:
-                layer.result_nodes[path] = argument_paths.get(id(node))
+            outputs[path] = activations_by_id[id(node)]
+    return outputs
+
+
+def _find_other_result_nodes(call: _Call, outputs: dict[Path, Activation]) -> dict[Path, Path | None]:
+    """Map each node of a layer's result that is not in `outputs` to the path of the argument that it is, or to None.
+
+    For example, a layer may return the cache that it was given. A rank that skips the layer must return that cache too.
+    """
+    argument_paths = {id(node): path for path, node in call.before.items() if _is_mutable(node)}
+    result_nodes: dict[Path, Path | None] = {}
+    for path, node in call.after.items():
+        if path[0] != RESULT or path in outputs:
+            continue
+        ancestor_paths = (path[:length] for length in range(len(path)))
+        is_inside_returned_argument = any(result_nodes.get(ancestor) for ancestor in ancestor_paths)
+        if not is_inside_returned_argument:  # A returned argument brings its contents along.
+            result_nodes[path] = argument_paths.get(id(node))
+    return result_nodes
 
 
 def _record_calls(model: Any, slots: list[Slot], cache: PromptCache, length: int) -> list[_Call]:
-    """Run a pass of `length` positions and return each layer's call. Raises EngineError unless they run in order."""
+    """Run a forward pass of `length` positions, and return the arguments and the result of each layer's call.
+
+    Raises EngineError unless the model calls each layer once, in order.
+    """
     calls: list[_Call] = []
     order = []
 
     def record(index: int, layer: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        # Skip the tree's root (an empty path), and before the call also `args` and `kwargs` themselves.
+        # An argument's path has at least two parts, such as (0, 1) for `args[1]`. Shorter paths are the containers.
         before = {path: node for path, node in iter_nodes([args, kwargs]) if len(path) > 1}
         result = layer(*args, **kwargs)
+        # The result's path has only one part, `(RESULT,)`. So this time skip only the root, whose path is empty.
         after = {path: node for path, node in iter_nodes([args, kwargs, result]) if path}
         calls.append(_Call(before, after))
         order.append(index)
         return result
 
     with hook_layers(slots, range(len(slots)), record):
-        model(mx.zeros((_PROBE_ROWS, length), mx.int32), cache=cache)
+        model(mx.zeros((_PROBE_BATCH_SIZE, length), mx.int32), cache=cache)
     if order != list(range(len(slots))):
         raise EngineError("it does not run each of its layers once, in order", "unsupported_model")
     return calls
@@ -186,15 +225,18 @@ def _to_activation(short: object, long: object, producer: int) -> Activation | N
     """
     if not isinstance(short, mx.array) or not isinstance(long, mx.array) or short.ndim != long.ndim:
         return None
-    varying = [axis for axis in range(long.ndim) if short.shape[axis] != long.shape[axis]]
-    has_one_position_axis = [(short.shape[axis], long.shape[axis]) for axis in varying] == [_PROBE_LENGTHS]
-    if not has_one_position_axis:
+    varying_axes = [axis for axis in range(long.ndim) if short.shape[axis] != long.shape[axis]]
+    if len(varying_axes) != 1:
         return None
-    if _PROBE_ROWS not in long.shape or long.dtype == mx.bool_ or not long.size:
+    [position_axis] = varying_axes
+    has_one_entry_per_position = (short.shape[position_axis], long.shape[position_axis]) == _PROBE_LENGTHS
+    has_batch_axis = _PROBE_BATCH_SIZE in long.shape  # The batch size is chosen so that no other axis has that size.
+    if not has_one_entry_per_position or not has_batch_axis or long.dtype == mx.bool_ or not long.size:
         return None
-    batch_axis = long.shape.index(_PROBE_ROWS)
-    [position_axis] = varying
-    leading = (batch_axis, position_axis)
-    others = [axis for axis in range(long.ndim) if axis not in leading]
-    dtype = None if long.dtype == PROBE_DTYPE else long.dtype
-    return Activation((*leading, *others), tuple(long.shape[axis] for axis in others), dtype, producer)
+    batch_axis = long.shape.index(_PROBE_BATCH_SIZE)
+    other_axes = [axis for axis in range(long.ndim) if axis not in (batch_axis, position_axis)]
+    # Both passes compute in `PROBE_DTYPE`. An array of that type has no fixed dtype, but follows the model's precision.
+    fixed_dtype = None if long.dtype == PROBE_DTYPE else long.dtype
+    token_shape = tuple(long.shape[axis] for axis in other_axes)
+    batch_first_order = (batch_axis, position_axis, *other_axes)
+    return Activation(axes=batch_first_order, token_shape=token_shape, dtype=fixed_dtype, producer=producer)
