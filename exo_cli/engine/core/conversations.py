@@ -1,6 +1,8 @@
 """Recognize a conversation from digests of its messages, even after the client has changed some. No text is kept.
 
 A turn is one request of a conversation. Comparing it with the previous turn explains a prefix cache miss.
+A request is a "branch" if the client replaced the end of the conversation, e.g. by regenerating an earlier answer.
+A message of the previous turn "recurs" if the new request contains it too.
 """
 
 from collections import Counter, OrderedDict
@@ -196,12 +198,14 @@ class ConversationHistory:
     def record(self, turn: Turn, finish: Finish, reply: tuple[str, str]) -> None:
         """Store a successful turn as its conversation's latest. `reply` is the response's text and first call ID.
 
-        The turn replaces the previous one, unless it branched from it: the client may continue either branch.
+        The previous turn is dropped. If the new turn is a branch, both are kept, as the client may continue either.
         """
         if finish.prompt_checksums is None or finish.reason not in {"stop", "length"}:
             return
-        if turn.previous is not None and not turn.previous.is_branch:
-            self._turns.pop(turn.previous.task_id, None)
+        if turn.previous is not None:
+            branches_off_previous_turn = turn.previous.is_branch
+            if not branches_off_previous_turn:
+                self._turns.pop(turn.previous.task_id, None)
         self._turns[finish.task_id] = _FinishedTurn(
             finish.task_id,
             turn.conversation,
@@ -241,27 +245,37 @@ def _has_overlap(turn: _FinishedTurn, digests: set[bytes], reply_indexes: dict[b
 def _match_turn(
     turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[bytes | None, int]
 ) -> _Match | None:
-    """Compare a request with a finished turn. Return None for a branch that shares only the system prompt."""
-    earlier = turn.conversation.messages
-    n_common = _count_common_prefix(earlier, conversation.messages)
+    """Compare a new request (`conversation`) with a finished `turn`.
 
-    # Find the turn's remaining messages after the common prefix. What follows the last of them is new.
-    diverged = earlier[n_common:]
-    recurring_indexes = _find_recurring(diverged, conversation.messages, start=n_common)
-    first_new_index = max(recurring_indexes) + 1 if recurring_indexes else n_common
-    # The turn's reply can recur too. It was not in the turn's prompt, so it counts as new, but nothing before it does.
+    `reply_indexes` maps the digest of each assistant message in the request to its index. Return None if the request
+    is a branch that shares only the system prompt with the turn.
+    """
+    old_messages = turn.conversation.messages
+    n_common = _count_common_prefix(old_messages, conversation.messages)
+
+    # Look in the request for the old messages beyond the common prefix. What follows the last one found is new.
+    old_tail = old_messages[n_common:]
+    old_message_indexes = _find_recurring(old_tail, conversation.messages, start=n_common)
+    first_new_index = max(old_message_indexes) + 1 if old_message_indexes else n_common
     reply_index = reply_indexes.get(turn.reply) if turn.reply else None
     if reply_index is not None and reply_index >= n_common:
-        recurring_indexes.add(reply_index)
+        # The request also contains the turn's reply. The new messages then start no earlier than that reply.
         first_new_index = max(first_new_index, reply_index)
+        recurring_indexes = old_message_indexes | {reply_index}
+    else:
+        recurring_indexes = old_message_indexes
 
-    diverges_at_reply = any(index == n_common for index, _ in conversation.replies)
-    is_branch = _is_branch(len(diverged), len(recurring_indexes), diverges_at_reply=diverges_at_reply)
+    first_change_is_reply = any(index == n_common for index, _ in conversation.replies)
+    is_branch = _is_branch(len(old_tail), len(recurring_indexes), first_change_is_reply=first_change_is_reply)
     if is_branch and n_common <= conversation.n_system:
         return None
-    has_same_tools = turn.conversation.tools == conversation.tools
-    recurring_chars = sum(conversation.sizes[index] for index in recurring_indexes)
-    return _Match(n_common, recurring_chars, has_same_tools, first_new_index, is_branch)
+    return _Match(
+        n_common=n_common,
+        recurring_chars=sum(conversation.sizes[index] for index in recurring_indexes),
+        has_same_tools=turn.conversation.tools == conversation.tools,
+        first_new_index=first_new_index,
+        is_branch=is_branch,
+    )
 
 
 def _count_common_prefix(earlier: Sequence[bytes], messages: Sequence[bytes]) -> int:
@@ -273,14 +287,18 @@ def _count_common_prefix(earlier: Sequence[bytes], messages: Sequence[bytes]) ->
     return n_common
 
 
-def _is_branch(n_diverged: int, n_recurring: int, *, diverges_at_reply: bool) -> bool:
-    """Return whether a request is a branch: under half of the `n_diverged` old messages after the prefix recur."""
-    if n_diverged == 0:
+def _is_branch(n_old_tail: int, n_recurring: int, *, first_change_is_reply: bool) -> bool:
+    """Return whether a request replaced the end of the conversation, instead of extending or editing it.
+
+    The previous turn has `n_old_tail` messages from the first changed message onward. The request still contains
+    `n_recurring` of those. An edit keeps most of these messages, and a branch drops most of them.
+    """
+    if n_old_tail == 0:
         return False
-    if diverges_at_reply:
+    if first_change_is_reply:
         # After regenerating an answer, the user may repeat the same questions. So exactly half is still a branch.
-        return n_recurring <= n_diverged / 2
-    return n_recurring < n_diverged / 2
+        return n_recurring <= n_old_tail / 2
+    return n_recurring < n_old_tail / 2
 
 
 def _find_recurring(earlier: Sequence[bytes], messages: Sequence[bytes], start: int) -> set[int]:

@@ -84,9 +84,12 @@ def _describe_needed_context(pending: PendingPlacement) -> str:
     placement = pending.instance.placement
     if pending.reason is not PendingReason.INSUFFICIENT_MEMORY or placement is None:
         return ""
-    if not placement.default_context_tokens:  # The user chose the context, so exo never shortens it.
+    has_user_chosen_context = not placement.default_context_tokens  # The field is set only if exo chose the length.
+    if has_user_chosen_context:
         return f" for {pending.instance.context_tokens} tokens of context"
-    return "" if pending.is_paused else ", even with a shorter context"  # exo tries that only after the pause.
+    if pending.is_paused:
+        return ""  # A paused placement is waiting for its lost nodes to return, so exo has not tried a shorter context.
+    return ", even with a shorter context"
 
 
 def _describe_absence(state: State, names_by_id: Mapping[str, str]) -> str:

@@ -43,16 +43,17 @@ def _count_by_level(clients: Iterable[ClientId]) -> Counter[ClientId]:
 
 
 def select_excess(holders: Mapping[T, ClientId]) -> T:
-    """Return the item to shed: the newest item of the largest client within the largest account.
+    """Return the item to drop when there are too many. `holders` maps each item to its client, oldest item first.
 
-    `holders` maps items to their clients, oldest first. Size is the number of items, and the newer item breaks a tie.
+    Take the account with the most items, then that account's client with the most items, then that client's newest
+    item. In a tie, the account or client with the newest item is taken.
     """
-    n_items = _count_by_level(holders.values())
-    newest_first = list(holders)[::-1]
+    n_items_by_account_or_client = _count_by_level(holders.values())
+    newest_first = list(holders)[::-1]  # `max` returns the first of equal values, so this order breaks the ties.
     accounts = (_get_account(holders[item]) for item in newest_first)
-    largest_account = max(accounts, key=lambda account: n_items[account])
-    candidates = (item for item in newest_first if _get_account(holders[item]) == largest_account)
-    return max(candidates, key=lambda item: n_items[holders[item]])
+    largest_account = max(accounts, key=lambda account: n_items_by_account_or_client[account])
+    account_items = (item for item in newest_first if _get_account(holders[item]) == largest_account)
+    return max(account_items, key=lambda item: n_items_by_account_or_client[holders[item]])
 
 
 class ClientRotation:
@@ -96,7 +97,7 @@ class FairQueue(Generic[T]):
     def __init__(self) -> None:
         self._waiting: dict[str, ClientId] = {}
         self._seated: dict[str, ClientId] = {}
-        self._values: dict[str, T] = {}
+        self._waiting_values: dict[str, T] = {}
         self._rotation = ClientRotation()
 
     def __len__(self) -> int:
@@ -107,7 +108,7 @@ class FairQueue(Generic[T]):
 
     def add(self, task_id: str, client: ClientId, value: T) -> None:
         self._waiting[task_id] = client
-        self._values[task_id] = value
+        self._waiting_values[task_id] = value
         self._update_rotation()
 
     def select_excess(self) -> str:
@@ -115,13 +116,14 @@ class FairQueue(Generic[T]):
         return select_excess(self._waiting)
 
     def can_seat(self, n_free: int, n_spare: int = 0) -> bool:
-        """Return whether the next waiting task may start, given `n_free` unused seats.
+        """Return whether the next waiting task may start.
 
-        A client with no running task should not have to wait. So it may exceed the limit by `n_spare` seats, and a
-        background task leaves the last seat free unless nothing is running.
+        `n_free` is the number of regular seats minus the number of running tasks. `n_spare` extra seats are reserved
+        for clients that have no running task. While a spare seat is in use, `n_free` is negative.
         """
         client = self._waiting[self._select_next()]
         if is_background(client):
+            # Keep one seat free for a foreground request that may arrive, unless the runner would otherwise be idle.
             n_kept_free = 1 if self._seated else 0
             return n_free > n_kept_free
         has_running_task = client in self._seated.values()
@@ -149,15 +151,16 @@ class FairQueue(Generic[T]):
         task_id = self._select_next()
         self._seated[task_id] = self._waiting.pop(task_id)
         self._update_rotation(self._seated[task_id])
-        return self._values.pop(task_id)
+        return self._waiting_values.pop(task_id)
 
     def remove(self, task_id: str) -> None:
-        """Free a task's seat or its place in the queue. Unknown IDs are ignored."""
+        """Remove a task, whether it is waiting or running (seated). Unknown IDs are ignored."""
         self._waiting.pop(task_id, None)
-        self._values.pop(task_id, None)
-        served = self._seated.pop(task_id, None)
-        # Move the client to the back again, so that even a single seat passes to a client that arrived meanwhile.
-        self._update_rotation(served)
+        self._waiting_values.pop(task_id, None)
+        served_client = self._seated.pop(task_id, None)  # None if the task was not running.
+        # The served client goes to the back of the round-robin order. Otherwise it would stay ahead of the clients that
+        # arrived while its task was running.
+        self._update_rotation(served=served_client)
 
     def _update_rotation(self, served: ClientId | None = None) -> None:
         self._rotation.update((*self._seated.values(), *self._waiting.values()), served)

@@ -6,7 +6,6 @@ every layer with tensor parallelism. Layer ranges are half-open: [start_layer, e
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import accumulate, pairwise
 from operator import eq, not_
 from typing import Annotated, Any, Literal, Self
 
@@ -141,16 +140,22 @@ class Shard(FrozenModel):
         return bool(cpu_layers or (self.offload and self.offload.cpu_expert_layers))
 
     def split_layers_by_device(self) -> list[range]:
-        """Return the layer range on the CPU, followed by the range on each of `devices`. GPUs hold the last layers."""
-        # llama.cpp counts the output head as one more layer, after the last.
-        has_gpu_head = self.offload is not None and self.offload.has_gpu_head
-        gpu_end = self.end_layer + 1 if has_gpu_head else self.end_layer
+        """Return the layer range on the CPU, followed by the range on each of `devices`. GPUs hold the last layers.
+
+        With 10 layers and two GPUs that hold 3 and 5 of them, the result is [range(0, 2), range(2, 5), range(5, 10)].
+        """
         gpu_layer_counts = [device.n_layers for device in self.devices]
-        gpu_start = max(self.start_layer, gpu_end - sum(gpu_layer_counts))
-        # The CPU's range ends at `gpu_start`, and each GPU's begins where the previous one ends.
-        range_ends = accumulate(gpu_layer_counts, initial=gpu_start)
-        ends_without_head = [min(end, self.end_layer) for end in range_ends]
-        return [range(start, end) for start, end in pairwise([self.start_layer, *ends_without_head])]
+        n_gpu_layers = sum(gpu_layer_counts)
+        if self.offload is not None and self.offload.has_gpu_head:
+            n_gpu_layers -= 1  # The last GPU's count includes the output head, which is not one of the shard's layers.
+        n_cpu_layers = max(0, self.end_layer - self.start_layer - n_gpu_layers)
+        ranges: list[range] = []
+        start = self.start_layer
+        for count in (n_cpu_layers, *gpu_layer_counts):
+            end = min(start + count, self.end_layer)  # The limit keeps the output head out of the last range.
+            ranges.append(range(start, end))
+            start = end
+        return ranges
 
 
 def split_counts(strategy: str, shards: Sequence[Shard]) -> tuple[int, ...]:

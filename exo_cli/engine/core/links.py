@@ -78,9 +78,11 @@ def find_better_address(state: State, node_id: str) -> str | None:
 
 
 def _has_never_reached(state: State, source: str, sink: str, address: str) -> bool:
-    source_alternatives = state.nodes[source].facts.all_addresses[1:] if source in state.nodes else ()
-    if address in source_alternatives:
-        return True  # An address that the source also has, such as a container bridge's, leads back to the source.
+    """Return whether the state shows that node `source` has never reached node `sink` at `address`."""
+    source_addresses = state.nodes[source].facts.all_addresses if source in state.nodes else ()
+    source_unadvertised_addresses = source_addresses[1:]  # A node advertises only its first address.
+    if address in source_unadvertised_addresses:
+        return True  # Both nodes have this address, e.g. on a container bridge, so the source would reach itself.
     edge = state.edges.get(edge_key(source, sink, address))
     return edge is not None and edge.is_broken and edge.rtt_seconds is None  # No round trip was ever measured.
 
@@ -105,11 +107,13 @@ def describe_blocked_port(state: State, edge: Edge) -> str:
 
 
 def describe_impairment(state: State, edge: Edge) -> str:
-    """Name the hosts and the fault of an edge with an `impairment`, in the words of its condition."""
-    source = _get_node_name(state, edge.source)
-    sink = _get_node_name(state, edge.sink)
+    """Describe the `impairment` of an edge, e.g. "the link from mini to studio (10.0.0.2) loses packets"."""
+    source_name = _get_node_name(state, edge.source)
+    sink_name = _get_node_name(state, edge.sink)
+    # Reuse the message of the matching health warning, which calls the two ends of a link {peer} and {host}.
     template = CONDITION_TYPES[ConditionKind(f"link_{edge.impairment}")].template
-    return template.fill(peer=source, host=f"{sink} ({address_host(edge.address)})").cause
+    diagnostic = template.fill(peer=source_name, host=f"{sink_name} ({address_host(edge.address)})")
+    return diagnostic.cause  # A diagnostic also has a remedy, which is left out here.
 
 
 def find_blocked_hop(state: State, instance: Instance) -> Edge | None:
@@ -136,16 +140,16 @@ def candidate_endpoints(state: State, source: str, sink: str) -> list[Endpoint]:
 
 
 def ring_link(state: State, instance: Instance, rank: int) -> Edge | None:
-    """Return the working link that a rank should listen on, if one is measured.
+    """Return the best link to `rank` from the rank that dials it. `rank` should listen at that link's address.
 
-    In MLX's ring, a rank binds its own hostfile entry and dials that of the next rank. Only the previous rank connects
-    to an entry, so one shared hostfile can describe a different subnet for every hop.
-    With RPC, rank 0 dials all others.
+    Return None if no working link is measured, or if the instance uses RDMA.
     """
     if instance.transport == "rdma":
-        return None  # All ranks dial the coordinator on rank 0, and a cable reaches only one of them.
-    caller = instance.shards[0 if instance.uses_rpc else rank - 1]
-    edge = best_link(state, caller.node_id, instance.shards[rank].node_id)
+        return None  # All ranks dial the same address of rank 0, so a link that suits only one of them will not do.
+    # With llama.cpp's RPC, rank 0 dials all others. Nobody dials rank 0, which has no link to itself and gets None.
+    # In MLX's ring, the previous rank dials. For rank 0, the index -1 selects the last rank.
+    dialing_rank = 0 if instance.uses_rpc else rank - 1
+    edge = best_link(state, instance.shards[dialing_rank].node_id, instance.shards[rank].node_id)
     return edge if edge and not edge.is_broken else None
 
 

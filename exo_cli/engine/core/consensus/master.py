@@ -1,8 +1,11 @@
 """The master role: decide commands, acknowledge them and run cluster maintenance.
 
-Commands are decided against the tentative state, which includes records that are not yet durable, and acknowledged from
+`context.state` is the committed state, made of the records that are durable on this node. `context.tentative` also has
+the proposed records that are not yet durable. Commands are decided against the tentative state and acknowledged from
 the committed state. Each gets exactly one result: "committed", "refused", or "unknown" after its deadline.
 
+A "member" is a node in the state's `nodes`. A "peer" is any other node whose heartbeats this node tracks.
+An "instance" is a running model. Its "placement" is the request to keep that model running, even after a node is lost.
 A "report" is a command that tells the master a node's own status. A "condition" is an impairment of a node or link.
 A "strict" cluster acknowledges a client's command only once a quorum has stored it.
 Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
@@ -18,7 +21,7 @@ from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals, PendingRequest, rejected_result
 from exo_cli.engine.core.consensus.reports import failure_journal_entries
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.events import By, Record
+from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.health import Impact, impact_of
 from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
@@ -53,6 +56,10 @@ WRITE_TEST_SECONDS = 2.0
 """How often a master that cannot write tries to log that. Its monitor forgets a failure that does not recur."""
 REPLICATION_WAIT_SECONDS = 0.25
 """How long the acknowledgment of a client command waits for replication to a second node."""
+_FIRST_PROTOCOL_WITH_PLACEMENTS = 2
+_FIRST_PROTOCOL_WITH_ADDRESS_REUSE_CHECK = 2
+_FIRST_PROTOCOL_WITH_PAUSES = 4
+_FIRST_PROTOCOL_WITH_JOIN_CHECKS = 5
 
 
 class MasterRole:
@@ -62,12 +69,14 @@ class MasterRole:
         self._context = context
         self._proposals = proposals
         self._progress = progress
-        self._pending_indexes: dict[str, int] = {}  # by command ID, the log index that its result waits for
-        self._noop_subjects: dict[str, str | None] = {}  # by command ID, the instance that made it a no-op
-        self._replication_deadlines: dict[str, float] = {}
-        self._orphaned_since: dict[str, float] = {}
+        # The next three tables are keyed by the ID of a command whose result has not been sent yet.
+        self._pending_indexes: dict[str, int] = {}  # the log index that must be durable before the result is sent
+        self._replication_deadlines: dict[str, float] = {}  # when the result stops waiting for replication
+        # A no-op is a command that changes nothing. The value is the ID of the existing instance that it asked for.
+        self._noop_instances: dict[str, str | None] = {}  # None if the command did not ask for an instance
+        self._orphaned_since: dict[str, float] = {}  # by ID of a runner or task whose instance was deleted
         self._timed_out_nodes: set[str] = set()
-        self._next_write_test_at = float("-inf")
+        self._next_write_retry_at = float("-inf")  # when to append again if the log has become unwritable
         self.reported_facts = context.facts
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
 
@@ -111,39 +120,50 @@ class MasterRole:
                 context.follower.forward(submission, now, effects)
 
     def decide(self, submission: Submission, now: Now, effects: Effects) -> None:
-        """Validate a command and propose its events. The result is sent once the records are durable."""
-        context = self._context
+        """Reject a command or propose its events. An accepted command gets its result once the records are durable."""
         command_id = submission.command_id
         if self._answer_if_retry(submission, now, effects):
-            return  # Deciding it again could undo later commands.
-        if not context.term_started:
+            return  # Deciding the command again could undo later commands.
+        if not self._context.term_started:
             self._postpone_or_reject(command_id, "the master's term has not started", effects)
             return
-        command = submission.command
-        decision = (  # the first rejection, or else the command's events
-            self._admit_or_reject_join(command, now, effects)
-            or check_precondition(context.tentative, submission.precondition)
-            or self._run_decider(command, command_id, now)
-        )
+        decision = self._check_and_run_decider(submission, now, effects)  # a rejection, or a tuple of events
         if isinstance(decision, Rejection):
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._proposals.resolve(rejected_result(command_id, decision), effects)
-        elif not decision:
-            # There are no events. A no-op may depend on records that are not yet durable, so its result waits for them.
-            self._noop_subjects[command_id] = self._find_matching_instance(submission)
-            self._pending_indexes[command_id] = context.log.last_index
-            if context.state.is_strict:
-                self._set_replication_deadline(submission, now)
-            self.acknowledge_committed(now, effects)
+        elif decision:
+            self._propose_events(submission, events=decision, now=now, effects=effects)
         else:
-            last_record_by = submission.by
-            if _needs_deduplication(submission):
-                # Only the last record marks the command as done, so it is decided again after a torn write.
-                last_record_by = submission.by.model_copy(update={"command_id": command_id})
-            context.propose(decision[:-1], submission.by, now, effects)
-            records = context.propose(decision[-1:], last_record_by, now, effects)
-            self._pending_indexes[command_id] = records[-1].index
-            self._set_replication_deadline(submission, now)
+            self._accept_noop(submission, now, effects)
+
+    def _check_and_run_decider(self, submission: Submission, now: Now, effects: Effects) -> Decision:
+        """Return the first rejection of a command, or else its events."""
+        command = submission.command
+        if isinstance(command, ReportNode) and (rejection := self._admit_or_reject_join(command, now, effects)):
+            return rejection
+        if rejection := check_precondition(self._context.tentative, submission.precondition):
+            return rejection
+        return self._run_decider(command, submission.command_id, now)
+
+    def _propose_events(self, submission: Submission, events: Sequence[Event], now: Now, effects: Effects) -> None:
+        """Propose a command's events as log records, and make its result wait for the last record."""
+        origin = last_record_origin = submission.by  # Each record says who caused it.
+        if _needs_deduplication(submission):
+            # A logged command ID marks the command as done. Only the last record gets the ID, so that a command
+            # whose records were only partly written is decided again.
+            last_record_origin = origin.model_copy(update={"command_id": submission.command_id})
+        self._context.propose(events[:-1], origin, now, effects)
+        records = self._context.propose(events[-1:], last_record_origin, now, effects)
+        self._pending_indexes[submission.command_id] = records[-1].index
+        self._require_replication(submission, now)
+
+    def _accept_noop(self, submission: Submission, now: Now, effects: Effects) -> None:
+        """Acknowledge a command that changes nothing, once the records that it was decided against are durable."""
+        self._noop_instances[submission.command_id] = self._find_matching_instance(submission)
+        self._pending_indexes[submission.command_id] = self._context.log.last_index
+        if self._context.state.is_strict:  # A strict cluster also waits until a quorum has those records.
+            self._require_replication(submission, now)
+        self.acknowledge_committed(now, effects)
 
     def _answer_if_retry(self, submission: Submission, now: Now, effects: Effects) -> bool:
         """Return whether a command was decided before. If so, it gets the result of that attempt, now or later."""
@@ -156,30 +176,35 @@ class MasterRole:
         if (outcome := self._context.state.outcomes.get(command_id)) is not None:
             # A previous master committed it, but may not have replicated it.
             self._pending_indexes[command_id] = outcome.index
-            self._set_replication_deadline(submission, now)
+            self._require_replication(submission, now)
             self.acknowledge_committed(now, effects)
             return True
         return False
 
-    def _set_replication_deadline(self, submission: Submission, now: Now) -> None:
+    def _require_replication(self, submission: Submission, now: Now) -> None:
         if _is_client_command(submission.command):
             self._replication_deadlines[submission.command_id] = now.seconds + REPLICATION_WAIT_SECONDS
 
-    def _admit_or_reject_join(self, command: Command, now: Now, effects: Effects) -> Rejection | None:
-        """Return a rejection for a joining node that would be removed again at once, and otherwise None."""
+    def _admit_or_reject_join(self, report: ReportNode, now: Now, effects: Effects) -> Rejection | None:
+        """Reject a joining node that the master would remove again at once. Return None if the report may proceed.
+
+        If the node's heartbeats are missing, subscribe to them so that a later attempt can succeed. If the node is
+        admitted, forget its earlier timeout and bring the logged conditions up to date.
+        """
         context = self._context
-        if not isinstance(command, ReportNode) or context.protocol_version < 5:
+        if context.protocol_version < _FIRST_PROTOCOL_WITH_JOIN_CHECKS:
             return None
-        if command.node_id == context.node_id or command.node_id in context.tentative.nodes:
-            return None  # the master's own report or a member's update, not a join
-        if context.is_disabled(command.node_id, now.seconds):
-            return Rejection("unavailable", f"node {command.node_id} cannot join until it can apply the log")
-        if self._is_still_silent(command.node_id):
-            # The master stopped listening when the node timed out, so listen again at its advertised address.
-            effects.messages += [Subscribe(address, "gossip") for address in command.facts.addresses[:1]]
-            return Rejection("unavailable", f"node {command.node_id} cannot join until its heartbeats arrive")
-        self._timed_out_nodes.discard(command.node_id)
-        self._log_conditions(now, effects)  # log the end of the node's conditions before its join
+        node_id = report.node_id
+        if node_id == context.node_id or node_id in context.tentative.nodes:
+            return None  # This is the master's own report or a member's update, not a join.
+        if context.is_disabled(node_id, now.seconds):  # The node cannot write the log, or has stopped applying it.
+            return Rejection("unavailable", f"node {node_id} cannot join until it can apply the log")
+        if self._is_still_silent(node_id):
+            # The master unsubscribed when the node timed out. Subscribe again at the node's first (advertised) address.
+            effects.messages += [Subscribe(address, "gossip") for address in report.facts.addresses[:1]]
+            return Rejection("unavailable", f"node {node_id} cannot join until its heartbeats arrive")
+        self._timed_out_nodes.discard(node_id)
+        self._log_conditions(now, effects)  # The log must show that the node has recovered before it shows the join.
         return None
 
     def _is_still_silent(self, node_id: str) -> bool:
@@ -196,24 +221,27 @@ class MasterRole:
             if unreachable_voters:
                 return reject_no_quorum(unreachable_voters)
         if isinstance(command, ReconcilePlacement):
-            return decide(with_reachable_nodes(state, partial(self._is_reachable, now)), command, command_id)
-        may_unload = isinstance(command, PlaceInstance | MoveInstance | UnloadInstance)
-        busy_instances = self._find_busy_instances() if may_unload else ()
+            # Do not reschedule a model onto a node that no member hears, because that node is about to time out.
+            reachable_state = with_reachable_nodes(state, partial(self._is_heard_by_any_member, now))
+            return decide(reachable_state, command, command_id)
+        # Only these commands may evict or unload an instance, and they must spare the instances that serve requests.
+        needs_busy_instances = isinstance(command, PlaceInstance | MoveInstance | UnloadInstance)
+        busy_instances = self._find_busy_instances() if needs_busy_instances else ()
         if isinstance(command, PlaceInstance | MoveInstance):
-            # Place on the live nodes if possible, and only otherwise include those that have missed heartbeats.
-            live_state = with_reachable_nodes(state, partial(self._is_alive, now))
+            # First try only the nodes whose heartbeats reach the master. If that fails, try all nodes below.
+            live_state = with_reachable_nodes(state, partial(self._is_heard_by_master, now))
             if len(live_state.nodes) < len(state.nodes):
                 decision = decide(live_state, command, command_id, busy_instances)
                 if not isinstance(decision, Rejection):
                     return decision
         return decide(state, command, command_id, busy_instances)
 
-    def _is_alive(self, now: Now, node_id: str) -> bool:
+    def _is_heard_by_master(self, now: Now, node_id: str) -> bool:
         return node_id == self._context.node_id or self._context.membership.is_alive(node_id, now.seconds)
 
-    def _is_reachable(self, now: Now, node_id: str) -> bool:
+    def _is_heard_by_any_member(self, now: Now, node_id: str) -> bool:
         """Return whether a node is this master, or its heartbeats reach this master or one of its followers."""
-        if self._is_alive(now, node_id):
+        if self._is_heard_by_master(now, node_id):
             return True
         return self._context.membership.is_indirectly_reachable(node_id, self._context.state, now.seconds)
 
@@ -244,14 +272,17 @@ class MasterRole:
         self.acknowledge_committed(now, effects)
 
     def acknowledge_committed(self, now: Now, effects: Effects) -> None:
-        """Send the results of durable commands, except those that still wait for replication."""
+        """Acknowledge each committed command, unless its result must still wait for replication.
+
+        A command is committed once its records are durable on this master, whether or not a follower has them.
+        """
         if not self._pending_indexes:
             return  # fast path: this runs on every peer heartbeat
-        head = self._context.state.index
+        committed_index = self._context.state.index
         replicated_index = self._progress.replicated_index(now.seconds)
-        has_followers = len(self._progress.match_indexes(now.seconds)) != 1  # the master counts itself
-        durable_ids = [command_id for command_id, index in self._pending_indexes.items() if index <= head]
-        for command_id in durable_ids:
+        has_followers = len(self._progress.match_indexes(now.seconds)) > 1  # One entry is the master's own.
+        committed_ids = [command_id for command_id, index in self._pending_indexes.items() if index <= committed_index]
+        for command_id in committed_ids:
             is_replicated = self._pending_indexes[command_id] <= replicated_index
             if is_replicated or not self._must_await_replication(command_id, now):
                 self._acknowledge(command_id, effects, replicated=is_replicated and has_followers)
@@ -268,8 +299,8 @@ class MasterRole:
         outcome = self._context.state.outcomes.get(command_id)
         subject = outcome.subject if outcome else None  # the ID of the affected resource
         changed = outcome.changed if outcome else "changed"
-        if command_id in self._noop_subjects:
-            subject = self._noop_subjects.pop(command_id)
+        if command_id in self._noop_instances:
+            subject = self._noop_instances.pop(command_id)
             changed = "unchanged"
         result = CommandResult(
             command_id=command_id,
@@ -289,7 +320,7 @@ class MasterRole:
         dropped_ids = [command_id for command_id, index in self._pending_indexes.items() if index >= first_index]
         for command_id in dropped_ids:
             del self._pending_indexes[command_id]
-            self._noop_subjects.pop(command_id, None)
+            self._noop_instances.pop(command_id, None)
             self._replication_deadlines.pop(command_id, None)
             self._postpone_or_reject(command_id, error, effects)
 
@@ -301,7 +332,7 @@ class MasterRole:
 
     def step_down(self) -> None:
         """Drop all pending commands, which the next master decides again."""
-        for table in (self._pending_indexes, self._noop_subjects, self._replication_deadlines, self._orphaned_since):
+        for table in (self._pending_indexes, self._noop_instances, self._replication_deadlines, self._orphaned_since):
             table.clear()
         self._timed_out_nodes.clear()
         self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
@@ -310,15 +341,17 @@ class MasterRole:
     # Maintenance -------------------------------------------------------------------------------------------------
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Adjust voters, remove lost nodes, reschedule, unload or migrate instances, and submit overdue reports."""
+        """Send the results that are due, and run each of the master's periodic maintenance steps."""
         context = self._context
         self.acknowledge_committed(now, effects)
-        if (change := self._progress.next_voter_change(now.seconds)) is not None:
-            context.propose([change], By(node=context.node_id), now, effects)
-        if (successor := self._progress.choose_successor(now.seconds)) is not None:
-            command_id = f"heir-{successor}-{context.state.index}"
-            self._decide_internal_command(PromoteNode(node_id=successor), command_id, now, effects)
-        # Instances from a format 1 log have no placement. They must get one before their node is removed.
+        if (voter_change := self._progress.next_voter_change(now.seconds)) is not None:
+            context.propose([voter_change], By(node=context.node_id), now, effects)
+        # A master that is configured not to vote promotes a follower, its heir, to be the next master.
+        if (heir := self._progress.choose_successor(now.seconds)) is not None:
+            command_id = f"heir-{heir}-{context.state.index}"
+            self._decide_internal_command(PromoteNode(node_id=heir), command_id, now, effects)
+        # Old releases logged instances without a placement, and reconciling gives each such instance a placement.
+        # That must happen before nodes are removed, or the instances of a removed node would not be rescheduled.
         self._reconcile_placements(now, effects)
         self._remove_timed_out_nodes(now, effects)
         self._log_conditions(now, effects)
@@ -329,22 +362,26 @@ class MasterRole:
         self._clean_up_orphans(now, effects)
 
     def _remove_timed_out_nodes(self, now: Now, effects: Effects) -> None:
-        """Stop listening to the peers that no member can reach, and log the members among them as lost."""
+        """Stop listening to each timed-out peer that no member can reach. If the peer is a member, log it as lost."""
         context = self._context
-        members = context.membership
-        members.track((node_id for node_id in context.state.nodes if node_id != context.node_id), now.seconds)
-        for node_id in members.timed_out_peers(now.seconds):
-            if members.is_indirectly_reachable(node_id, context.state, now.seconds):
-                continue  # only its link to the master is down
-            address = members.peers[node_id].address
+        failure_detector = context.membership
+        other_members = (node_id for node_id in context.state.nodes if node_id != context.node_id)
+        failure_detector.track(other_members, now.seconds)  # Even a member that was never heard must time out.
+        for node_id in failure_detector.timed_out_peers(now.seconds):
+            if failure_detector.is_indirectly_reachable(node_id, context.state, now.seconds):
+                continue  # Only the peer's link to the master is down.
+            address = failure_detector.peers[node_id].address
             if address and not self._is_address_reused(address, now):
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
+                # The follower component sends all handshakes, even on a master. It will keep probing this address.
                 context.follower.mark_lost(address)
-            members.remove(node_id)
+            failure_detector.remove(node_id)
             self._timed_out_nodes.add(node_id)
             if node_id in context.tentative.nodes and node_id != context.node_id:
-                report = ReportNodeLost(node_id=node_id, may_return=context.protocol_version >= 4)
-                self._decide_internal_command(report, f"silent-{node_id}-{context.state.index}", now, effects)
+                pauses_instances = context.protocol_version >= _FIRST_PROTOCOL_WITH_PAUSES  # instead of deleting them
+                report = ReportNodeLost(node_id=node_id, may_return=pauses_instances)
+                command_id = f"silent-{node_id}-{context.state.index}"
+                self._decide_internal_command(report, command_id, now, effects)
 
     def _clean_up_orphans(self, now: Now, effects: Effects) -> None:
         """End the runners and tasks of deleted instances that their nodes have not ended within `SETTLE_SECONDS`."""
@@ -362,9 +399,9 @@ class MasterRole:
         can_write = context.conditions.can_write(context.node_id)
         if not context.term_started:
             return
-        if not can_write and now.seconds < self._next_write_test_at:
+        if not can_write and now.seconds < self._next_write_retry_at:
             return  # A master that cannot write its log tries to append only at intervals.
-        self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS
+        self._next_write_retry_at = now.seconds + WRITE_TEST_SECONDS
         if events := list(context.conditions.list_events(context.tentative, now.seconds)):
             context.propose(events, By(node=context.node_id), now, effects)
         if can_write:
@@ -380,31 +417,38 @@ class MasterRole:
                 self._decide_internal_command(report, command_id, now, effects)
 
     def _can_remove(self, node_id: str) -> bool:
-        """Return whether a master could still be elected without a node.
+        """Return whether the cluster could still elect a master after removing the member `node_id`.
 
-        Only members campaign, and only a master admits members, so a strict cluster must keep a majority of its voters.
+        A removed node stays in `voters`, but cannot run for master and needs a master in order to rejoin. A strict
+        cluster that removed too many voters could therefore stay without a master forever.
         """
         state = self._context.tentative
+        if not state.is_strict:
+            return True  # A node can take over without a majority.
         remaining_voters = [voter for voter in state.voters if voter in state.nodes and voter != node_id]
-        return not state.is_strict or 2 * len(remaining_voters) > len(state.voters)
+        return 2 * len(remaining_voters) > len(state.voters)
 
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
-        """Decide the scheduler's due commands, which reschedule, recover, expire or adopt placements."""
-        if self._context.protocol_version < 2 or not self._context.term_started:
+        """Decide each `ReconcilePlacement` command that is due, e.g. to reschedule a model that has lost a node."""
+        if self._context.protocol_version < _FIRST_PROTOCOL_WITH_PLACEMENTS:
             return
+        if not self._context.term_started:
+            return  # A new master decides nothing until it has proposed its `TermStarted` record.
         state = self._context.tentative
         scheduler = self._context.scheduler
-        for command in scheduler.due_reconciliations(state, partial(self._is_reachable, now), now.seconds):
-            # The term keeps the instance IDs of rival masters distinct.
+        for command in scheduler.due_reconciliations(state, partial(self._is_heard_by_any_member, now), now.seconds):
+            # New instance IDs are derived from the command ID. The term keeps rival masters from deriving the same ID.
             command_id = f"reconcile-{command.placement_id}-{state.term}-{state.index}"
             self._decide_internal_command(command, command_id, now, effects)
 
     def _is_address_reused(self, address: str, now: Now) -> bool:
         """Return whether a live peer now has a lost node's address, e.g. from DHCP."""
-        members = self._context.membership
-        return self._context.protocol_version >= 2 and any(
-            peer.address == address and members.is_alive(peer_id, now.seconds)
-            for peer_id, peer in members.peers.items()
+        if self._context.protocol_version < _FIRST_PROTOCOL_WITH_ADDRESS_REUSE_CHECK:
+            return False  # A recording of an older release must rerun without this check.
+        failure_detector = self._context.membership
+        return any(
+            peer.address == address and failure_detector.is_alive(peer_id, now.seconds)
+            for peer_id, peer in failure_detector.peers.items()
         )
 
     def _unload_idle_instances(self, now: Now, effects: Effects) -> None:

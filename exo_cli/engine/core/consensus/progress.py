@@ -28,25 +28,27 @@ class ProgressTracker:
         self.next_heartbeat_at = float("-inf")
 
     def publish_heartbeats(self, now: Now, effects: Effects) -> None:
+        """Publish this node's peer heartbeat and schedule the next one. A master also publishes a master heartbeat."""
         context = self._context
         self.next_heartbeat_at = now.seconds + HEARTBEAT_INTERVAL_SECONDS
         self.reported_busy_instances = context.reconciler.busy_instances
         follower_count = self.follower_count(now.seconds)
-        if follower_count > 0:  # only the master of a committed term has followers
+        if follower_count > 0:  # This node is master, and its term has begun. A master counts as its own follower.
+            # The master heartbeat tells the followers how much of the log every member has, so update that index first.
             context.set_fully_replicated_index(self._min_match_index())
             effects.messages.append(Publish("events", self._build_master_heartbeat()))
         unreachable = context.membership.unreachable_peers(context.state, context.node_id, now.seconds)
         heartbeat = PeerHeartbeat(
             address=context.address,
             term=context.state.term,
-            head=context.state.index,
+            head=context.state.index,  # the last log index that this node has
             memory_available_bytes=context.facts.memory_available_bytes,
             open_streams=context.open_streams,
-            leads=follower_count,
-            since=context.master_since_term,
+            leads=follower_count,  # how many nodes this node leads as master
+            since=context.master_since_term,  # the term in which this node became master
             busy=self.reported_busy_instances[:MAX_REPORTED_BUSY] or None,
-            misses=tuple(unreachable[:MAX_REPORTED_UNREACHABLE]),
-            conditions=context.conditions.own,
+            misses=tuple(unreachable[:MAX_REPORTED_UNREACHABLE]),  # members that are silent or have lost the master
+            conditions=context.conditions.own,  # the impairments that this node observes
             is_client=context.facts.is_client,
         )
         effects.messages.append(Publish("gossip", heartbeat))

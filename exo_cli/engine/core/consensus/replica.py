@@ -273,10 +273,12 @@ class Replica:
         if now.seconds < self._next_facts_check_at or context.protocol_version < 2:  # Protocol 1 has no such repair.
             return
         self._next_facts_check_at = now.seconds + FACTS_CHECK_SECONDS
-        # The comparison needs an up-to-date log that lists this node.
-        has_current_log = context.term_started if self.is_master else self.follower.link.phase == "following"
-        if not (has_current_log and self.is_member):
-            return
+        if self.is_master and not context.term_started:
+            return  # A master can log a report only after it has proposed the first record of its term.
+        if not self.is_master and self.follower.link.phase != "following":
+            return  # In any other phase, this follower has not caught up with the master's log.
+        if not self.is_member:
+            return  # The log has no facts from this run of the node yet.
         if context.has_queued_node_report:
             return  # That report will replace the logged facts.
         logged_facts = self.state.nodes[self.node_id].facts

@@ -25,12 +25,15 @@ class ReportTracker:
 
     def __init__(self, prefix: str) -> None:
         """Use command IDs of the form `prefix-1`, `prefix-2` and so on."""
-        self.postponed: list[Submission] = []
+        self.postponed: list[Submission] = []  # Reports that could not be appended to the log and await a retry.
         self._prefix = prefix
         self._count = 0
-        self._submissions: dict[str, Submission] = {}
-        self._acknowledged_indexes: dict[str, int] = {}
-        self._settled: dict[str, None] = {}  # An ordered set, oldest first.
+        # The next three tables are keyed by command ID.
+        self._submissions: dict[str, Submission] = {}  # Every retained report.
+        self._acknowledged_indexes: dict[str, int] = {}  # The log index at which the master committed a report.
+        # An ordered set of the acknowledged reports that have reached the local state, oldest first.
+        # These reports are kept because a new master may lack them.
+        self._settled: dict[str, None] = {}
 
     def add(self, command: Command, by: By) -> Submission:
         self._count += 1

@@ -17,6 +17,8 @@ from exo_cli.engine.core.tasks import Shutdown
 from exo_cli.engine.core.topology import Endpoint, NodeFacts, address_host
 
 ANNOUNCE_INTERVAL_SECONDS = 1.0
+_FIRST_PROTOCOL_THAT_KEEPS_WEIGHTS = 4
+_FIRST_PROTOCOL_THAT_KEEPS_RINGS = 4
 
 
 class AddressAnnouncer:
@@ -26,8 +28,16 @@ class AddressAnnouncer:
         self._context = context
         self._master_role = master_role
         self._next_announce_at = float("inf")  # Stay idle until the first address change.
-        self._interface: str | None = None  # of the advertised address, remembered after the address is gone
-        self.with_current_address(context.facts)
+        # The network interface is stored because the node's facts stop listing it once the address disappears.
+        self._advertised_interface: str | None = None
+        self._remember_advertised_interface(context.facts)
+
+    def _remember_advertised_interface(self, facts: NodeFacts) -> None:
+        """Store the network interface of this node's advertised address, if `facts` lists that interface."""
+        for endpoint in facts.endpoints:
+            if endpoint.address == self._context.address and endpoint.interface:
+                self._advertised_interface = endpoint.interface
+                return
 
     def change_address(self, address: str, now: Now, effects: Effects) -> None:
         """Switch to `address`, restart the rings that used the old one, and announce the change to all members."""
@@ -43,10 +53,7 @@ class AddressAnnouncer:
     def with_current_address(self, facts: NodeFacts) -> NodeFacts:
         """Return `facts`, which may predate an address change, with the current address. Remember its interface."""
         context = self._context
-        for endpoint in facts.endpoints:
-            if endpoint.address == context.address and endpoint.interface:
-                self._interface = endpoint.interface
-                break
+        self._remember_advertised_interface(facts)
         if not context.former_addresses:
             return facts  # the address has never changed
         endpoints = facts.endpoints
@@ -69,34 +76,40 @@ class AddressAnnouncer:
             if not has_ring or is_exiting or self._ring_survives_move(runner):
                 continue
             runner.pending_command = "Shutdown"
-            # Only the ring is obsolete, so a serving runner's successor can reuse the loaded weights.
-            keeps_weights = self._context.protocol_version >= 4 and runner.status_name in SERVING
+            # Only the ring is obsolete. A serving runner has loaded its weights, so its replacement can reuse them.
+            protocol_allows_reuse = self._context.protocol_version >= _FIRST_PROTOCOL_THAT_KEEPS_WEIGHTS
+            keeps_weights = protocol_allows_reuse and runner.status_name in SERVING
             instance_id = runner.instance.instance_id
             shutdown = Shutdown(instance_id=instance_id, runner_id=runner.runner_id, keeps_weights=keeps_weights)
             effects.actions.append(shutdown)
 
     def _ring_survives_move(self, runner: LocalRunner) -> bool:
-        """Return whether both ring connections of a runner are known to avoid the advertised address."""
+        """Return whether both ring connections of a runner are known not to use the address that this node is leaving.
+
+        This runs before the move, so `context.address` and `_advertised_interface` still describe the old address.
+        """
         context = self._context
         shards = runner.instance.shards
-        rank = runner.shard.rank
-        next_shard = shards[(rank + 1) % len(shards)]
+        next_shard = shards[(runner.shard.rank + 1) % len(shards)]
 
-        def ring_host(runner_id: str) -> str:
-            logged = context.state.runners.get(runner_id)
-            return address_host(logged.ring_endpoint or "") if logged else ""
+        def listening_host(runner_id: str) -> str:
+            """Return the host at which a runner accepts its ring connection, or "" if the state does not say."""
+            runner_state = context.state.runners.get(runner_id)
+            return address_host(runner_state.ring_endpoint or "") if runner_state else ""
 
-        own_host = ring_host(runner.shard.runner_id)
-        next_host = ring_host(next_shard.runner_id)
-        if own_host in {"", address_host(context.address)}:
-            return False  # The incoming connection arrives at an unknown address, or at the advertised one.
-        if context.protocol_version < 4 or not self._interface:
-            return False  # Older releases restart every ring, and the check below needs the advertised interface.
-        # The outgoing connection must have a probed link (an edge) that leaves by another interface.
+        own_host = listening_host(runner.shard.runner_id)
+        next_host = listening_host(next_shard.runner_id)
+        if not own_host or own_host == address_host(context.address):
+            return False  # The incoming connection may arrive at the old address.
+        if context.protocol_version < _FIRST_PROTOCOL_THAT_KEEPS_RINGS:
+            return False
+        if not (old_interface := self._advertised_interface):
+            return False  # There is no way to tell whether the outgoing connection uses the old address.
+        # The outgoing connection survives if a measured link (an edge) to the next rank leaves by another interface.
         route = (context.node_id, next_shard.node_id, next_host)
         edges = context.state.edges.values()
         outgoing_edges = (edge for edge in edges if (edge.source, edge.sink, address_host(edge.address)) == route)
-        return any(edge.interface not in {None, self._interface} for edge in outgoing_edges)
+        return any(edge.interface is not None and edge.interface != old_interface for edge in outgoing_edges)
 
     def _announce(self, now: Now, effects: Effects, *, to_all: bool) -> None:
         """Send this node's address to all members, or only to those that do not receive its heartbeats."""

@@ -3,6 +3,10 @@
 The replica names a peer by its advertised address. `RouteTable` expands that name to all addresses of the peer: it
 subscribes to each, so heartbeats and log records arrive while any link works, and it drops the duplicates. The
 heartbeats also show which links work right now, so requests need not wait for a link probe to time out.
+
+A node's advertised address is the first of its addresses. A parameter called `name` is always an advertised address.
+`peer.logged` has a peer's addresses according to the log. `peer.announced` has those from the last handshake, which is
+a `Hello` message or its reply, a `Welcome`.
 """
 
 from collections.abc import Container, Mapping
@@ -18,6 +22,7 @@ from exo_cli.engine.core.topology import MAX_ENDPOINTS, NodeFacts, address_host
 MAX_LAG_SECONDS = 1.8 * HEARTBEAT_INTERVAL_SECONDS
 """A link is skipped once it has missed two heartbeats that another link delivered."""
 _MAX_ENTRIES = 1024
+_UNKNOWN_NODE_ID = ""
 
 
 def is_idempotent(message: Message) -> bool:
@@ -52,15 +57,18 @@ class RouteTable:
 
     def __init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
-        self._owners: dict[str, str] = {}  # node IDs by advertised address
+        self._node_ids_by_address: dict[str, str] = {}  # Only advertised addresses are keys.
         self._own_addresses: tuple[str, ...] = ()
-        self._requested_subscriptions: dict[Subscribe, None] = {}  # the replica's, by advertised address
-        self._active: dict[Subscribe, None] = {}  # the transport's, one for each link
-        self._last_sync_key: tuple[int, int, NodeFacts] | None = None  # None forces the next `sync` to run
+        # These two dicts are ordered sets. The replica requests a subscription to a peer's advertised address, and
+        # `sync` turns that request into one transport subscription for each address of the peer.
+        self._requested_subscriptions: dict[Subscribe, None] = {}
+        self._transport_subscriptions: dict[Subscribe, None] = {}
+        # The (term, log index, facts of this node) that `sync` last saw. None forces the next `sync` to run.
+        self._last_sync_key: tuple[int, int, NodeFacts] | None = None
 
     def owner(self, name: str) -> str | None:
         """Return the node that last advertised the address `name`."""
-        return self._owners.get(name)
+        return self._node_ids_by_address.get(name)
 
     def _peer(self, node_id: str) -> _Peer:
         """Return a node's entry, creating it if needed. A full table evicts its oldest entry."""
@@ -72,21 +80,26 @@ class RouteTable:
 
     def _set_owner(self, name: str, node_id: str) -> None:
         """Record that a node advertises the address `name`. A full table evicts its oldest entry."""
-        if self._owners.get(name) != node_id:
-            if len(self._owners) >= _MAX_ENTRIES:
-                del self._owners[next(iter(self._owners))]
-            self._owners[name] = node_id
+        if self._node_ids_by_address.get(name) != node_id:
+            if len(self._node_ids_by_address) >= _MAX_ENTRIES:
+                del self._node_ids_by_address[next(iter(self._node_ids_by_address))]
+            self._node_ids_by_address[name] = node_id
             self._last_sync_key = None
 
-    def _expand(self, name: str) -> list[str]:
-        """Return the advertised address `name` and its node's other addresses, except any that lead back here."""
-        peer = self._peers.get(self._owners.get(name, ""))
+    def _find_peer(self, advertised_address: str) -> _Peer | None:
+        """Return the entry of the node that last advertised an address, or None if there is no such entry."""
+        return self._peers.get(self._node_ids_by_address.get(advertised_address, _UNKNOWN_NODE_ID))
+
+    def _list_remote_addresses(self, advertised_address: str) -> list[str]:
+        """Return a peer's advertised address and then its other addresses, except any that would reach this node."""
+        peer = self._find_peer(advertised_address)
         own_hosts = set(map(address_host, self._own_addresses))
-        aliases = (*peer.logged, *peer.announced) if peer else ()
-        # An alias whose host this machine also has would lead back here. `name` may be another node on this machine.
-        remote_aliases = [alias for alias in aliases if address_host(alias) not in own_hosts]
-        addresses = dict.fromkeys([name, *remote_aliases])
-        return [address for address in addresses if address not in self._own_addresses]
+        known_addresses = (*peer.logged, *peer.announced) if peer else ()
+        # Two machines can have the same IP, e.g. on a container bridge. Dialing that IP would reach this machine.
+        alternatives = [address for address in known_addresses if address_host(address) not in own_hosts]
+        # The peer may really run on this machine, so drop its advertised address only if the port is this node's too.
+        unique_addresses = dict.fromkeys([advertised_address, *alternatives])
+        return [address for address in unique_addresses if address not in self._own_addresses]
 
     def learn(self, envelope: Envelope, own_id: str) -> None:
         """Record the peer addresses in an accepted `Hello` or a `Welcome`, which may arrive before the log has them."""
@@ -99,8 +112,9 @@ class RouteTable:
         for node_id, addresses in announced.items():
             if addresses and node_id != own_id:
                 self._peer(node_id).announced = addresses[:MAX_ENDPOINTS]
-                self._last_sync_key = None
-                self._set_owner(addresses[0], node_id)
+                self._last_sync_key = None  # Make the next `sync` subscribe to the new addresses.
+                advertised_address = addresses[0]  # The replica refers to a peer only by this address.
+                self._set_owner(advertised_address, node_id)
 
     def set_subscription(self, subscription: Subscribe) -> None:
         """Record that the replica subscribes to, or unsubscribes from, an advertised address. `sync` applies it."""
@@ -118,28 +132,31 @@ class RouteTable:
         self._own_addresses = facts.all_addresses
         self._read_logged_addresses(state, own_id)
         self._last_sync_key = (state.term, state.index, facts)
-        previous = self._active
-        self._active = {
+        previous = self._transport_subscriptions
+        current = self._transport_subscriptions = {
             Subscribe(address, request.topic): None
             for request in self._requested_subscriptions
-            for address in self._expand(request.address)
+            for address in self._list_remote_addresses(request.address)
         }
-        unsubscribes = [Subscribe(old.address, old.topic, enabled=False) for old in previous if old not in self._active]
-        return unsubscribes + [new for new in self._active if new not in previous]
+        unsubscribes = [Subscribe(old.address, old.topic, enabled=False) for old in previous if old not in current]
+        return unsubscribes + [new for new in current if new not in previous]
 
     def _read_logged_addresses(self, state: State, own_id: str) -> None:
+        """Copy each peer's addresses from the state, and drop handshake addresses that no longer add anything."""
         for node_id, node in state.nodes.items():
             if node_id == own_id:
                 continue
-            addresses = node.facts.all_addresses
+            new_addresses = node.facts.all_addresses
             peer = self._peer(node_id)
-            if addresses == peer.logged:
+            old_addresses = peer.logged
+            if new_addresses == old_addresses:
                 continue
-            if peer.announced in {peer.logged, addresses}:  # The handshake's addresses add nothing to the log's.
+            # Handshake addresses that equal the old ones are outdated, and those that equal the new ones are redundant.
+            if peer.announced in {old_addresses, new_addresses}:
                 peer.announced = ()
-            peer.logged = addresses
-            if addresses:
-                self._set_owner(addresses[0], node_id)  # The first address is the advertised one.
+            peer.logged = new_addresses
+            if new_addresses:
+                self._set_owner(new_addresses[0], node_id)  # The first address is the advertised one.
 
     def accept(self, envelope: Envelope, topic: str, address: str, now: float) -> bool:
         """Record that a published message arrived from `address`. Return False if it is a late copy to drop."""
@@ -167,25 +184,31 @@ class RouteTable:
     def candidates(self, state: State, own_id: str, name: str, message: Message) -> list[str]:
         """Return all addresses that may serve a request to the advertised address `name`, best measured link first."""
         only_this_address = [] if name in self._own_addresses else [name]  # A node never dials itself.
-        node_id = self._owners.get(name, "")
+        node_id = self._node_ids_by_address.get(name, _UNKNOWN_NODE_ID)
         peer = self._peers.get(node_id)
         if peer is None:  # No other address is known.
             return only_this_address
+        current_addresses = (*peer.logged, *peer.announced)
         # A `Hello` to a peer's former address goes only there, because a new node may have taken that address.
-        if isinstance(message, Hello) and name not in (*peer.logged, *peer.announced):
+        if isinstance(message, Hello) and name not in current_addresses:
             return only_this_address
-        return rank_addresses(state, own_id, node_id, self._expand(name))
+        return rank_addresses(state, own_id, node_id, self._list_remote_addresses(name))
 
     def select(self, name: str, candidates: list[str], now: float, failed: Container[str] = ()) -> list[str]:
-        """Return the first candidate that delivers the peer's heartbeats, or all if none does, except `failed` ones."""
-        peer = self._peers.get(self._owners.get(name, ""))
-        seen_times = {address: peer.seen_at[address] for address in candidates if peer and address in peer.seen_at}
-        last_seen_at = max(seen_times.values(), default=float("-inf"))
-        are_all_silent = now - last_seen_at > SUSPECT_SECONDS
-        if are_all_silent:
+        """Return the `candidates` to try now for a request to the peer whose advertised address is `name`.
+
+        Normally that is the first candidate whose link is live, i.e. still delivers the peer's messages. If the peer is
+        silent on every link, it is all candidates. `failed` addresses are left out, so the result may be empty.
+        """
+        peer = self._find_peer(name)
+        heard_at = {address: peer.seen_at[address] for address in candidates if peer and address in peer.seen_at}
+        newest_message_at = max(heard_at.values(), default=float("-inf"))
+        is_peer_silent = now - newest_message_at > SUSPECT_SECONDS
+        if is_peer_silent:
             return [address for address in candidates if address not in failed]
-        for address, seen_at in seen_times.items():
-            is_live = last_seen_at - seen_at <= MAX_LAG_SECONDS
+        for address, link_heard_at in heard_at.items():
+            seconds_behind_other_links = newest_message_at - link_heard_at
+            is_live = seconds_behind_other_links <= MAX_LAG_SECONDS
             if is_live and address not in failed:
                 return [address]
-        return []  # Every live link has failed. Waiting on the silent ones would only delay a retry.
+        return []  # Every live link has failed. Waiting on the other links would only delay a retry.

@@ -93,9 +93,10 @@ class EventTraces:
         """Return the entity with the longest trace and its event count, or None if no trace was truncated."""
         if not self._truncations:
             return None
-        [(key, truncations)] = self._truncations.most_common(1)
-        n_dropped = truncations * (MAX_TRACE_EVENTS // 2 - MAX_TRACE_EVENTS // 4)
-        return key, n_dropped + len(self.get_trace(key))
+        [(key, n_truncations)] = self._truncations.most_common(1)
+        # Each time a trace grows too long, `add` drops the events between its quarter mark and its halfway mark.
+        n_dropped_per_truncation = MAX_TRACE_EVENTS // 2 - MAX_TRACE_EVENTS // 4
+        return key, n_truncations * n_dropped_per_truncation + len(self.get_trace(key))
 
     def get_trace(self, key: Key) -> list[int]:
         """Return the indexes of the events that reference an entity, in log order."""
@@ -275,7 +276,12 @@ class InvariantChecker:
     """Check invariants while a log is replayed.
 
     Call `before_apply` and `after_apply` around each event. For a log without timestamps, pass `timed=False` and
-    `at=None`.
+    `at=None`. Such logs come from upstream exo, a separate project whose logs this one can read.
+
+    A safety check judges a single event. A convergence rule must hold eventually: its violation is "open" until the
+    rule holds again, and is reported as a finding if it is still open at its deadline. A log without timestamps has no
+    deadlines. An entity's "trace" lists the events that mention it. A "ghost node" is in the state without having
+    joined. A "failure streak" is a run of consecutive requests that one runner has failed.
     """
 
     def __init__(self, state: State, findings: Findings, *, timed: bool = True) -> None:
@@ -284,12 +290,12 @@ class InvariantChecker:
         self._traces = EventTraces()
         self._violations: dict[Key, _Violation] = {}
         self._deadline_queue: deque[_Violation] = deque()
-        self._unjoined_nodes: set[str] = set()
+        self._ghost_nodes: set[str] = set()
         self._failure_streaks = FailureStreaks(findings)
         self.install_snapshot(state)
 
     def install_snapshot(self, state: State) -> None:
-        """Continue from a snapshot: resolve the violations that it no longer has, and open those that are new."""
+        """Continue from a snapshot: open new violations, and resolve violations and ghost nodes that are gone."""
         self._reverse_index = ReverseIndex(state)
         self._is_clock_set = False  # The next timestamp restarts all deadlines.
         self._failure_streaks.install_snapshot(state)
@@ -297,12 +303,12 @@ class InvariantChecker:
         for key, violation in list(self._violations.items()):
             if key not in snapshot_violations:
                 self._resolve_violation(violation, state.index)
-        new_violations = sorted(snapshot_violations - self._violations.keys())
+        new_keys = snapshot_violations - self._violations.keys()
+        # Violations are reported in the order in which they were opened, so use a fixed order: by rule, then by ID.
         for rule in CONVERGENCE_RULES:
-            for kind, entity_id in new_violations:
-                if kind == rule.kind:
-                    self._violations[kind, entity_id] = _Violation(rule, entity_id, state.index, event=None)
-        departed_ghost_nodes = self._unjoined_nodes - state.nodes.keys()
+            for entity_id in sorted(new_id for kind, new_id in new_keys if kind == rule.kind):
+                self._violations[rule.kind, entity_id] = _Violation(rule, entity_id, state.index, event=None)
+        departed_ghost_nodes = self._ghost_nodes - state.nodes.keys()
         for node_id in sorted(departed_ghost_nodes):
             self._resolve_ghost_node(node_id, state.index)
 
@@ -315,16 +321,18 @@ class InvariantChecker:
         return self._traces.find_longest()
 
     def before_apply(self, state: State, event: Event, index: int, at: datetime | None) -> AffectedEntities:
-        """Check an event against the state before it, and return the entities that `after_apply` must recheck."""
-        event_type = type(event)
-        hooks = _EVENT_HOOKS[event_type]
+        """Advance the clock, trace and check the event at log `index`, and find the entities that it affects.
+
+        `state` does not include the event yet. The result is for `after_apply`: the entity IDs to recheck for each
+        convergence rule, and the entities that the event removes.
+        """
+        hooks = _EVENT_HOOKS[type(event)]
         if at is not None:
-            if event_type is TermStarted or not self._is_clock_set:  # A new master or snapshot brings a new clock.
+            if type(event) is TermStarted or not self._is_clock_set:  # A new master or snapshot brings a new clock.
                 self._reset_deadlines(at)
             elif self._deadline_queue:
                 self.advance_time(state, at)
 
-        # Trace the event, and run the checks that judge the event itself.
         for key in hooks.referenced_entities(event):
             self._traces.add(key, index)
         violation = None if hooks.safety_check is None else hooks.safety_check(state, event)
@@ -335,37 +343,41 @@ class InvariantChecker:
         # Collect what the event affects and removes, while the state still has it.
         if type(event) is RunnerStatusUpdated and is_routine_status_update(state, event):
             return NO_AFFECTED_ENTITIES
-        affected_ids: list[tuple[ConvergenceRule, Iterable[str]]] = []
+        ids_to_recheck: list[tuple[ConvergenceRule, Iterable[str]]] = []
         for rule, get_affected_ids in hooks.rules:
-            if ids := get_affected_ids(self._reverse_index, state, event):
-                affected_ids.append((rule, ids))
-        if hooks.update_index is not None:
+            if entity_ids := get_affected_ids(self._reverse_index, state, event):
+                ids_to_recheck.append((rule, entity_ids))
+        if hooks.update_index is not None:  # The reverse index has lookup tables, such as the runners of each node.
             hooks.update_index(self._reverse_index, state, event)
-        removed = () if hooks.removed_entities is None else hooks.removed_entities(state, event)
-        return affected_ids, removed
+        removed_entities = () if hooks.removed_entities is None else hooks.removed_entities(state, event)
+        return ids_to_recheck, removed_entities
 
     def after_apply(
         self, state: State, affected: AffectedEntities, event: Event, index: int, at: datetime | None
     ) -> None:
-        """Recheck the convergence rules for the `affected` entities after an event, and open or resolve violations."""
-        if at is None and type(event) is RunnerStatusUpdated:  # Without timestamps, the next status is the deadline.
-            self._recheck_stale_runner(state, event)
+        """Open or resolve the violations of the `affected` entities, now that `state` includes the event.
+
+        Also check for a ghost node, and archive the traces of the entities that the event removed.
+        """
+        is_upstream_log = at is None  # Upstream exo logs neither timestamps nor joins.
+        if is_upstream_log and type(event) is RunnerStatusUpdated:
+            self._report_stale_runner_unless_stopping(state, event)
         if affected is NO_AFFECTED_ENTITIES:
             return
-        affected_ids, removed = affected
-        for rule, ids in affected_ids:
-            for entity_id in ids:
+        ids_to_recheck, removed_entities = affected
+        for rule, entity_ids in ids_to_recheck:
+            for entity_id in entity_ids:
+                # Usually no violation is open, and skipping the lookup then saves time on every event.
                 violation = self._violations.get((rule.kind, entity_id)) if self._violations else None
                 holds = rule.holds(state, entity_id)
                 if holds and violation is not None:
                     self._resolve_violation(violation, index)
                 elif not holds and violation is None:
                     self._open_violation(state, _Violation(rule, entity_id, index, event), event, at)
-        # Skip logs without timestamps: they are upstream exo's, which have no join event.
-        if at is not None and isinstance(event, MembershipEvent):
-            self._check_membership(state, event, index)
-        if removed:
-            self._traces.mark_removed(removed, index)
+        if not is_upstream_log and isinstance(event, MembershipEvent):
+            self._check_for_ghost_node(state, event, index)
+        if removed_entities:
+            self._traces.mark_removed(removed_entities, index)
 
     def _report_safety_violation(self, violation: SafetyViolation, index: int) -> None:
         kind, entity, diagnostic = violation
@@ -385,15 +397,17 @@ class InvariantChecker:
                 self._report_violation(state, violation)
 
     def finish(self, state: State) -> None:
-        """Attach traces to active findings at the end of the log. Without timestamps, also report open violations."""
-        self._failure_streaks.report_due()
+        """At the end of the log, report what is still due, and attach a trace to each unresolved finding."""
+        self._failure_streaks.report_due()  # Report each streak that is long enough, without waiting for its deadline.
         for violation in self._violations.values():
-            is_due_at_end = not self._timed and violation.rule.report_at_end
-            if is_due_at_end and not violation.reported and not violation.resolving:
+            # Without timestamps there are no deadlines, so most rules (`report_at_end`) treat the log's end as one.
+            is_overdue = not self._timed and violation.rule.report_at_end
+            is_runner_shutting_down = violation.resolving  # The shutdown will resolve the violation.
+            if is_overdue and not violation.reported and not is_runner_shutting_down:
                 self._report_violation(state, violation)
             if violation.reported:
                 self.findings.active[violation.key].events = self._traces.get_trace(violation.entity)
-        for node_id in self._unjoined_nodes:
+        for node_id in self._ghost_nodes:
             self.findings.active[_GHOST_NODE, node_id].events = self._traces.get_trace(("node", node_id))
 
     def _open_violation(self, state: State, violation: _Violation, event: Event, at: datetime | None) -> None:
@@ -421,16 +435,18 @@ class InvariantChecker:
         diagnostic = Diagnostic(rule.explain(context), remedy)
         self.findings.add(Finding.from_diagnostic(violation.key, diagnostic, violation.since_index))
 
-    def _recheck_stale_runner(self, state: State, event: RunnerStatusUpdated) -> None:
-        """Report a runner's open stale-runner violation, unless its new status shows that it is shutting down.
+    def _report_stale_runner_unless_stopping(self, state: State, event: RunnerStatusUpdated) -> None:
+        """Report a stale runner, i.e. one whose instance or node is gone, if its new status is not "shutting down".
 
-        A stale runner has lost its instance or node. Only logs without timestamps need this: they have no deadlines.
+        This is called only for logs without timestamps. There the checker cannot give a stale runner a fixed time to
+        shut down, so it judges the runner by its next status instead.
         """
         violation = self._violations.get((_STALE_RUNNER, event.runner_id))
         if violation is None or violation.reported or event.runner_id not in state.runners:
             return
-        violation.resolving = isinstance(event.runner_status, RunnerShuttingDown)
-        if not violation.resolving:
+        is_shutting_down = isinstance(event.runner_status, RunnerShuttingDown)
+        violation.resolving = is_shutting_down  # `finish` does not report a violation that is resolving.
+        if not is_shutting_down:
             self._report_violation(state, violation)
 
     def _reset_deadlines(self, at: datetime) -> None:
@@ -440,20 +456,20 @@ class InvariantChecker:
         for violation in self._deadline_queue:
             violation.deadline = at + CONVERGENCE_TIMEOUT
 
-    def _check_membership(self, state: State, event: MembershipEvent, index: int) -> None:
+    def _check_for_ghost_node(self, state: State, event: MembershipEvent, index: int) -> None:
         """Report a "ghost" node, which entered the state through its facts without a join."""
         node_id = event.node_id
         if not isinstance(event, NodeGatheredInfo):  # A join or a timeout resolves the finding.
-            if node_id in self._unjoined_nodes:
+            if node_id in self._ghost_nodes:
                 self._resolve_ghost_node(node_id, index)
             return
         has_created_node = state.nodes[node_id].since_index == index
         if has_created_node:
-            self._unjoined_nodes.add(node_id)
+            self._ghost_nodes.add(node_id)
             context = ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
             diagnostic = Diagnostic(explain_ghost_node_facts(context), RESTART_NODE_REMEDY)
             self.findings.add(Finding.from_diagnostic((_GHOST_NODE, node_id), diagnostic, index))
 
     def _resolve_ghost_node(self, node_id: str, index: int) -> None:
-        self._unjoined_nodes.discard(node_id)
+        self._ghost_nodes.discard(node_id)
         self.findings.resolve((_GHOST_NODE, node_id), index, self._traces.get_trace(("node", node_id)))

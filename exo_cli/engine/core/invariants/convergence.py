@@ -295,7 +295,12 @@ def _get_node_runners(reverse_index: ReverseIndex, state: State, event: Membersh
     return tuple(reverse_index.runners_by_node.get(event.node_id, ()))
 
 
-def _get_failed_runner_tasks(reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
+def _get_tasks_on_failure(reverse_index: ReverseIndex, state: State, event: RunnerStatusUpdated) -> Iterable[str]:
+    """Return all task IDs of a runner's instance if the runner's old or new status is "failed", and otherwise none.
+
+    One failed runner blocks every task of its instance, so those tasks must be rechecked both when the runner fails
+    and when it recovers. `state` does not include `event` yet, so it has the old status.
+    """
     runner = state.runners.get(event.runner_id)
     was_failed = runner is not None and type(runner.status) is RunnerFailed
     becomes_failed = type(event.runner_status) is RunnerFailed
@@ -451,7 +456,7 @@ CONVERGENCE_RULES = (
             TaskCreated: _get_affected_task,
             TaskStatusUpdated: _get_affected_task,
             TaskDeleted: _get_affected_task,
-            RunnerStatusUpdated: _get_failed_runner_tasks,
+            RunnerStatusUpdated: _get_tasks_on_failure,
             InstanceCreated: lambda reverse_index, _, event: reverse_index.task_ids(event.instance.instance_id),
             InstanceDeleted: lambda reverse_index, _, event: reverse_index.task_ids(event.instance_id),
         },

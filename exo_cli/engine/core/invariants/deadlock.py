@@ -1,7 +1,7 @@
 """Detect instances that are not serving and cannot make progress.
 
 The check runs only at the current end of the log, because most earlier waits are transient. A log that is not `timed`
-has no timestamps. It comes from upstream exo, and is judged by upstream's planner rules.
+has no timestamps. It comes from upstream exo, a separate project, and is judged by the rules of upstream's planner.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,8 @@ NO_PROGRESS = "no_progress"
 
 def check_deadlocks(findings: Findings, state: State, at: datetime | None, *, timed: bool) -> None:
     """Report new deadlocks and resolve cleared ones. `at` is the time of the last record, or the current time."""
-    deadlocks = {(NO_PROGRESS, deadlock.id): deadlock for deadlock in _find_deadlocks(state, at, timed=timed)}
+    found = _find_deadlocks(state, at, is_upstream_log=not timed)
+    deadlocks = {(NO_PROGRESS, deadlock.id): deadlock for deadlock in found}
     for key, active_finding in list(findings.active.items()):
         kind, _ = key
         if kind == NO_PROGRESS and key not in deadlocks:
@@ -32,31 +33,35 @@ def check_deadlocks(findings: Findings, state: State, at: datetime | None, *, ti
             findings.add(finding)
 
 
-def _find_deadlocks(state: State, at: datetime | None, *, timed: bool) -> Iterator[Finding]:
-    """Yield a finding for each stuck instance. With timestamps, skip those whose runners changed status recently."""
+def _find_deadlocks(state: State, now: datetime | None, *, is_upstream_log: bool) -> Iterator[Finding]:
+    """Yield a finding for each stuck instance. `now` is None if the time is unknown.
+
+    An instance gets more time if one of its runners changed status recently. That does not apply to a log written by
+    upstream exo, which has no timestamps.
+    """
     for instance in state.instances.values():
         runners = [state.runners[runner_id] for runner_id in instance.runner_ids if runner_id in state.runners]
-        wait_times = [at - runner.since for runner in runners if at and runner.since]
+        wait_times = [now - runner.since for runner in runners if now and runner.since]
         has_changed_recently = any(wait_time < CONVERGENCE_TIMEOUT for wait_time in wait_times)
-        if timed and has_changed_recently:
+        if has_changed_recently and not is_upstream_log:
             continue
-        if is_stuck(state, instance, at, upstream=not timed):
+        if is_stuck(state, instance, now, upstream=is_upstream_log):
             since_index = max((runner.since_index for runner in runners), default=state.index)
             remedy = f"exo runners restart {quote(instance.instance_id)}"
-            diagnostic = Diagnostic(_explain_deadlock(state, instance, at, timed), remedy)
+            diagnostic = Diagnostic(_explain_deadlock(state, instance, now, is_upstream_log), remedy)
             key = NO_PROGRESS, instance.instance_id
             yield Finding.from_diagnostic(key, diagnostic, since_index, events=[since_index])
 
 
-def _explain_deadlock(state: State, instance: Instance, at: datetime | None, timed: bool) -> str:
+def _explain_deadlock(state: State, instance: Instance, now: datetime | None, is_upstream_log: bool) -> str:
     """Explain a stuck instance: by a partial restart, else by what its runners wait for, else by their statuses."""
-    is_upstream_log = not timed
+    # In a partial restart, one runner restarts while the others keep running. Only upstream exo cannot recover from it.
     if is_upstream_log and (reason := _explain_partial_restart(state, instance)):
         return f"instance {instance.instance_id} is not serving: {reason}"
     waits = [
         f"{runner_id} {verdict.reason}"
         for runner_id in instance.runner_ids
-        for verdict in explain_runner(state, runner_id, at, upstream=is_upstream_log)
+        for verdict in explain_runner(state, runner_id, now, upstream=is_upstream_log)
         if "waits for" in verdict.reason
     ]
     statuses: list[str] = []

@@ -69,8 +69,18 @@ class Finding:
         cls, key: Key, diagnostic: Diagnostic, index: int, until_index: int | None = None, events: Iterable[int] = ()
     ) -> Self:
         """Build a finding that begins at record `index`. `key` is its kind and entity ID."""
-        remedy, look = split_remedy(diagnostic.remedy)
-        return cls(*key, index, diagnostic.cause, remedy, until_index, list(events), look)
+        kind, entity_id = key
+        remedy, inspection_command = split_remedy(diagnostic.remedy)
+        return cls(
+            kind=kind,
+            id=entity_id,
+            since_index=index,
+            why=diagnostic.cause,
+            remedy=remedy,
+            until_index=until_index,
+            events=list(events),
+            look=inspection_command,
+        )
 
     def is_active_at(self, index: int) -> bool:
         """Return whether the violation is active after the record at `index`."""

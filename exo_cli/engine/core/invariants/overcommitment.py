@@ -48,13 +48,17 @@ def _is_replaced_in_same_batch(old: Instance, new: Instance) -> bool:
 def _is_master_at_fault(state: State, instance: Instance, excess: Overcommitment) -> bool:
     """Return whether the log has enough facts to blame an overcommitment on the master."""
     facts = state.nodes[excess.node_id].facts
-    if facts.host is None and facts.model_memory_bytes is None:
-        return False  # The node's free memory excludes what its runners use, and that is unknown.
-    if facts.host is None and "mlx_cuda" in facts.backends:
+    is_old_release = facts.host is None  # Newer releases always report their host, with its memory use and GPUs.
+    has_memory_budget = facts.model_memory_bytes is not None
+    if is_old_release and not has_memory_budget:
+        return False  # The node reported only its free memory, so the total that its models may use is unknown.
+    if is_old_release and "mlx_cuda" in facts.backends:
         return False  # The log does not say which instances were on the GPU, and which in RAM.
-    # A resumed instance stayed loaded during its pause. Unless other instances have reserved part of the pool, other
-    # programs took the memory, which is not the master's fault.
-    return not instance.is_resumed or excess.reserved_bytes > 0
+    if instance.is_resumed:
+        # The instance stayed loaded while it was paused, so something else has taken the memory since. The master is
+        # at fault only if it reserved memory in this pool for other instances.
+        return excess.reserved_bytes > 0
+    return True
 
 
 def _describe(state: State, excess: Overcommitment) -> str:

@@ -1,4 +1,8 @@
-"""An upper bound on how deeply a JSON Schema compiler recurses when it follows `$ref`."""
+"""An upper bound on how deeply a JSON Schema compiler recurses when it follows `$ref`.
+
+A reference is resolved against its "base object": the nearest enclosing object with an `$id` key, or else the root.
+Dicts are not hashable, so `base_id` identifies the base object by Python's `id()`.
+"""
 
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -16,24 +20,27 @@ class _RefUse(NamedTuple):
 def max_ref_depth(schema: object) -> int:
     """Return an upper bound on the levels of nesting that following `$ref` adds to a schema.
 
-    A compiler expands each target at most once on a path, and each reference adds the depth at which it occurs.
+    Following a `$ref` that lies inside 3 nested objects adds 3 levels. The levels add up along a chain of references,
+    and a compiler expands each target at most once in a chain.
     """
-    max_depths: dict[tuple[int, str], int] = {}  # The deepest use of each reference, by base URI and reference.
-    for use in _iter_refs(schema, refs_by_id={}):
+    max_depths: dict[tuple[int, str], int] = {}  # The deepest use of each reference, by base object and reference.
+    for use in _iter_refs(schema):
         key = (use.base_id, use.ref)
         max_depths[key] = max(use.depth, max_depths.get(key, 0))
 
     # If any target is unknown, assume the worst: that all references form one chain.
     single_chain_depth = sum(max_depths.values())
     targets = {ref: resolve_ref(schema, ref) for _, ref in max_depths} | {"#": schema}
-    has_nested_base = any(base_id != id(schema) for base_id, _ in max_depths)  # `resolve_ref` ignores any `$id`.
-    if None in targets.values() or has_nested_base:
+    # `resolve_ref` starts at the root, so it cannot find the target of a reference with another base object.
+    has_other_base = any(base_id != id(schema) for base_id, _ in max_depths)
+    if None in targets.values() or has_other_base:
         return single_chain_depth
 
-    # Otherwise, the depth is that of the heaviest chain of references from the root ("#"), which weighs nothing.
-    weights = {"#": 0} | {ref: depth for (_, ref), depth in max_depths.items()}
+    # Otherwise, find the chain of references from the root ("#") that adds the most levels.
+    levels_by_ref = {ref: depth for (_, ref), depth in max_depths.items()}
+    levels_by_ref.setdefault("#", 0)  # The root adds no levels, unless the schema has a `$ref` to the root.
     edges = _build_ref_graph(schema, targets)
-    return min(single_chain_depth, _longest_path_bound(edges, weights, root="#"))
+    return min(single_chain_depth, _longest_path_bound(edges, weights=levels_by_ref, root="#"))
 
 
 def _build_ref_graph(schema: object, targets: Mapping[str, object]) -> dict[str, list[str]]:
@@ -46,15 +53,21 @@ def _build_ref_graph(schema: object, targets: Mapping[str, object]) -> dict[str,
     return edges
 
 
-def _iter_refs(schema: object, refs_by_id: Mapping[int, str]) -> Iterator[_RefUse]:
-    """Yield each `$ref` in a schema. `refs_by_id` maps the `id()` of each known target to the reference to it."""
+def _iter_refs(schema: object, refs_by_id: Mapping[int, str] = {}) -> Iterator[_RefUse]:
+    """Yield each `$ref` in a schema, with its depth, its base object and the references whose targets contain it.
+
+    `refs_by_id` maps the Python `id()` of each known target to the reference that points to that target.
+    """
+    # Each entry is (JSON value, depth, Python `id()` of the base object, references whose targets contain the value).
     stack: list[tuple[object, int, int, tuple[str, ...]]] = [(schema, 1, id(schema), ())]
     while stack:
         value, depth, base_id, enclosing_refs = stack.pop()
-        if isinstance(value, list):
+        if isinstance(value, list):  # Depth counts only objects, because an array like `anyOf` is not itself a schema.
             stack.extend((child, depth, base_id, enclosing_refs) for child in value)
         elif isinstance(value, dict):
-            if isinstance(value.get("$id"), str) or isinstance(value.get("id"), str):
+            # Old drafts of JSON Schema spell the "$id" key as "id".
+            is_base_object = isinstance(value.get("$id"), str) or isinstance(value.get("id"), str)
+            if is_base_object:
                 base_id = id(value)
             if id(value) in refs_by_id:
                 enclosing_refs = (*enclosing_refs, refs_by_id[id(value)])

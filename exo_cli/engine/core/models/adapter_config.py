@@ -40,8 +40,12 @@ class AdapterConfig:
     alpha_patterns: Mapping[re.Pattern[str], float] = field(default_factory=dict)
 
     def scale(self, module: str, rank: int) -> float:
-        """Return the factor on a module's update `B @ A`. The first matching alpha pattern overrides `alpha`."""
-        names = module, f"{module}.weight"  # `target_parameters` names a router by its weight.
+        """Return the factor on a module's update `B @ A`. The first matching alpha pattern overrides `alpha`.
+
+        The factor is `alpha / rank**rank_exponent`. The exponent is 1 for PEFT's LoRA, 0.5 for rsLoRA and 0 for mlx-lm.
+        """
+        # A pattern may name the module, such as "mlp.gate", or the module's parameter, such as "mlp.gate.weight".
+        names = module, f"{module}.weight"
         alpha = self.alpha
         for pattern, module_alpha in self.alpha_patterns.items():
             if any(map(pattern.match, names)):

@@ -2,6 +2,9 @@
 
 A config key does not prove that mlx-lm uses it: Qwen2 declares a sliding window and gets a full cache. Smaller caches
 are therefore assumed only where a family's record says so. All other layers are charged full attention.
+
+An architecture is "known" if exo knows how mlx-lm builds it. A layer has a "mixer" (attention or a recurrent module)
+and an MLP. A "scan" is the chunked pass of a recurrent module over a prompt. A `_size` counts elements, not bytes.
 """
 
 import re
@@ -27,6 +30,7 @@ _LATENT_MIXERS = ("latent", "expanded_latent", "sparse_latent")
 _MLP_MATRIX = re.compile(r"\.(?:mlp|switch_mlp|experts|switch_glu)\.(?:gate_proj|up_proj|down_proj|fc1|fc2)$")
 _MIXER_MATRIX = re.compile(r"\.(?:self_attn|linear_attn)\.")
 _SSM_BLOCK_TOKENS = 256
+_DEFAULT_CONV_KERNEL = 4
 _SCALAR_GATE_COPIES, _CHANNEL_GATE_COPIES = 14, 28
 """The peak memory of the chunked gated delta rule, in multiples of its values."""
 
@@ -67,41 +71,45 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
     """Describe each layer's weights and cache, given the language model's config."""
     config = _Config(card, fields)
     blocks = [config.blocks(index) for index in range(card.n_layers)]
-    bytes_per_layer = _divide_storage(card, config, blocks)
-    # An unlisted architecture runs its own forward pass, which computes logits for every position.
-    logits_size = 0 if config.is_known else card.vocab_size
+    bytes_per_layer = _apportion_storage(card, config, blocks)
+    # An unknown architecture runs its own forward pass, which computes logits for every position.
+    logits_size = 0 if config.is_known_architecture else card.vocab_size
     layers = []
     for (mixer, mlp), weight_bytes in zip(blocks, bytes_per_layer, strict=True):
         # Each kind of weight gets a part of the layer's bytes in proportion to its count.
         n_weights = max(1, mixer.n_weights + mlp.n_weights)
+        n_on_every_rank = mixer.n_replicated + mlp.n_replicated  # Tensor parallelism does not shard these weights.
+        n_sharded_in_mixer = mixer.n_weights - mixer.n_replicated
+        n_in_unused_experts = mlp.n_inactive  # A token is routed to only some of the experts.
+        may_be_recurrent = mixer.state_size > 0 or not config.is_known_architecture  # Only recurrent mixers have state.
         layers.append(
             LayerSpec(
                 weight_bytes=weight_bytes,
-                replicated_bytes=weight_bytes * (mixer.n_replicated + mlp.n_replicated) // n_weights,
-                mixer_bytes=weight_bytes * (mixer.n_weights - mixer.n_replicated) // n_weights,
-                inactive_bytes=weight_bytes * mlp.n_inactive // n_weights,
+                replicated_bytes=weight_bytes * n_on_every_rank // n_weights,
+                mixer_bytes=weight_bytes * n_sharded_in_mixer // n_weights,
+                inactive_bytes=weight_bytes * n_in_unused_experts // n_weights,
                 activation_size=max(mixer.activation_size + mlp.activation_size, logits_size),
                 attention=mixer.attention,
                 conv_size=mixer.conv_size,
                 state_size=mixer.state_size,
-                # Unless the architecture is listed, any layer may be recurrent.
-                scan_size=config.count_scan_values() if mixer.state_size or not config.is_known else 0,
+                scan_size=config.count_scan_values() if may_be_recurrent else 0,  # temporary values per prompt token
             )
         )
     return ModelLayout.from_layers(layers)
 
 
-def _divide_storage(card: CardDimensions, config: "_Config", blocks: list[tuple[_Block, _Block]]) -> list[int]:
-    """Return each layer's bytes. Only the files' total size is known, so it is divided by the estimated bits."""
-    mixer_bits = config.layer_bits(_MIXER_MATRIX, n_matrices=4)
-    mlp_bits = config.layer_bits(_MLP_MATRIX, n_matrices=3)
+def _apportion_storage(card: CardDimensions, config: "_Config", blocks: list[tuple[_Block, _Block]]) -> list[int]:
+    """Return each layer's bytes: a share of the model's total size, in proportion to the layer's estimated bits."""
+    mixer_bits_per_weight = config.layer_bits(_MIXER_MATRIX, n_matrices=4)  # query, key, value and output projections
+    mlp_bits_per_weight = config.layer_bits(_MLP_MATRIX, n_matrices=3)  # gate, up and down projections
     bits_per_layer = [
-        max(1, int(mixer.n_weights * mixer_bits[index] + mlp.n_weights * mlp_bits[index]))
+        max(1, int(mixer.n_weights * mixer_bits_per_weight[index] + mlp.n_weights * mlp_bits_per_weight[index]))
         for index, (mixer, mlp) in enumerate(blocks)
     ]
-    # Scale up the card's figure, which omits the scales and biases of a quantized embedding.
-    nominal_bits = max(1, card.bits or 16)
-    embedding_bytes = int(card.embedding_bytes * config.stored_bits(card.bits) / nominal_bits)
+    # `card.embedding_bytes` omits quantization scales and biases, which turn e.g. 4 bits per weight into 4.5.
+    bits_without_scales = max(1, card.bits or 16)  # A card without `bits` has 16-bit weights.
+    bits_with_scales = config.stored_bits(card.bits)
+    embedding_bytes = int(card.embedding_bytes * bits_with_scales / bits_without_scales)
     all_layers_bytes = max(0, card.storage_bytes - embedding_bytes)
     total_bits = sum(bits_per_layer)
     return [all_layers_bytes * layer_bits // total_bits for layer_bits in bits_per_layer]
@@ -113,18 +121,21 @@ def list_blocks(fields: Mapping[str, object]) -> list[str]:
     return read_blocks(fields) if read_blocks else []
 
 
-def _find_layout(model_type: str, fields: Mapping[str, object]) -> CacheLayout:
-    """Return the cache layout of a listed architecture. A wrapper has the layout of its inner text model."""
+def _find_layout(model_type: str, text_config: Mapping[str, object]) -> CacheLayout:
+    """Return the cache layout of a known architecture. `text_config` is the config of its language model."""
     family = find_family(model_type)
-    if model_type in family.wrappers:  # In mlx-lm, a wrapper gives every layer a full cache.
-        return find_family(str(fields.get("model_type"))).layout._replace(window_period=None)
-    return family.layout
+    if model_type not in family.wrappers:
+        return family.layout
+    # A wrapper is a multimodal type, such as LLaVA, that can contain a language model of any family.
+    text_layout = find_family(str(text_config.get("model_type"))).layout
+    # mlx-lm gives every layer of a wrapper a full cache, so turn off the language model's sliding windows.
+    return text_layout._replace(window_period=None)
 
 
 class _Config:
     """An untrusted config. Implausible values count as missing, and are left for the loader to report.
 
-    `is_known` is whether exo lists the architecture, and so knows which caches mlx-lm builds for it.
+    `is_known_architecture` is whether exo knows which caches and modules mlx-lm builds for this model.
     """
 
     def __init__(self, card: CardDimensions, fields: Mapping[str, object]) -> None:
@@ -132,8 +143,8 @@ class _Config:
         self._fields = fields
         self._hidden = card.hidden_size
         has_remote_code = "model_file" in fields
-        self.is_known = not has_remote_code and is_known_architecture({"model_type": card.family})
-        self._layout = _find_layout(card.family, fields) if self.is_known else CacheLayout()
+        self.is_known_architecture = not has_remote_code and is_known_architecture({"model_type": card.family})
+        self._layout = _find_layout(card.family, fields) if self.is_known_architecture else CacheLayout()
         self._block_kinds = [] if has_remote_code else list_blocks(fields)
         self._n_experts = self._size("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
         kv_shared_key = self._layout.kv_shared_layers_key
@@ -224,15 +235,17 @@ class _Config:
         return shape
 
     def _attention(self, index: int) -> _Block:
+        """Describe the grouped-query attention of the layer at `index`."""
         n_heads, n_kv_heads, head_dim = self._head_shape(index)
         window = self._size("sliding_window") if self._is_sliding(index) else 0
-        can_quantize = self.is_known and self._layout.can_quantize
+        can_quantize = self.is_known_architecture and self._layout.can_quantize
         spec = grouped_query_attention(n_heads, n_kv_heads, head_dim, window or None, can_quantize=can_quantize)
-        if not (self.is_known and self._layout.is_fused):
+        uses_fused_attention_kernel = self.is_known_architecture and self._layout.is_fused
+        if not uses_fused_attention_kernel:
             spec = spec.model_copy(update={"is_fused": False})
-        # The query and output projections span all heads. So does the attention gate of a gated delta model.
-        n_query_projections = 3 if self._layout.mixer == "gated_delta" else 2
-        projected_size = (n_query_projections * n_heads + 2 * n_kv_heads) * head_dim
+        # The query and output projections span all heads. A gated delta model's attention adds a gate of that width.
+        n_full_width_projections = 3 if self._layout.mixer == "gated_delta" else 2
+        projected_size = (n_full_width_projections * n_heads + 2 * n_kv_heads) * head_dim
         return _Block(n_weights=self._hidden * projected_size, activation_size=projected_size, attention=spec)
 
     def _latent_attention(self) -> _Block:
@@ -276,20 +289,33 @@ class _Config:
         return self._recurrent(inner, key_dim, n_groups, kernel)
 
     def _mamba2(self) -> _Block:
+        """Describe a Mamba-2 mixer."""
         n_heads = self._size("mamba_num_heads")
-        state_dim = self._size("ssm_state_size")
-        inner = n_heads * self._size("mamba_head_dim")
-        scan_size = 4 * n_heads * _SSM_BLOCK_TOKENS  # An estimate of the scan's temporary values per token.
-        return self._recurrent(inner, state_dim, self._size("n_groups"), self._size("conv_kernel"), scan_size)
+        # The scan works on blocks of tokens, with arrays that have a value for each head and pair of tokens in a block.
+        n_scan_arrays = 4  # An estimate of how many such arrays exist at once.
+        return self._recurrent(
+            inner_dim=n_heads * self._size("mamba_head_dim"),
+            state_dim=self._size("ssm_state_size"),
+            n_groups=self._size("n_groups"),
+            kernel=self._size("conv_kernel"),
+            scan_size=n_scan_arrays * n_heads * _SSM_BLOCK_TOKENS,  # per token
+        )
 
-    def _recurrent(self, inner: int, state_dim: int, n_groups: int, kernel: int, scan_size: int = 0) -> _Block:
-        """Describe a Mamba-2 or gated delta block of width `inner`, whose convolution spans `kernel` positions."""
-        conv_dim = inner + 2 * n_groups * state_dim  # The values, and each group's keys and queries (Mamba's B and C).
+    def _recurrent(self, inner_dim: int, state_dim: int, n_groups: int, kernel: int, scan_size: int = 0) -> _Block:
+        """Describe a Mamba-2 or gated delta mixer of width `inner_dim`. All sizes count elements, not bytes.
+
+        `kernel` is the number of positions that the convolution spans, or 0 if the config does not say. `scan_size` is
+        the number of extra temporary values per token that the mixer needs to scan a prompt.
+        """
+        # The convolution covers the values, and each group's keys and queries (Mamba's B and C).
+        conv_dim = inner_dim + 2 * n_groups * state_dim
+        n_cached_positions = (kernel or _DEFAULT_CONV_KERNEL) - 1  # The cache keeps all positions but the newest.
+        n_activation_copies = 3  # An estimate of how many arrays of each width exist at once.
         return _Block(
-            n_weights=self._hidden * (conv_dim + 2 * inner),  # Project to the convolution, the gate and the output.
-            activation_size=3 * (conv_dim + inner) + scan_size,
-            conv_size=((kernel or 4) - 1) * conv_dim,  # The cache keeps all of the kernel's positions but the newest.
-            state_size=inner * state_dim,
+            n_weights=self._hidden * (conv_dim + 2 * inner_dim),  # Project to the convolution, the gate and the output.
+            activation_size=n_activation_copies * (conv_dim + inner_dim) + scan_size,  # per token
+            conv_size=n_cached_positions * conv_dim,  # per sequence
+            state_size=inner_dim * state_dim,  # per sequence
         )
 
     def _is_moe(self, index: int) -> bool:

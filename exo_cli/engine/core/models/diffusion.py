@@ -13,6 +13,8 @@ FLUX2, Z_IMAGE = "flux2", "z_image"
 FAMILY_BY_PIPELINE = {"Flux2KleinPipeline": FLUX2, "Flux2KleinKVPipeline": FLUX2, "ZImagePipeline": Z_IMAGE}
 MAX_PROMPT_TOKENS = 512
 KLEIN_9B_LAYERS = 8
+_DEFAULT_TEXT_VOCAB_SIZE = 151_936
+_DEFAULT_VAE_CHANNELS = 256
 
 
 def component_config(config: Mapping[str, object], component: str) -> Mapping[str, object]:
@@ -35,10 +37,13 @@ def card_from_pipeline_config(model_id: str, config: Mapping[str, object], stora
     n_layers = transformer_size("num_layers", "n_layers", default=1)
     default_heads = 32 if n_layers == KLEIN_9B_LAYERS else 24  # FLUX.2 klein 9B, or else 4B.
     n_heads = transformer_size("num_attention_heads", "n_heads", default=default_heads)
-    head_dim = transformer_size("attention_head_dim", default=128)
-    hidden_size = transformer_size("dim", default=n_heads * head_dim)
+    # Z-Image's config has the hidden size as `dim`. FLUX.2's config has only the size of one head.
+    all_heads_size = n_heads * transformer_size("attention_head_dim", default=128)
+    hidden_size = transformer_size("dim", default=all_heads_size)
+    # The VAE's decoder reaches full resolution with the channel count of the second block, e.g. 256 of [128, 256, 512].
     channels = component_config(config, "vae").get("block_out_channels")
     vae_channels = parse_optional_size(channels[1]) if isinstance(channels, list) and len(channels) > 1 else None
+    text_vocab_size = parse_optional_size(component_config(config, "text_encoder").get("vocab_size"))
     return ModelCard(
         model_id=model_id,
         n_layers=n_layers + transformer_size("num_single_layers", default=0),
@@ -46,12 +51,12 @@ def card_from_pipeline_config(model_id: str, config: Mapping[str, object], stora
         n_heads=n_heads,
         n_kv_heads=n_heads,
         head_dim=max(1, hidden_size // n_heads),
-        vocab_size=parse_optional_size(component_config(config, "text_encoder").get("vocab_size")) or 151_936,
+        vocab_size=text_vocab_size or _DEFAULT_TEXT_VOCAB_SIZE,
         storage_bytes=storage_bytes,
         embedding_bytes=0,
         context_length=MAX_IMAGE_PIXELS // PATCH_SIZE**2,
         family=FAMILY_BY_PIPELINE.get(pipeline, pipeline[:64]),
-        inner_size=vae_channels or 256,
+        inner_size=vae_channels or _DEFAULT_VAE_CHANNELS,  # A diffusion card reuses this field for the VAE.
         splittable=False,
         capabilities=("image", "image_edit"),
     )

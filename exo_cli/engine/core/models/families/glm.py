@@ -19,7 +19,7 @@ from exo_cli.engine.core.models.gguf_metadata import SIGMOID_GATING, GgufMetadat
 from exo_cli.engine.core.models.tool_syntax import create_key_value_syntax
 
 _MAX_LAYERS = 10_000
-_SHARED_INDEXERS_CONTEXT = 1 << 20
+_GLM_5_2_CONTEXT_TOKENS = 1 << 20
 
 
 def _read_glm4_moe_gguf(_metadata: GgufMetadata, config: Config, shapes: Shapes) -> None:
@@ -27,10 +27,12 @@ def _read_glm4_moe_gguf(_metadata: GgufMetadata, config: Config, shapes: Shapes)
 
 
 def _read_dsa_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
-    """Read which layers have their own sparse attention indexer. The first must have one."""
+    """Store in `config` which layers have their own sparse attention indexer. Layer 0 must have one."""
     key = "attention.indexer.types"
-    # Refuse a GLM-5.2 file without this key. llama.cpp recognizes it by its context length, and uses a built-in list.
-    if config["max_position_embeddings"] >= _SHARED_INDEXERS_CONTEXT and not metadata.get(key):
+    # Like llama.cpp, recognize GLM-5.2 by its context length.
+    is_glm_5_2 = config["max_position_embeddings"] >= _GLM_5_2_CONTEXT_TOKENS
+    if is_glm_5_2 and not metadata.get(key):
+        # llama.cpp falls back on a built-in list of GLM-5.2's indexer layers. exo has no such list.
         raise metadata.refuse(key)
     has_indexer = metadata.get_flags(key, [True] * config["num_hidden_layers"])
     if not has_indexer[0]:

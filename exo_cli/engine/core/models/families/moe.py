@@ -1,4 +1,8 @@
-"""The remaining mixtures of experts, in alphabetical order."""
+"""The remaining mixtures of experts, in alphabetical order.
+
+A model's config can come in two styles: with the "published" keys that its authors use, or with the different keys that
+the transformers library writes when it saves the model.
+"""
 
 import re
 
@@ -31,18 +35,20 @@ def _derive_exaone_moe(fields: Config) -> None:
 
 
 def _derive_mimo(fields: Config) -> None:
-    """Translate between the published keys and those of transformers, whichever the config lacks."""
+    """Add to a MiMo config whichever keys it lacks: those of transformers, or those that MiMo's authors publish."""
     layer_types = fields.get("layer_types")
-    is_moe = list_moe_flags(fields)
-    if not layer_types:  # The config is as published.
+    moe_flag_per_layer = list_moe_flags(fields)  # Empty without `mlp_layer_types`, which is a key of transformers.
+    if not layer_types:  # The config has the published keys. Add those of transformers.
         layer_type_by_flag = ("full_attention", "sliding_attention")
         fields["layer_types"] = [layer_type_by_flag[flag] for flag in fields["hybrid_layer_pattern"]]
-        # The published window size leaves out the query's own position.
-        fields["sliding_window"] = fields["sliding_window_size"] = fields["sliding_window_size"] + 1
-    elif is_moe:  # transformers has saved the config.
+        # The published window size leaves out the query's own position. Store the full size under both keys.
+        window_size = fields["sliding_window_size"] + 1
+        fields["sliding_window"] = fields["sliding_window_size"] = window_size
+    elif moe_flag_per_layer:  # The config has the keys of transformers. Add the published ones.
         fields["hybrid_layer_pattern"] = [int(kind == "sliding_attention") for kind in layer_types]
-        fields["moe_layer_freq"] = [int(flag) for flag in is_moe]
+        fields["moe_layer_freq"] = [int(flag) for flag in moe_flag_per_layer]
         fields["sliding_window_size"] = fields["sliding_window"]
+        # transformers always gives the sliding-window (SWA) layers twice as many KV heads as the other layers.
         fields.setdefault("swa_num_key_value_heads", 2 * fields["num_key_value_heads"])
         fields.setdefault("partial_rotary_factor", get_rope_parameters(fields)["partial_rotary_factor"])
 
@@ -62,17 +68,18 @@ def _has_step_experts(fields: Fields, index: int) -> bool:
 
 
 def _derive_step3p7(fields: Config) -> None:
-    """Restate a config that transformers has saved under the published keys, which mlx-vlm reads."""
+    """Translate the keys that transformers writes into the keys of Step's own configs, which mlx-vlm reads."""
     if mlp_types := fields.get("mlp_layer_types"):
         fields["moe_layers_enum"] = [index for index, kind in enumerate(mlp_types) if kind == "sparse"]
     if n_heads := fields.get("num_sliding_attention_heads"):
+        # `attention_other_setting` holds the head counts of the sliding-window layers.
         heads = {"num_attention_heads": n_heads, "num_attention_groups": fields["num_attention_groups"]}
         fields.setdefault("attention_other_setting", heads)
     if has_rope_per_layer_type(fields):
         by_layer = [fields["rope_parameters"][kind] for kind in fields["layer_types"]]
         fields["rope_theta"] = [rope["rope_theta"] for rope in by_layer]
         fields["partial_rotary_factors"] = [rope.get("partial_rotary_factor", 1.0) for rope in by_layer]
-        fields["yarn_only_types"] = ["full_attention"]
+        fields["yarn_only_types"] = ["full_attention"]  # Only layers of this type get RoPE scaling, such as YaRN.
 
 
 def _is_plain_scaling(scaling: Config, _fields: Config) -> bool:
