@@ -54,6 +54,7 @@ _INFRASTRUCTURE_ERROR_CODES = _RUNNER_ERROR_CODES | {"node_lost"}
 """Failures not caused by the request or its client. Their messages name the phase that was interrupted."""
 _READER_LOST = "lost contact with the node that accepted the request"
 _ADMIT_TIMEOUT_SECONDS, _ADMIT_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
+_MAX_LOGGED_ERROR_CHARS = 500
 _MAX_REMEMBERED_TASKS = 1024
 """A peer repeats an admission if its link goes silent, and the copy can arrive after the task has ended."""
 
@@ -61,7 +62,11 @@ InputSink = Callable[[Input], Awaitable[None]]
 
 
 class RequestManager:
-    """Manages the generation requests that run on this node, as rank 0 or as a worker rank."""
+    """Manages the generation requests that run on this node, as rank 0 or as a worker rank.
+
+    The *replica* is this node's copy of the consensus state machine. A stream's *reader* is the node that accepted the
+    request from its client. A remote reader polls this node for the stream's frames.
+    """
 
     def __init__(
         self,
@@ -75,10 +80,10 @@ class RequestManager:
         self.streams = StreamRegistry()
         self.params: dict[str, GenerationParams] = {}
         self._tasks: dict[str, GenerationTask] = {}
-        self._admitted_streams: dict[str, Stream] = {}  # The registry drops a stream when its client leaves.
-        self._abandoned: set[str] = set()
-        self._lone_task_id: str | None = None  # The task that has had this node to itself since its admission.
-        self._admitted_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
+        self._streams_for_timing: dict[str, Stream] = {}  # The registry drops a stream when its client leaves.
+        self._tasks_with_lost_reader: set[str] = set()
+        self._speed_sample_task_id: str | None = None  # The task that has run alone since its admission.
+        self._recent_task_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
         self.on_abort: Callable[[GenerationTask], None] = lambda _task: None
         self._node_id = node_id
         self._submit_input = submit_input
@@ -100,7 +105,9 @@ class RequestManager:
         previous_turn: PreviousTurn | None = None,
         routing: Routing | None = None,
     ) -> Stream:
-        """Admit a request as rank 0 and return its output stream. It has waited `load_seconds` for the instance.
+        """Admit a request as rank 0 and return its output stream.
+
+        `load_seconds` is how long the request has waited for the instance to load.
 
         Raises:
             BadStateError: The instance is not ready, or its rank 0 is not on this node.
@@ -111,7 +118,7 @@ class RequestManager:
             raise BadStateError(
                 f"instance {instance_id} is not ready to serve requests on this node", "exo runners", code="not_ready"
             )
-        self._admitted_ids.append(task_id)
+        self._recent_task_ids.append(task_id)  # A peer's repeat of this admission is ignored, even after a rollback.
         stream = self.streams.open(task_id, instance_id)
         stream.started_at = trio.current_time()
         stream.load_seconds = load_seconds
@@ -125,41 +132,43 @@ class RequestManager:
             migration=migration,
             routing=routing,
         )
-        self._lone_task_id = None if self._tasks else task_id
+        # Only a task that runs alone can serve as a sample of the instance's speed.
+        self._speed_sample_task_id = None if self._tasks else task_id
         self.params[task_id] = params
         self._tasks[task_id] = task
-        self._admitted_streams[task_id] = stream
+        self._streams_for_timing[task_id] = stream
         try:
             await self._submit_input(TaskAdmitted(task, is_owner=True))
         except trio.Cancelled:
             # The replica never received the task, so roll back the admission.
-            del self.params[task_id], self._tasks[task_id], self._admitted_streams[task_id]
+            del self.params[task_id], self._tasks[task_id], self._streams_for_timing[task_id]
             self.streams.close(task_id)
             raise
         return stream
 
     async def admit_as_worker(self, admit: AdmitTask) -> None:
         """Admit a task that rank 0's node announced. A worker rank has no parameters and no output stream."""
-        self._admitted_ids.append(admit.task_id)
+        self._recent_task_ids.append(admit.task_id)
         task_class = GENERATION_TYPES_BY_KIND[admit.kind]
         task = task_class(task_id=admit.task_id, instance_id=admit.instance_id)
         self._tasks[admit.task_id] = task
-        self._lone_task_id = None
+        self._speed_sample_task_id = None  # Any running task now shares the node, so its speed is not a valid sample.
         await self._submit_input(TaskAdmitted(task, is_owner=False))
 
     async def notify_worker_ranks(
         self, task: GenerationTask, instance: Instance, should_retry: Callable[[], bool] = lambda: False
     ) -> bool:
-        """Admit a task on all other ranks, and return whether that succeeded.
+        """Send a task to the nodes of all other ranks, and return whether every node received it.
 
-        An unreachable node is retried while `should_retry()`, for as long as an instance waits for a lost node.
+        A failed send aborts the task. The send is still retried, because the ranks stay in step only if every rank gets
+        the task. The result can therefore be True for an aborted task. Retries end when a node rejects the task, when
+        `should_retry()` returns False, or after `_ADMIT_TIMEOUT_SECONDS`.
         """
         message = AdmitTask(task_id=task.task_id, instance_id=task.instance_id, kind=task.type)
         deadline = trio.current_time() + _ADMIT_TIMEOUT_SECONDS
         for shard in instance.shards[1:]:
             while failure := await self._send_admit(shard.node_id, message):
                 error, is_permanent = failure
-                # The first failure aborts the task. Even so, the ranks stay in step only if all of them receive it.
                 await self.abort(EndTask(task.task_id, "node_lost", f"node {shard.node_id} {error}"))
                 if is_permanent or not should_retry() or trio.current_time() > deadline:
                     return False
@@ -230,32 +239,29 @@ class RequestManager:
         """Forget a task, finish its stream, and report its outcome and timing to the replica."""
         task = self._tasks.pop(done.task_id, None)
         params = self.params.pop(done.task_id, None)
-        if done.task_id in self._abandoned:  # It was cancelled because its remote reader vanished, which is a failure.
-            self._abandoned.remove(done.task_id)
+        stream = self._streams_for_timing.pop(done.task_id, None)  # This is kept even if the client has left.
+        if done.task_id in self._tasks_with_lost_reader:  # `clean_up` cancelled the task, but report it as failed.
+            self._tasks_with_lost_reader.remove(done.task_id)
             done = done.model_copy(update={"reason": "error"})
             logged_error = _READER_LOST
-        # Timing uses the stream as it was admitted, since the registry drops a stream once its client has left.
-        admitted_stream = self._admitted_streams.pop(done.task_id, None)
-        timing = measure_request(admitted_stream, done, trio.current_time()) if admitted_stream else None
-        if (client_stream := self.streams.find(done.task_id)) is not None:
-            _finish_stream(client_stream, done, cache_miss=timing.cache_miss if timing else None)
-        if task is None:  # Its end has been reported already, as after an abort.
+        timing = measure_request(stream, done, trio.current_time()) if stream else None
+        if (stream_to_client := self.streams.find(done.task_id)) is not None:  # It is None once the client has left.
+            _finish_stream(stream_to_client, done, cache_miss=timing.cache_miss if timing else None)
+        if task is None:  # The task's end has been reported already, as after an abort.
             return
 
         usage = done.usage
-        is_deleted = done.code == "instance_deleted"
-        deleted_by_user = is_deleted and not self._state().was_deleted_automatically(task.instance_id)
-        status = TaskStatus.CANCELLED if deleted_by_user else _STATUS_BY_FINISH_REASON[done.reason]
-        if timing and self._is_typical(task, params, status):
+        status = self._choose_final_status(task, done)
+        if timing and self._is_typical(task, params, status):  # Only a plain chat that ran alone is a speed sample.
             timing = add_speed_sample(self._state(), task.instance_id, timing, usage)
         finished_task = task.model_copy(
             update={
                 "task_status": status,
-                "tokens": usage.tokens or (admitted_stream.tokens if admitted_stream else 0),
+                "tokens": usage.tokens or (stream.tokens if stream else 0),
                 "prompt_tokens": usage.prompt_tokens or None,
                 "seconds": round(usage.seconds, 3),
                 "finish_reason": done.reason,
-                "error_message": (logged_error or "")[:500] or None,
+                "error_message": logged_error[:_MAX_LOGGED_ERROR_CHARS] if logged_error else None,
                 "digest": done.digest,
                 "timing": timing,
                 "is_runner_fault": done.code in _RUNNER_ERROR_CODES,
@@ -263,11 +269,17 @@ class RequestManager:
         )
         await self._submit_input(TaskEnded(finished_task))
 
+    def _choose_final_status(self, task: GenerationTask, done: Done) -> TaskStatus:
+        """Return the status to log for a finished task. If a user deleted its instance, it counts as cancelled."""
+        is_deleted = done.code == "instance_deleted"
+        deleted_by_user = is_deleted and not self._state().was_deleted_automatically(task.instance_id)
+        return TaskStatus.CANCELLED if deleted_by_user else _STATUS_BY_FINISH_REASON[done.reason]
+
     def _is_typical(self, task: GenerationTask, params: GenerationParams | None, status: TaskStatus) -> bool:
         """Return whether a task is a valid sample for the speed model: a plain text chat that ran alone to its end."""
         if not isinstance(params, ChatParams):
             return False
-        ran_alone = task.task_id == self._lone_task_id
+        ran_alone = task.task_id == self._speed_sample_task_id
         ran_whole = status is TaskStatus.COMPLETE and not task.migration
         is_plain_text = not params.images and not params.count_only and params.prompt_logprobs is None
         return ran_alone and ran_whole and is_plain_text
@@ -301,35 +313,42 @@ class RequestManager:
     async def clean_up(self) -> None:
         """Cancel tasks whose remote reader stopped polling, finish overdue cancellations and remove expired streams."""
         for task_id in self.streams.abandoned_ids(trio.current_time()):
-            stream = self.streams.find(task_id)
-            # Fail the stream, unless it is being cancelled anyway or has ended while this loop awaited.
-            if stream is not None and stream.is_open and stream.canceled_at is None:
-                # With the code `node_lost`, a reader that returns resumes the request in a new attempt.
-                stream.finish(trio.current_time(), "error", error=_READER_LOST, code="node_lost")
-                self._abandoned.add(task_id)
+            self._fail_stream_of_lost_reader(task_id)
             await self.cancel(task_id)
         self.streams.finish_canceled(trio.current_time())
         self.streams.remove_expired(trio.current_time())
+
+    def _fail_stream_of_lost_reader(self, task_id: str) -> None:
+        """End a stream with an error because its reader stopped polling, and mark its task to be logged as failed."""
+        stream = self.streams.find(task_id)
+        if stream is None or not stream.is_open:  # The stream has ended since the caller listed it.
+            return
+        if stream.canceled_at is not None:  # The task is already being cancelled.
+            return
+        # If the reader polls again after all, the code `node_lost` makes it resume the request in a new attempt.
+        stream.finish(trio.current_time(), "error", error=_READER_LOST, code="node_lost")
+        self._tasks_with_lost_reader.add(task_id)
 
     # Between nodes -----------------------------------------------------------------------------------------------
 
     async def handle_peer_request(self, body: Message) -> Message:
         """Serve another node's request to start, join, cancel or poll a task, and return the response."""
         match body:
-            case StartGeneration() | AdmitTask() if body.task_id in self._admitted_ids:
+            case StartGeneration() | AdmitTask() if body.task_id in self._recent_task_ids:
                 pass  # A repeated admission is only acknowledged.
             case StartGeneration():
                 try:
                     stream = await self.admit(
-                        body.task_id,
-                        body.instance_id,
-                        body.params,
-                        body.client,
-                        body.migration,
-                        body.load_seconds,
-                        body.previous_turn,
-                        body.routing,
+                        task_id=body.task_id,
+                        instance_id=body.instance_id,
+                        params=body.params,
+                        client=body.client,
+                        migration=body.migration,
+                        load_seconds=body.load_seconds,
+                        previous_turn=body.previous_turn,
+                        routing=body.routing,
                     )
+                    # Start the reader's timeout now, so that the task is cancelled even if the peer never polls.
                     stream.polled_at = trio.current_time()
                 except BadStateError as error:
                     return ErrorResponse(code=error.code, reason=error.message, exit_code=int(error.exit_code))

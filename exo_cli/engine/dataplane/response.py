@@ -26,8 +26,8 @@ class ResponseTracker:
     A resumed engine emits its whole output again. The part that the client has is compared and dropped, so a stream
     may break between any two frames, and a faulty replay is an error and never repeated text.
 
-    The *checkpoint* holds the tokens generated so far. `_delivered` has the output that the client has, by kind; each
-    buffer's position marks how much of it the current attempt has replayed.
+    The *checkpoint* holds the tokens generated so far. `_delivered` has a `StringIO` for each kind of output, with
+    the text that the client has received. A buffer's position marks how much of it the current attempt has replayed.
     """
 
     def __init__(self, request: GenerationParams, now: float) -> None:
@@ -42,7 +42,7 @@ class ResponseTracker:
         self._n_delivered_logprobs = 0  # Logprobs that the client has, but that `_tokens` still holds.
         self._n_prefilled = 0
         self._n_delivered_prompt_logprobs = 0
-        self._n_attempt_prompt_logprobs = 0
+        self._n_prompt_logprobs_this_attempt = 0
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
@@ -71,12 +71,13 @@ class ResponseTracker:
     def start_attempt(self, engine: str) -> GenerationParams:
         """Start a new attempt on `engine`, and return the parameters to send to it.
 
-        A chat request to a built-in engine gets the checkpoint, from which the engine resumes. Others are unchanged.
+        A built-in engine can resume a chat, so the parameters get a checkpoint with the tokens generated so far.
+        Requests to plugin engines, requests that only count tokens, and other kinds of request are returned unchanged.
         """
         self._is_resumed = bool(self._tokens)
-        self._n_attempt_prompt_logprobs = 0
+        self._n_prompt_logprobs_this_attempt = 0
         for delivered in self._delivered.values():
-            delivered.seek(0)
+            delivered.seek(0)  # The new attempt's output is compared with the delivered text from its start.
         if not isinstance(self.request, ChatParams) or self.request.count_only or engine_name(engine) not in ENGINES:
             return self.request
         self._drop_delivered_logprobs()
@@ -86,6 +87,7 @@ class ResponseTracker:
             prompt_tokens=self._prompt_usage.prompt_tokens if self._prompt_usage else 0,
             tokens=tuple(self._tokens),
         )
+        # `report_prompt` makes the engine send the prompt's token count, which the next checkpoint needs.
         return self.request.model_copy(update={"checkpoint": checkpoint, "report_prompt": True})
 
     def _drop_delivered_logprobs(self) -> None:
@@ -125,6 +127,7 @@ class ResponseTracker:
         """
         if not self._is_resumed or frame.reason not in {"stop", "length"}:
             return frame
+        # The replay advances the position of each buffer of delivered text. A complete replay leaves nothing to read.
         has_unreplayed_output = any(delivered.read(1) for delivered in self._delivered.values())
         if has_unreplayed_output:
             raise _divergence_error()
@@ -138,7 +141,8 @@ class ResponseTracker:
             "first_token_seconds": self._first_token_seconds,
             "seconds": now - self._started_at,
         }
-        usage = copy_with(self._prompt_usage or frame.usage, totals)
+        prompt_usage = self._prompt_usage or frame.usage  # Fall back if no attempt sent a `PromptChunk`.
+        usage = copy_with(prompt_usage, totals)
         return copy_with(frame, {"usage": usage})
 
     def _add_prompt_usage(self, chunk: PromptChunk) -> PromptChunk | None:
@@ -163,21 +167,26 @@ class ResponseTracker:
 
     def _strip_delivered_prompt_logprobs(self, chunk: TokenChunk) -> TokenChunk | None:
         """Return a chunk without the prompt logprobs that an earlier attempt delivered, or None if none remain."""
-        n_repeated = self._n_delivered_prompt_logprobs - self._n_attempt_prompt_logprobs
+        n_repeated = self._n_delivered_prompt_logprobs - self._n_prompt_logprobs_this_attempt
         logprobs = chunk.logprobs[n_repeated:]
-        self._n_attempt_prompt_logprobs += len(chunk.logprobs)
+        self._n_prompt_logprobs_this_attempt += len(chunk.logprobs)
         self._n_delivered_prompt_logprobs += len(logprobs)
         return copy_with(chunk, {"logprobs": logprobs}) if logprobs else None
 
     def _strip_delivered(self, kind: str, text: str) -> str:
-        """Drop the replayed start of `text`, and record and return the rest. Raises BadStateError on a bad replay."""
-        delivered = self._delivered[kind]
+        """Return the part of `text` that is new to the client, and record that part as delivered.
+
+        If the client has "Hello wo", and a resumed attempt sends "Hello" and then " world", the results are "" and
+        "rld". Raises BadStateError if the replayed text differs from the delivered text.
+        """
+        delivered: StringIO = self._delivered[kind]
         if self._is_resumed:
+            # `start_attempt` rewound the buffer. Each read returns the next text to be replayed, or "" at the end.
             repeated = delivered.read(len(text))
             if not text.startswith(repeated):
                 raise _divergence_error()
             text = text[len(repeated) :]
-        delivered.write(text)
+        delivered.write(text)  # Text is left only if the read reached the buffer's end, so this appends.
         return text
 
 

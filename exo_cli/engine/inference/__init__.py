@@ -311,7 +311,9 @@ def _is_installed(name: str) -> bool:
 
 
 def create_engine(setting: EngineConfig) -> Engine:
-    """Create the instance's engine, given as `name` or `name:argument`. Built-in engines override plugins.
+    """Create the engine that the configuration `setting` asks for.
+
+    The configuration's instance names its engine as `name` or `name:argument`. Built-in engines override plugins.
 
     Raises:
         EngineError: The engine is unknown or its argument is invalid.
@@ -326,5 +328,5 @@ def create_engine(setting: EngineConfig) -> Engine:
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
     engine = factory(setting, argument)
-    adapt(engine, Engine)
+    adapt(engine, Engine)  # An older plugin may use old method names. This adds the current names, in place.
     return engine

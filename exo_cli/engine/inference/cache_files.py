@@ -26,8 +26,8 @@ _CHECKSUM_BYTES = 4
 _MAX_QUEUED_BYTES = 256 << 20
 _MIN_FREE_DISK_BYTES, _MIN_FREE_DISK_DIVISOR = 1 << 30, 20
 """The cache leaves room for the event log: this many bytes, or this fraction of a small disk."""
-_SCAN_DIVISOR = 16
-"""A runner writes this fraction of the limit before it counts the files again, including those of other runners."""
+_SCANS_PER_FULL_CACHE = 16
+"""How often a runner scans the files, including those of other runners, while it writes a whole cache's worth."""
 _RETRY_SECONDS = 60.0
 _MTIME_STEP_NANOSECONDS = 1_000
 
@@ -39,7 +39,7 @@ class _FileInfo(NamedTuple):
 
 
 class CacheFiles:
-    """One model's directory. Modification times give the LRU order. No method raises OSError."""
+    """One model's directory. Modification times give the LRU order. No public method raises OSError."""
 
     def __init__(self, directory: Path, limit_bytes: int) -> None:
         """`limit_bytes` applies to the parent of `directory`."""
@@ -155,28 +155,32 @@ class CacheFiles:
             os.utime(temporary, ns=(used_at_ns, used_at_ns))
 
     def _make_room(self, size: int, used_at_ns: int) -> int:
-        """Evict files last used before `used_at_ns`, and return the new write budget, or 0 if `size` cannot fit."""
+        """Make room for a file of `size` bytes, and return how many bytes may be written before the next scan.
+
+        Only files last used before `used_at_ns` are evicted. If evicting all of those would not be enough, this
+        returns 0 when the cache's size limit is the obstacle, and raises OSError when the disk is.
+        """
         files = _list_files(self._directory.parent)
         spare_disk_bytes = _measure_spare_disk_bytes(self._directory)
         bytes_below_limit = self.limit_bytes - sum(file.size_bytes for file in files)
-        room = min(bytes_below_limit, spare_disk_bytes)
+        free_bytes = min(bytes_below_limit, spare_disk_bytes)
 
         evictable = [file for file in files if _is_evictable(file, used_at_ns)]
         evictable_bytes = sum(file.size_bytes for file in evictable)
         if size > spare_disk_bytes + evictable_bytes:
             raise OSError("the disk is almost full")
-        max_room = room + evictable_bytes
-        if size > max_room:
+        if size > bytes_below_limit + evictable_bytes:
             return 0
 
         # Make room for a batch of files, not just this one, so that scans of the directory are rare.
-        batch_bytes = max(size, min(self.limit_bytes, max_room) // _SCAN_DIVISOR)
+        usable_bytes = min(self.limit_bytes, free_bytes + evictable_bytes)
+        batch_bytes = max(size, usable_bytes // _SCANS_PER_FULL_CACHE)
         for file in evictable:
-            if room >= batch_bytes:
+            if free_bytes >= batch_bytes:
                 break
             file.path.unlink(missing_ok=True)
-            room += file.size_bytes
-        return min(room, batch_bytes)
+            free_bytes += file.size_bytes
+        return min(free_bytes, batch_bytes)
 
 
 def _is_evictable(file: _FileInfo, used_at_ns: int) -> bool:

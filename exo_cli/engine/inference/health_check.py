@@ -52,6 +52,7 @@ def run_request(scheduler: _TaskScheduler[_ParamsT_contra], params: _ParamsT_con
     """Run a request to its end, and raise its error if it fails. Leftover outputs of other tasks are discarded."""
     scheduler.add_request(_TASK_ID, params, cancelled)
     while True:
+        # `dict` keeps only each task's last output of the step. That suffices, since nothing follows a result or error.
         output = dict(scheduler.step()).get(_TASK_ID)
         if isinstance(output, Exception):
             raise output

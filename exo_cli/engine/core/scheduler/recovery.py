@@ -1,9 +1,13 @@
 """The recovery policy: what the master does about a runner's failure, according to its cause.
 
-After a failure with a known cause, an instance is held: it cannot restart until the master has logged a
-`RecoveryDecided`. It then restarts, stops, or is replaced: by a smaller plan if it ran out of memory, and otherwise by
-one on other nodes. `Failures.n_own` counts its consecutive failures other than network errors. A pool is a node's RAM
-or one of its GPUs. docs/reference/recovery.md has the rules.
+After a failure with a known cause, an instance is *held*: it cannot restart until the master has logged a
+`RecoveryDecided`. The instance then restarts, stops, or is replaced: by a smaller plan if it ran out of memory, and
+otherwise by a plan on other nodes. docs/reference/recovery.md has the rules.
+
+- An instance's `placement` has the options with which it is planned again. Only instances from old logs have none.
+- `Failures.n_own` counts an instance's consecutive failures other than network errors.
+- A *pool* is a node's RAM or one of its GPUs. A pool is *exhausted* if it ran out of memory in this failure.
+- A *memory limit* caps how much later plans may reserve in a pool.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -34,7 +38,7 @@ _FIRST_FRACTIONS = (0.8, 0.8, 0.5, 0.0)
 """The part of its reservation that a model keeps after its first, second, third and any later shortage in a row."""
 _LARGER_FRACTIONS = (0.5, 0.8, 0.9, 0.95, 0.98)
 """What it keeps instead if that leaves too little, as when the weights take most of the reservation."""
-_MAX_CONTEXT_CUT = 4
+_USEFUL_CONTEXT_TOKENS = AGENT_CONTEXT_TOKENS // 4
 
 Replanner = Callable[[State, Instance, Collection[str]], Plan | None]
 """Returns a plan that fits a state and avoids some nodes, to replace an instance that the state no longer has."""
@@ -49,11 +53,12 @@ class Recovery(NamedTuple):
 
 
 def needs_recovery(state: State, instance: Instance) -> bool:
-    """Return whether an instance is held or stopped by a failure with a cause, or has outgrown its reservation."""
+    """Return whether a failure with a known cause blocks an instance's restart, or it exceeds a GPU reservation."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.blocks_restart:
-        return failures.cause is not None and instance.placement is not None
-    return any(any(count_excess_bytes(state, shard)) for shard in instance.shards)
+        is_from_old_log = instance.placement is None  # Such an instance lacks the options to be planned again.
+        return failures.cause is not None and not is_from_old_log
+    return any(excess_bytes > 0 for shard in instance.shards for excess_bytes in count_excess_bytes(state, shard))
 
 
 def may_be_replaced(failures: Failures) -> bool:
@@ -105,35 +110,39 @@ class _FailureHandler:
         self._shard = shard
         self._replan = replan
         self._status = status
-        self._failures = failures
+        self._n_failures_in_a_row = failures.n_own  # Network errors are not counted.
         self._cause = status.cause or FailureCause.ENGINE_ERROR
         self._exhausted_pools = _list_exhausted_pools(state, instance, shard, status)
-        # Another node may have a working engine, but it would find the same fault in the model.
-        is_model_fault = status.is_permanent and status.exit_code != ExitCode.UNAVAILABLE
+        # A permanent failure is the fault of the engine or the model. A faulty model would fail on other nodes too.
+        is_engine_unavailable = status.exit_code == ExitCode.UNAVAILABLE
+        is_model_fault = status.is_permanent and not is_engine_unavailable
         self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
 
     def decide(self) -> Recovery:
         """Decide about a new failure: replace the instance, else stop it after its last try, else restart it."""
-        is_oom_at_load = bool(self._exhausted_pools) and self._status.phase not in SERVING
+        was_loading = self._status.phase not in SERVING
+        is_oom_at_load = was_loading and bool(self._exhausted_pools)
         max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_oom_at_load else FAILURES_MAX
-        is_last_try = bool(self._status.is_permanent) or self._failures.n_own >= max_failures
-        limits, plan = self._plan_replacement(is_last_try=is_last_try)
+        is_last_try = bool(self._status.is_permanent) or self._n_failures_in_a_row >= max_failures
+        memory_limits, plan = self._plan_replacement(is_last_try=is_last_try)
         # A large download is worthwhile only if the instance would otherwise stop.
         if plan is not None and (is_last_try or plan.download_bytes <= LARGE_DOWNLOAD_BYTES):
-            return self._conclude(RecoveryAction.REPLACE, limits, plan)
+            return self._conclude(RecoveryAction.REPLACE, memory_limits, plan)
         if is_last_try:
-            return self._conclude(RecoveryAction.STOP, limits)
+            return self._conclude(RecoveryAction.STOP, memory_limits)
+        # A restart keeps the instance's current plan, so it needs no new memory limits.
         return self._conclude(RecoveryAction.RESTART)
 
     def reconsider(self, *, is_retry_due: bool) -> Recovery | None:
-        """Replace a stopped instance once there is room, or restart it if its cause may have passed, or return None."""
+        """Decide again about a stopped instance: replace it, else restart it, else return None to leave it stopped."""
         plan = self._plan_elsewhere() if self._is_replaceable else None
         if plan:
             return self._conclude(RecoveryAction.REPLACE, plan=plan)
-        may_have_passed = is_retry_due and self._cause in PASSING_CAUSES
-        if may_have_passed and check_restart_memory(self._state, self._instance) is None:
-            return self._conclude(RecoveryAction.RESTART)
-        return None
+        is_cause_transient = self._cause in PASSING_CAUSES
+        if not (is_retry_due and is_cause_transient):
+            return None
+        still_fits_in_memory = check_restart_memory(self._state, self._instance) is None
+        return self._conclude(RecoveryAction.RESTART) if still_fits_in_memory else None
 
     def _conclude(
         self, action: RecoveryAction, limits: Sequence[MemoryLimit] = (), plan: Plan | None = None
@@ -144,47 +153,63 @@ class _FailureHandler:
         event = RecoveryDecided(instance_id=instance_id, node_id=node_id, cause=cause, action=action, limits=(*limits,))
         return Recovery(event, plan)
 
-    def _may_be_collateral_oom_kill(self) -> bool:
-        """Return whether another program may be to blame: this is the first OOM kill of a serving runner that fits."""
-        is_first_kill = self._cause is FailureCause.HOST_MEMORY and self._failures.n_own == 1
-        if not is_first_kill or self._status.phase not in SERVING:
+    def _may_blame_other_program(self) -> bool:
+        """Return whether another program, and not the instance, may have used up the node's RAM.
+
+        That is plausible if this is the instance's first failure, it was serving, and its reservation fits its nodes.
+        """
+        is_first_ram_shortage = self._cause is FailureCause.HOST_MEMORY and self._n_failures_in_a_row == 1
+        if not is_first_ram_shortage or self._status.phase not in SERVING:
             return False
-        return not find_overcommitments(without_instances(self._state, [self._instance]), self._instance)
+        state_without_instance = without_instances(self._state, [self._instance])
+        pools_too_small_for_instance = find_overcommitments(state_without_instance, self._instance)
+        return not pools_too_small_for_instance
 
     def _plan_replacement(self, *, is_last_try: bool) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
-        """Return any new memory limits and plan: a smaller one after a shortage, else one elsewhere if that is due."""
+        """Return any new memory limits, and the plan of a replacement or None.
+
+        An instance that ran out of memory gets a smaller plan. An instance that keeps failing moves to other nodes.
+        """
         if not self._is_replaceable:
             return (), None
-        if self._exhausted_pools and not self._may_be_collateral_oom_kill():
+        if self._exhausted_pools and not self._may_blame_other_program():
             return self._plan_smaller()
-        if is_last_try or self._failures.n_own >= FAILURES_BEFORE_MOVE:
+        if is_last_try or self._n_failures_in_a_row >= FAILURES_BEFORE_MOVE:
             return (), self._plan_elsewhere()
         return (), None
 
     def _plan_elsewhere(self) -> Plan | None:
-        """Plan without the nodes on which the placement has failed, except those that only ran out of memory."""
+        """Plan a replacement that avoids the nodes on which the model has failed. Return None if no plan is usable.
+
+        A node that only ran out of memory is not avoided, because a smaller plan may still work there.
+        """
         avoided = _list_failed_nodes(self._instance)
-        if not self._exhausted_pools:  # A node that ran out of memory has a memory limit instead.
+        ran_out_of_memory = bool(self._exhausted_pools)
+        if not ran_out_of_memory:
             avoided.add(self._shard.node_id)
         plan = self._replan(without_instances(self._state, [self._instance]), self._instance, avoided)
         if plan is not None and self._cause in FILE_CAUSES and plan.download_bytes:
-            return None  # The other node would have to fetch the files from the one that cannot read them.
+            return None  # The new node would have to download the model from the failed node, which cannot read it.
         return plan
 
     def _plan_smaller(self) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
-        """Return new memory limits for the exhausted pools, and the plan within them, if any.
+        """Return new memory limits for the exhausted pools, and the plan within those limits, if any.
 
-        Try ever larger fractions of the instance's reservation until a plan keeps a useful context. If none does,
-        return the result for the largest.
+        The instance keeps a fraction of its reservation. Use the smallest fraction that leaves a useful context, or
+        else the largest. A context is useful if it reaches a quarter of its old length, or `_USEFUL_CONTEXT_TOKENS`.
         """
-        instance = self._instance
-        min_tokens = min(instance.context_tokens, AGENT_CONTEXT_TOKENS) // _MAX_CONTEXT_CUT
-        for fraction in _list_fractions(instance):
-            limits = tuple(_derive_limit(self._state, instance, pool, fraction) for pool in self._exhausted_pools)
-            plan = _plan_within(self._state, instance, limits, self._replan)
-            if plan is not None and plan.context_tokens >= min_tokens:
-                break
-        return limits, plan
+        min_useful_tokens = min(self._instance.context_tokens // 4, _USEFUL_CONTEXT_TOKENS)
+        *smaller_fractions, largest_fraction = _list_fractions(self._instance)
+        for fraction in smaller_fractions:
+            limits, plan = self._plan_with_fraction(fraction)
+            if plan is not None and plan.context_tokens >= min_useful_tokens:
+                return limits, plan
+        return self._plan_with_fraction(largest_fraction)
+
+    def _plan_with_fraction(self, fraction: float) -> tuple[tuple[MemoryLimit, ...], Plan | None]:
+        """Return memory limits that leave the instance `fraction` of its reservation, and any plan within them."""
+        limits = tuple(_derive_limit(self._state, self._instance, pool, fraction) for pool in self._exhausted_pools)
+        return limits, _plan_within(self._state, self._instance, limits, self._replan)
 
 
 def _list_fractions(instance: Instance) -> list[float]:
@@ -198,13 +223,18 @@ def _is_replaceable(state: State, instance: Instance) -> bool:
     """Return whether recovery may replace an instance with another plan."""
     if instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
         return False  # A self-test must not pass on another device.
-    if instance.placement is None or instance.placement.is_trial:
-        return False  # A tuning trial that fails says nothing about the options that worked.
+    if instance.placement is None:
+        return False  # The instance is from an old log, and lacks the options to be planned again.
+    if instance.placement.is_trial:
+        return False  # `exo bench --tune` is only trying out options, so their failure is no reason to change the plan.
     if instance.placement.force:
         return False  # `--force` has accepted the risk of running out of memory.
     has_all_nodes = all(node_id in state.nodes for node_id in instance.node_ids)
     has_tries_left = len(instance.failed_plans) < MAX_FAILED_PLANS
-    return has_all_nodes and has_tries_left and find_replacement(state, instance.instance_id) is None
+    if not (has_all_nodes and has_tries_left):
+        return False
+    is_already_being_replaced = find_replacement(state, instance.instance_id) is not None
+    return not is_already_being_replaced
 
 
 def _list_failed_nodes(instance: Instance) -> set[str]:
@@ -269,26 +299,26 @@ def _plan_within(state: State, instance: Instance, limits: Sequence[MemoryLimit]
 
 
 def _replace_if_gpu_overflows(state: State, instance: Instance, replan: Replanner) -> Recovery | None:
-    """Replace an instance whose buffers exceed its reservation by more than a GPU has free. Else return None.
+    """Replace an instance whose reservation fits a GPU, but whose actual buffers do not. Else return None.
 
-    The load has succeeded, but some drivers then keep buffers in RAM, and others fail in the middle of a request. The
-    replacement is planned under a new limit for this model on each such GPU.
+    Such an instance has loaded, but some drivers then keep buffers in RAM, and others fail in the middle of a request.
+    The replacement is planned under a new memory limit, for this model only, on each GPU that overflows.
     """
     if not _is_replaceable(state, instance):
         return None
-    vacated_state = without_instances(state, [instance])
     limits = list[MemoryLimit]()
-    ledger = Ledger(vacated_state)
+    ledger_without_instance = Ledger(without_instances(state, [instance]))
     for shard in instance.shards:
-        budget = ledger.budget(shard.node_id)
-        for device, excess_bytes in zip(shard.devices, count_excess_bytes(state, shard), strict=False):
-            actual_bytes = device.memory_bytes + excess_bytes
-            available_bytes = budget.get(device.device_id, 0)
-            if device.memory_bytes <= available_bytes < actual_bytes:  # The reservation fits, but the buffers do not.
-                # Reserve less by the excess, to leave room for it in the next plan.
-                target_bytes = max(0.0, device.memory_bytes - excess_bytes)
-                fraction = target_bytes / actual_bytes  # The ledger counts the excess as reserved too.
-                limit = _derive_limit(state, instance, (shard, device.device_id), fraction)
+        available_by_gpu = ledger_without_instance.budget(shard.node_id)
+        excess_by_gpu = count_excess_bytes(state, shard)  # Empty if the engine does not report its buffers.
+        for reservation, excess_bytes in zip(shard.devices, excess_by_gpu, strict=False):
+            available_bytes = available_by_gpu.get(reservation.device_id, 0)
+            used_bytes = reservation.memory_bytes + excess_bytes
+            if reservation.memory_bytes <= available_bytes < used_bytes:
+                # Leave room for the same excess: after reserving 10 GB and using 12 GB, reserve 8 GB to use 10 GB.
+                new_reservation_bytes = max(0.0, reservation.memory_bytes - excess_bytes)
+                fraction_of_current_use = new_reservation_bytes / used_bytes
+                limit = _derive_limit(state, instance, (shard, reservation.device_id), fraction_of_current_use)
                 limits.append(limit.model_copy(update={"model_id": instance.model_card.model_id}))
     if not limits:
         return None

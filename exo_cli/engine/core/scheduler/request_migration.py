@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from exo_cli.engine.core.desired_state import describe_pending, placement_status
 from exo_cli.engine.core.events import DeleteReason, PendingReason
@@ -53,11 +54,19 @@ class Abort:
     is_unplaced: bool = False
 
 
+class _Candidate(NamedTuple):
+    instance: Instance
+    wait_reason: str  # Why the instance cannot take the request yet, or "" if it can.
+
+
 class MigrationPolicy:
     """Tracks the attempts of one request. Call `start`, then after an error `interrupt` and `decide`.
 
-    Any request in a runner may have caused its crash. It therefore gets one more try, and never on the last healthy
-    replica: unless two other replicas are ready, it waits for its own instance to restart.
+    The request can resume on any *equivalent* instance: one with the same model and engine, and enough context.
+    `suspects` are the nodes that have missed heartbeats. The cluster state lags behind the errors that a request sees.
+
+    Any request in a runner may have caused its crash. The request therefore gets one more try, and never on the last
+    healthy replica: unless two other replicas are ready, it waits for its own instance to restart.
     """
 
     def __init__(self, state: State, instance: Instance, timeout_seconds: float | None = None) -> None:
@@ -68,7 +77,7 @@ class MigrationPolicy:
         self._n_crash_retries = 0
         self._n_tokens = 0
         self.cause: MigrationCause | None = None
-        self._interrupted_at = 0.0
+        self._last_error_at = 0.0
         self._waiting_since: float | None = None
         self._crashed_placement: str | None = None
         self.start(state, instance)
@@ -79,25 +88,27 @@ class MigrationPolicy:
             self._n_crash_retries += 1
         self.instance = instance
         self.cause = None
-        self._runner_attempts = _runner_attempts(state, instance)
-        self._incarnations = _incarnations(state, instance)
+        self._runner_attempts = _read_runner_attempts(state, instance)
+        self._incarnations = _read_incarnations(state, instance)
 
     def interrupt(self, code: str, now: float, progress: int = 0) -> None:
-        """Record that the attempt ended with an error in `CAUSE_BY_ERROR_CODE`, after `progress` tokens in all."""
-        self.cause = CAUSE_BY_ERROR_CODE[code]
-        self._interrupted_at = now
-        if progress > self._n_tokens:
+        """Record that the attempt ended with an error. `progress` is the request's token count over all attempts."""
+        self.cause = CAUSE_BY_ERROR_CODE[code]  # None if the instance refused to admit the request.
+        self._last_error_at = now
+        if progress > self._n_tokens:  # This attempt got further than all earlier attempts.
             self._n_tokens = progress
             self._interruptions_in_a_row = 0
-        was_admitted = self.cause is not None
-        if was_admitted:
-            self.interruptions += 1
-            self._interruptions_in_a_row += 1
-            self._waiting_since = now
-        elif self._waiting_since is None:  # A refused admission starts the wait, but does not restart it.
-            self._waiting_since = now
+
+        if self.cause is None:  # A refusal is not counted as an interruption, and does not restart the wait.
+            if self._waiting_since is None:
+                self._waiting_since = now
+            return
+        self.interruptions += 1
+        self._interruptions_in_a_row += 1
+        self._waiting_since = now
+
         is_first_crash = self.cause == "runner_failed" and self._n_crash_retries == 0
-        if is_first_crash:
+        if is_first_crash:  # Remember where to retry. A second crash gets no retry.
             self._crashed_placement = self.instance.placement_id
 
     def decide(
@@ -105,94 +116,106 @@ class MigrationPolicy:
     ) -> Resume | Wait | Abort:
         """Return whether an interrupted request resumes, waits or fails.
 
-        `suspects` are the members that have missed heartbeats, and `min_context` is the context that the request needs.
+        `suspects` are the nodes that have missed heartbeats, and `min_context` is the context that the request needs.
+        This also corrects `self.cause` if a runner's crash turns out to be the result of a lost node.
         """
         assert self._waiting_since is not None, "the request was interrupted"
         waited_seconds = now - self._waiting_since
-        seconds_since_error = now - self._interrupted_at
-        has_settled = seconds_since_error >= SETTLE_SECONDS
-        if abort := self._check_limits(state, waited_seconds, has_settled=has_settled):
+        if abort := self._check_deletion(state, now) or self._check_limits(waited_seconds):
             return abort
+        # When a node is lost, the runners on the instance's other nodes crash before the loss is detected.
+        if self.cause == "runner_failed" and _read_incarnations(state, self.instance) != self._incarnations:
+            self.cause = "node_lost"  # A changed incarnation means that a node has restarted or left.
 
-        if self.cause == "runner_failed" and _incarnations(state, self.instance) != self._incarnations:
-            self.cause = "node_lost"  # The surviving ranks fail before a lost node is detected.
-        decision: Resume | Wait | Abort | None = self._confirm_cause(state, suspects, has_settled=has_settled)
+        decision: Resume | Wait | Abort | None = self._find_reason_not_to_resume(state, now, suspects)
         if decision is None:
-            max_lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
-            is_up_to_date = seconds_since_error >= max_lag_seconds
-            may_await_node = waited_seconds < self._timeout_seconds
-            decision = self._select_instances(
-                state, suspects, min_context, is_up_to_date=is_up_to_date, may_await_node=may_await_node
-            )
+            candidates = self._list_candidates(state, now, suspects, min_context)
+            if candidates:
+                decision = self._select_instances(candidates)
+            else:
+                decision = self._wait_for_placement(state, min_context, waited_seconds)
         if isinstance(decision, Wait) and not has_quorum and waited_seconds >= QUORUM_WAIT_SECONDS:
             return Abort("the cluster has no quorum")
         return decision
 
-    def _check_limits(self, state: State, waited_seconds: float, *, has_settled: bool) -> Abort | None:
-        """Return `Abort` if the instance was deleted, or if the request has used up its attempts or its time."""
+    def _check_deletion(self, state: State, now: float) -> Abort | None:
+        """Return `Abort` if a user deleted the instance, or must be assumed to have done so."""
         instance_id = self.instance.instance_id
-        # If the state still shows no reason for a reported deletion, stop waiting for one and assume a user's request.
-        is_unexplained_deletion = self.cause == "instance_deleted" and has_settled and instance_id in state.instances
-        if is_deleted_by_user(state, instance_id, self.instance.placement_id) or is_unexplained_deletion:
+        # Only the state says who deleted an instance. If the state does not show the deletion in time, assume a user.
+        is_state_overdue = self._is_deletion_missing_from(state) and now - self._last_error_at >= SETTLE_SECONDS
+        if is_deleted_by_user(state, instance_id, self.instance.placement_id) or is_state_overdue:
             return Abort(f"instance {instance_id} was deleted", is_deleted=True)
+        return None
+
+    def _is_deletion_missing_from(self, state: State) -> bool:
+        """Return whether the error said that the instance was deleted, but the lagging state still lists it."""
+        return self.cause == "instance_deleted" and self.instance.instance_id in state.instances
+
+    def _check_limits(self, waited_seconds: float) -> Abort | None:
+        """Return `Abort` if the request has used up its attempts or its time."""
         if self._interruptions_in_a_row > MAX_MIGRATIONS:
             return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
         if waited_seconds >= MAX_WAIT_SECONDS:
             return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
         return None
 
-    def _confirm_cause(self, state: State, suspects: Collection[str], *, has_settled: bool) -> Wait | Abort | None:
-        """Return `Wait` while the cause is unconfirmed, `Abort` after a second crash, or None to go on."""
+    def _find_reason_not_to_resume(self, state: State, now: float, suspects: Collection[str]) -> Wait | Abort | None:
+        """Return `Wait` while the error's cause is unclear, `Abort` after a second crash, or None if neither holds."""
         wait_for_status = Wait(f"waiting for the status of {self.instance.instance_id}")
-        if self.cause == "instance_deleted" and self.instance.instance_id in state.instances:
-            return wait_for_status  # The state does not show the deletion yet.
+        if self._is_deletion_missing_from(state):
+            return wait_for_status
         is_second_crash = self.cause == "runner_failed" and self._n_crash_retries > 0
         if not is_second_crash:
             return None
+        # If the model is split across nodes, the crash may still turn out to be the result of a lost node.
         has_suspect_node = any(node_id in suspects for node_id in self.instance.node_ids)
-        if len(self.instance.shards) > 1 and (has_suspect_node or not has_settled):
-            return wait_for_status  # The crash of a split model may yet turn out to be a lost node.
+        is_too_early_to_tell = now - self._last_error_at < SETTLE_SECONDS
+        if len(self.instance.shards) > 1 and (has_suspect_node or is_too_early_to_tell):
+            return wait_for_status
         return Abort("a runner failed twice during this request")
 
-    def _select_instances(
-        self, state: State, suspects: Collection[str], min_context: int, *, is_up_to_date: bool, may_await_node: bool
-    ) -> Resume | Wait | Abort:
-        """Resume on the equivalent instances that are ready, or else wait for an instance or a pending placement."""
-        blockers: dict[str, str] = {}  # For each candidate's ID, why it cannot take the request yet, or "" if it can.
-        for instance_id, instance in state.instances.items():
+    def _list_candidates(
+        self, state: State, now: float, suspects: Collection[str], min_context: int
+    ) -> list[_Candidate]:
+        """List the equivalent instances on which the request may resume, whether or not they are ready yet."""
+        candidates = list[_Candidate]()
+        for instance in state.instances.values():
             if not self._is_equivalent(instance, min_context):
                 continue
             status, _ = instance_status(state, instance)
             if status != "failed":
-                blockers[instance_id] = self._find_blocker(state, instance, suspects, is_up_to_date=is_up_to_date)
-        if self._may_have_caused_crash:
-            blockers = self._protect_healthy_replicas(state, blockers)
-        if not blockers:  # There is no candidate at all.
-            return self._wait_for_placement(state, min_context, may_await_node=may_await_node)
-        ready = [state.instances[ready_id] for ready_id, blocker in blockers.items() if not blocker]
-        if ready:  # Prefer the instances whose context is at least as long as the original's.
+                candidates.append(_Candidate(instance, wait_reason=self._find_blocker(state, now, instance, suspects)))
+        return self._protect_healthy_replicas(candidates) if self._may_have_caused_crash else candidates
+
+    def _select_instances(self, candidates: list[_Candidate]) -> Resume | Wait:
+        """Resume on the candidates that are ready. If none is ready, wait for the first candidate."""
+        ready = [candidate.instance for candidate in candidates if not candidate.wait_reason]
+        if ready:  # Prefer the instances whose context is at least as long as that of the interrupted instance.
             full_length = [instance for instance in ready if instance.context_tokens >= self.instance.context_tokens]
             return Resume(tuple(full_length or ready))
-        instance_id, blocker = next(iter(blockers.items()))
-        return Wait(f"waiting for {instance_id}: {blocker}")
+        first = candidates[0]
+        return Wait(f"waiting for {first.instance.instance_id}: {first.wait_reason}")
 
     @property
     def _may_have_caused_crash(self) -> bool:
         """Whether the request was in a runner that crashed."""
         return self.cause == "runner_failed" or self._n_crash_retries > 0
 
-    def _protect_healthy_replicas(self, state: State, blockers: dict[str, str]) -> dict[str, str]:
-        """Restrict the candidates in `blockers` to the placement that crashed, unless two other replicas are ready."""
-        crashed = {
-            instance_id: blocker
-            for instance_id, blocker in blockers.items()
-            if state.instances[instance_id].placement_id == self._crashed_placement
-        }
-        other_ready = [key for key, blocker in blockers.items() if key not in crashed and not blocker]
-        return blockers if len(other_ready) >= 2 else crashed
+    def _protect_healthy_replicas(self, candidates: list[_Candidate]) -> list[_Candidate]:
+        """Keep only the candidates of the placement that crashed, unless two other replicas are ready.
 
-    def _wait_for_placement(self, state: State, min_context: int, *, may_await_node: bool) -> Wait | Abort:
-        """Wait for an equivalent placement that is being rescheduled or is paused. Abort if there is none."""
+        The request may crash its next runner too. With two other replicas ready, one of them would survive that.
+        """
+        crashed = [each for each in candidates if each.instance.placement_id == self._crashed_placement]
+        others = [each for each in candidates if each.instance.placement_id != self._crashed_placement]
+        n_others_ready = sum(not other.wait_reason for other in others)
+        return candidates if n_others_ready >= 2 else crashed
+
+    def _wait_for_placement(self, state: State, min_context: int, waited_seconds: float) -> Wait | Abort:
+        """Wait for an equivalent placement that has lost its instance, but may soon have one again. Else abort.
+
+        Such a placement is being rescheduled, or is paused, which means that it waits for a lost node to return.
+        """
         pending = [
             placement
             for placement in state.pending_placements.values()
@@ -201,17 +224,18 @@ class MigrationPolicy:
         if any(placement.reason is PendingReason.RESCHEDULING for placement in pending):
             return Wait(f"rescheduling {self.instance.served_card.model_id}")
         paused = next((placement for placement in pending if placement.is_paused), None)
-        if may_await_node and paused:
+        if paused and waited_seconds < self._timeout_seconds:
             return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
-        # After a crash, equivalent instances may be left that the request was kept away from.
+        # `is_unplaced` lets the caller start the request over on any instance of the model.
+        # A request that may have caused a crash must not start over, because it could crash a healthy replica.
         is_unplaced = not self._may_have_caused_crash and self.instance.instance_id not in state.instances
         return Abort(reason, is_unplaced=is_unplaced)
 
     def _is_equivalent(self, instance: Instance, min_context: int) -> bool:
         return _model_identity(instance) == _model_identity(self.instance) and instance.context_tokens >= min_context
 
-    def _find_blocker(self, state: State, instance: Instance, suspects: Collection[str], *, is_up_to_date: bool) -> str:
+    def _find_blocker(self, state: State, now: float, instance: Instance, suspects: Collection[str]) -> str:
         """Return why an instance cannot take the request yet, or "" if it can."""
         for node_id in instance.node_ids:
             node = state.nodes.get(node_id)
@@ -220,9 +244,12 @@ class MigrationPolicy:
         status, progress = instance_status(state, instance)
         if status != "ready":
             return progress
-        # The state may not show the failure yet. If it never does, the same processes are still usable.
-        has_same_processes = _runner_attempts(state, instance) == self._runner_attempts
-        return "interrupted" if has_same_processes and not is_up_to_date else ""
+        # The runners that interrupted the request may look ready only because the state does not show their failure
+        # yet. Trust those runners again once the state has had time to catch up.
+        has_runners_of_last_attempt = _read_runner_attempts(state, instance) == self._runner_attempts
+        max_lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
+        state_may_lag = now - self._last_error_at < max_lag_seconds
+        return "interrupted" if has_runners_of_last_attempt and state_may_lag else ""
 
 
 def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None = None) -> bool:
@@ -242,11 +269,11 @@ def _model_identity(instance: Instance) -> tuple[object, ...]:
     return base.model_id, base.revision, served.model_id, served.revision, instance.engine
 
 
-def _runner_attempts(state: State, instance: Instance) -> dict[str, int | None]:
+def _read_runner_attempts(state: State, instance: Instance) -> dict[str, int | None]:
     return {key: state.runners[key].attempt for key in instance.runner_ids if key in state.runners}
 
 
-def _incarnations(state: State, instance: Instance) -> dict[str, int] | None:
+def _read_incarnations(state: State, instance: Instance) -> dict[str, int] | None:
     """Return the incarnations of an instance's nodes, or None once it has lost one."""
     tombstone = state.endings.get(instance.instance_id)
     if tombstone is not None and tombstone.reason is DeleteReason.NODE_LOST:

@@ -1,7 +1,7 @@
 """Rescheduling: give each pending placement a new instance with its original options and the smallest download.
 
-A placement is a model with its options. It is pending once it has lost its instance, and also paused while that
-instance's processes stay loaded in case its nodes return.
+A *placement* is a model with its options. It is *pending* once it has lost its instance, which `lost` refers to. A
+pending placement is also *paused* while the lost instance's processes stay loaded in case its nodes return.
 
 An instance whose nodes cannot reach each other, store its files or offer its GPUs is replaced in the same way, if
 there is room, and so is one that `recovery` gives up on. The master submits each step as a `ReconcilePlacement`
@@ -11,6 +11,7 @@ command. Rescheduling never evicts another instance.
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Sequence, Set
 from dataclasses import replace
+from datetime import datetime
 from math import inf
 
 from exo_cli.engine.core.desired_state import (
@@ -50,11 +51,20 @@ REJOIN_SECONDS = 15.0
 
 
 def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
-    """Return the events that expire, reschedule, recover or move a placement; none if it can only wait."""
-    if (pending := state.pending_placements.get(command.placement_id)) is not None:
-        if command.is_expired:
-            return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.IDLE),)
-        return _reconcile_pending(state, pending, command, command_id)
+    """Return the events that give a placement a working instance, or delete it if it has been pending for too long."""
+    pending = state.pending_placements.get(command.placement_id)
+    if pending is None:
+        return _reconcile_instances(state, command, command_id)
+    if command.is_expired:
+        return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.IDLE),)
+    return _reconcile_pending(state, pending, command, command_id)
+
+
+def _reconcile_instances(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
+    """Return the events that recover a placement's failed instance, or move an instance that cannot serve where it is.
+
+    An instance from an old log has a placement ID, but no `Placement` record. It gets that record before it can move.
+    """
     instances = placement_instances(state, command.placement_id)
     for instance in instances:
         if recovery := decide_recovery(state, instance, _plan_after_failure, is_retry_due=command.is_retry_due):
@@ -62,9 +72,9 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
     if len(instances) != 1:  # The placement has ended, or is already being moved.
         return ()
     [instance] = instances
-    if instance.placement is None:  # Logs of format 1 have no placements.
+    if instance.placement is None:
         return (_adopt_placement(state, instance),)
-    plan = _plan_move(state, instance, allow_download=command.allow_download)
+    plan = _plan_move(state, instance, is_link_repair_overdue=command.allow_download)
     return _move_events(state, instance, plan, command_id) if plan else ()
 
 
@@ -86,52 +96,61 @@ def _recovery_events(state: State, instance: Instance, recovery: Recovery, comma
     return (event, *_move_events(state, failed, plan, command_id))
 
 
-def _plan_move(state: State, instance: Instance, *, allow_download: bool) -> Plan | None:
+def _plan_move(state: State, instance: Instance, *, is_link_repair_overdue: bool) -> Plan | None:
     """Plan the replacement of an instance that cannot serve where it is. Return None if it can, or nothing fits."""
     vacated_state = without_instances(state, [instance])
 
-    def replan(*, allow_download: bool) -> Plan | None:
-        plan = plan_rescheduling(vacated_state, instance, allow_download=allow_download)
+    def replan(*, allow_large_download: bool) -> Plan | None:
+        plan = plan_rescheduling(vacated_state, instance, allow_download=allow_large_download)
         return plan if isinstance(plan, Plan) else None
 
     broken_links = {*find_broken_links(state, state.nodes)}
-    if _must_leave_broken_link(instance, broken_links):
-        return replan(allow_download=allow_download)
-    if _has_lost_device(state, instance):
-        return replan(allow_download=False)
-    if _is_out_of_disk(state, instance):
-        plan = replan(allow_download=True)
+    if _must_leave_broken_link(instance, broken_links):  # The link gets time to recover before a large download starts.
+        return replan(allow_large_download=is_link_repair_overdue)
+    if _has_lost_device(state, instance):  # The nodes are still there, so a plan can use the files that they have.
+        return replan(allow_large_download=False)
+    if _is_out_of_disk(state, instance):  # The model still has to be downloaded in any case.
+        plan = replan(allow_large_download=True)
         if plan and not plan.shards_without_disk:
             return plan
-    if _is_stuck_downloading(state, instance):
-        return _plan_fail_back(vacated_state, instance)
+    if _is_stuck_downloading(state, instance):  # This includes a full disk for which no plan was found above.
+        return _plan_on_original_nodes(vacated_state, instance)
     return None
 
 
 def _reconcile_pending(
     state: State, pending: PendingPlacement, command: ReconcilePlacement, command_id: str
 ) -> tuple[Event, ...]:
-    """Resume a pending placement's paused instance, else replace it, else log any new reason that it is blocked."""
+    """Resume a pending placement's lost instance, or wait for its nodes, or delete the placement, or reschedule it."""
+    # `follow_hosts` returns `pending.instance` itself, or an updated copy if a host has rejoined under a new node ID.
     lost = follow_hosts(state, pending)
+    has_same_node_ids = lost is pending.instance
     has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
-    has_same_node_ids = lost is pending.instance  # No host has rejoined under a new node ID.
     if has_all_nodes and has_same_node_ids and _can_resume(state, pending):
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
     is_awaiting_rejoin = pending.reason is PendingReason.REJOINING and not has_all_nodes
     if is_awaiting_rejoin and not command.is_rejoin_overdue:
-        return ()  # The instance served through a partition, so its nodes get time to rejoin.
+        return ()  # The instance kept serving during a network partition, so its nodes get time to rejoin.
     if not _get_placement(lost).reschedule:  # `--no-reschedule` forbids a replacement.
         return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
-
     # A pause ends when its time is up, or when all nodes are back and the instance still could not resume.
     ends_pause = pending.is_paused and (has_all_nodes or command.is_pause_over)
-    stays_paused = pending.is_paused and not ends_pause  # It may then yet resume with its full context.
-    plan = _plan_to_fit(state, lost, allow_download=command.allow_download, may_shorten=not stays_paused)
-    if isinstance(plan, Plan):
-        return creation_events(state, _build_replacement(lost, plan, command_id))
-    has_new_obstacle = (plan.reason, plan.missing_bytes) != (pending.reason, pending.missing_bytes)
+    return _reschedule(state, pending, lost, command_id, allow_download=command.allow_download, ends_pause=ends_pause)
+
+
+def _reschedule(
+    state: State, pending: PendingPlacement, lost: Instance, command_id: str, *, allow_download: bool, ends_pause: bool
+) -> tuple[Event, ...]:
+    """Return the events that replace a lost instance. If that is blocked, return an event only if something changed."""
+    # A paused instance may still resume with its full context, so do not accept a shorter context during the pause.
+    stays_paused = pending.is_paused and not ends_pause
+    outcome = _plan_to_fit(state, lost, allow_download=allow_download, may_shorten=not stays_paused)
+    if isinstance(outcome, Plan):
+        return creation_events(state, _build_replacement(lost, outcome, command_id))
+    blocked_event = outcome
+    has_new_obstacle = (blocked_event.reason, blocked_event.missing_bytes) != (pending.reason, pending.missing_bytes)
     if has_new_obstacle or ends_pause:
-        return (copy_with(plan, {"ends_pause": ends_pause}),)
+        return (copy_with(blocked_event, {"ends_pause": ends_pause}),)
     return ()
 
 
@@ -220,7 +239,7 @@ def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     return False
 
 
-def _plan_fail_back(state: State, instance: Instance) -> Plan | None:
+def _plan_on_original_nodes(state: State, instance: Instance) -> Plan | None:
     """Plan an instance on its original nodes, if they have returned."""
     plan = _plan_same_layout(state, instance, _get_placement(instance).original_shards or ())
     return plan if isinstance(plan, Plan) and not plan.missing_bytes and not plan.shards_without_disk else None
@@ -270,14 +289,16 @@ def _plan_to_fit(state: State, lost: Instance, *, allow_download: bool, may_shor
     return plan
 
 
-def _list_shorter_contexts(state: State, lost: Instance, default_tokens: int) -> list[int]:
-    """List the context lengths that a replacement may fall back to, shortest first."""
+def _list_shorter_contexts(state: State, lost: Instance, original_tokens: int) -> list[int]:
+    """List the context lengths that a replacement may use instead of the placement's original one, shortest first."""
     min_tokens = _get_placement(lost).min_context_tokens
     has_absent_node = any(node_id not in state.nodes for node_id in lost.node_ids)
-    if has_absent_node:  # Keep half of the context, because a serving instance does not grow when the node returns.
-        half_tokens = min(default_tokens // 2, lost.context_tokens)
-        min_tokens = max(half_tokens, min_tokens)
-    return sorted({max(length, min_tokens) for length in range(CONTEXT_STEP, default_tokens, CONTEXT_STEP)})
+    if has_absent_node:
+        # The replacement will keep its short context even after the node returns. So do not go below half of the
+        # original length, or below the lost instance's length if that was already shorter.
+        floor_tokens = min(original_tokens // 2, lost.context_tokens)
+        min_tokens = max(floor_tokens, min_tokens)
+    return sorted({max(length, min_tokens) for length in range(CONTEXT_STEP, original_tokens, CONTEXT_STEP)})
 
 
 def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
@@ -291,15 +312,18 @@ def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]
 
     def plan_with(context_tokens: int | None) -> Plan | None:
         plan = _plan_replacement(cordoned_state, copy_with(failed, {"context_tokens": context_tokens}))
-        return default_context_plan(plan) if plan is not None and not plan.missing_bytes else None
+        if plan is None or plan.missing_bytes:
+            return None
+        return default_context_plan(plan)  # This chooses a context if none was given, and else changes nothing.
 
-    if not placement.default_context_tokens:  # The context was given explicitly, so keep it.
+    original_auto_tokens = placement.default_context_tokens  # The context that exo first chose; None if the user did.
+    if not original_auto_tokens:
         return plan_with(failed.context_tokens)
-    # exo chose the context, so choose it again as `exo place` would, between the placement's minimum and its original.
+    # Let exo choose the context again, and then clamp that choice.
     if (plan := plan_with(context_tokens=None)) is None:
         return None
-    context_tokens = max(placement.min_context_tokens, min(plan.context_tokens, placement.default_context_tokens))
-    return plan if context_tokens == plan.context_tokens else plan_with(context_tokens)
+    clamped_tokens = max(placement.min_context_tokens, min(plan.context_tokens, original_auto_tokens))
+    return plan if clamped_tokens == plan.context_tokens else plan_with(clamped_tokens)
 
 
 def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
@@ -327,7 +351,9 @@ def _plan_replacement(state: State, lost: Instance) -> Plan | None:
     if placement.layers is not None:  # `--layers` allows only the original layout.
         plan = _plan_same_layout(state, lost, original_shards)
         return plan if isinstance(plan, Plan) else None
-    if placement.force:  # `--force` keeps the original layout if that overcommits its nodes.
+    if placement.force:
+        # With `--force`, the user chose to run on the original nodes although they lack memory, so keep that choice.
+        # If those nodes do have enough memory, `--force` makes no difference, and the normal search below applies.
         plan = _plan_same_layout(state, lost, original_shards)
         if isinstance(plan, Plan) and plan.missing_bytes:
             return plan
@@ -335,7 +361,7 @@ def _plan_replacement(state: State, lost: Instance) -> Plan | None:
     if placement.nodes and not allowed_ids:  # It is restricted to nodes that have all left.
         return None
     command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes, "nodes": allowed_ids})
-    plan = choose_plan(state, command, _build_former_scope(lost))
+    plan = choose_plan(state, command, _build_file_location_hint(lost))
     return plan if isinstance(plan, Plan) else None
 
 
@@ -345,7 +371,7 @@ def _is_forced(placement: Placement, lost: Instance, plan: Plan) -> bool:
     return placement.force and plan.node_ids == tuple(shard.node_id for shard in original)
 
 
-def _build_former_scope(lost: Instance) -> Scope:
+def _build_file_location_hint(lost: Instance) -> Scope:
     """Tell placement which shards the instance had at first and last, since their nodes should still have the files."""
     return Scope(former=(_get_placement(lost).original_shards or lost.shards, lost.shards))
 
@@ -359,7 +385,7 @@ def _plan_same_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> 
     node_ids = tuple(shard.node_id for shard in shards)
     layers = split_counts(strategy, shards)
     constraints = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers}
-    return choose_plan(state, copy_with(replacement_command(lost), constraints), _build_former_scope(lost))
+    return choose_plan(state, copy_with(replacement_command(lost), constraints), _build_file_location_hint(lost))
 
 
 class RescheduleTracker:
@@ -369,10 +395,13 @@ class RescheduleTracker:
     """
 
     def __init__(self) -> None:
-        """Track since when each instance has needed other nodes, and the inputs for which a command had no effect."""
-        self._pending_since: dict[object, float] = {}
-        self._broken_since: dict[str, float] = {}
+        # When each pending placement was first seen. The key is (the lost instance's ID, the time of the loss).
+        self._pending_since: dict[tuple[str, datetime | None], float] = {}
+        # When each instance was first seen to depend on a broken network link. The key is the instance's ID.
+        self._broken_link_since: dict[str, float] = {}
+        # When each runner failure was first seen. The key is the failure's index in the event log.
         self._failed_since: dict[int, float] = {}
+        # For each command that produced no events, the log position and reachable nodes with which it was tried.
         self._noop_inputs: dict[ReconcilePlacement, object] = {}
 
     def due_commands(
@@ -423,12 +452,12 @@ class RescheduleTracker:
     def _list_on_broken_links(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
         """Yield a command for each instance that must leave a broken link, and track since when it has had to."""
         broken_links = {*find_broken_links(state, state.nodes)}
-        previous_broken_since = self._broken_since
-        self._broken_since = {}
+        previous_broken_since = self._broken_link_since
+        self._broken_link_since = {}
         for instance_id, instance in state.instances.items():
             if _must_leave_broken_link(instance, broken_links):
                 since = previous_broken_since.get(instance_id, now)
-                self._broken_since[instance_id] = since
+                self._broken_link_since[instance_id] = since
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
                 yield ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download)
 

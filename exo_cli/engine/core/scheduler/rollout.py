@@ -69,12 +69,20 @@ def plan_rollout(
 def _sort_for_eviction(
     state: State, requests: Sequence[PlacementRequest], obsolete: Sequence[Instance]
 ) -> list[Instance]:
-    """Sort instances by the harm of deleting them early, least first. An outage of a requested model harms most."""
-    models = {(request.command.adapter or model.card).model_id for request in requests for model in request.formats}
+    """Sort the `obsolete` instances by the harm of deleting them early, least harmful first.
+
+    Deleting a serving instance harms most, especially if the rollout places its model again.
+    """
+    rollout_model_ids = set[str]()
+    for request in requests:
+        for model_format in request.formats:
+            served_card = request.command.adapter or model_format.card  # An adapter is served under its own ID.
+            rollout_model_ids.add(served_card.model_id)
 
     def eviction_cost(instance: Instance) -> tuple[bool, bool, bool]:
-        is_requested = instance.served_card.model_id in models
-        return is_serving(state, instance), is_requested, is_in_use(state, instance, ())
+        is_model_in_rollout = instance.served_card.model_id in rollout_model_ids
+        has_active_tasks = is_in_use(state, instance, busy=())  # Count only the tasks that the state shows.
+        return is_serving(state, instance), is_model_in_rollout, has_active_tasks
 
     return sorted(obsolete, key=eviction_cost)
 
@@ -94,7 +102,8 @@ def _simulate(
 ) -> list[RolloutStep] | RolloutFailure:
     """Place the requests in turn, each in the state that the earlier ones leave.
 
-    Before each, evict the `obsolete` instances that keep its plan from being about as good as its step of `baseline`.
+    Pass `obsolete` and `baseline` together. `baseline` has a step per request, from a simulation without any obsolete
+    instances. Before each request, enough obsolete instances are evicted to get a plan about as good as the baseline's.
     """
     steps = list[RolloutStep]()
     planned_ids = list[str]()

@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from statistics import fmean
 from typing import NamedTuple
 
-from exo_cli.engine.core.conversations import digest_conversation
+from exo_cli.engine.core.conversations import Conversation, digest_conversation
 from exo_cli.engine.core.events import Event, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
 from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SEATS, is_background
 from exo_cli.engine.core.health import Condition, ConditionKind, Impact, affects, impact_of
@@ -42,20 +42,27 @@ _CHARS_PER_TOKEN = 4
 _DIGEST_BYTES = 6
 _DEFAULT_OUTPUT_TOKENS, _RECENT_OUTPUTS = 256, 32
 _UNKNOWN_RATES = InstanceRates(100.0, 10.0, "estimated", "estimated")
+_EXPLORATION_BONUS = MIN_SPEED_RATIO
+"""The factor by which an unmeasured replica's decode rate is overstated. It equals the error of a measurement."""
+
+
+class _Prefix(NamedTuple):
+    digest: str
+    n_tokens: int  # The tokens that a cache hit on this prefix saves.
 
 
 class _Demand(NamedTuple):
     """The estimated size of a request.
 
     Attributes:
-        prefixes: The digest of each prefix of the messages, shortest first, and the tokens that a hit saves.
-        new_prefixes: The digests of the system prompt and of all messages, which the chosen replica will hold.
+        prefixes: Each prefix of the messages, shortest first.
+        digests_to_cache: The digests of the system prompt and of all messages, which the chosen replica will hold.
     """
 
     prompt_tokens: int
     output_tokens: float = 0
-    prefixes: Sequence[tuple[str, int]] = ()
-    new_prefixes: tuple[str, ...] = ()
+    prefixes: Sequence[_Prefix] = ()
+    digests_to_cache: tuple[str, ...] = ()
 
 
 class _LoadKey(NamedTuple):
@@ -98,7 +105,11 @@ class RoutingTable:
 
     @contextmanager
     def track_request(self, task_id: str, instance_id: str, routing: Routing | None, now: datetime) -> Iterator[None]:
-        """Count a local request toward its replica's load while the block runs. The log shows it a second later."""
+        """Count a local request toward its replica's load while the block runs.
+
+        Other requests are counted from the event log, but a request takes a second to appear there.
+        `routing` is the record from `choose`, or None if the replica was picked without it.
+        """
         self._in_flight[task_id] = _build_load_key(instance_id, routing)
         if routing is not None:
             self._record_routing(task_id, instance_id, routing, now)
@@ -106,7 +117,7 @@ class RoutingTable:
             yield
         finally:
             del self._in_flight[task_id]
-            self._prefills.pop(task_id, None)
+            self._prefills.pop(task_id, None)  # `_record_routing` may have added the request's predicted prefill.
 
     def _record_routing(self, task_id: str, instance_id: str, routing: Routing, now: datetime) -> None:
         """Note the prefixes that a replica now caches, and when the task's prefill should end."""
@@ -123,12 +134,12 @@ class RoutingTable:
     def choose(
         self, state: State, replicas: Sequence[Instance], request: GenerationParams, now: datetime, key: bytes = b""
     ) -> tuple[Instance, Routing]:
-        """Return the replica predicted to finish first, and the routing record to log. Full queues rank last.
+        """Return the replica predicted to finish first, and the routing record to log.
 
-        `key` is the HMAC key of the prefix digests, which keeps them from being guessed.
+        Replicas with nearly full queues rank last. `key` is an HMAC key that keeps prefix digests from being guessed.
         """
         demand = self._estimate_demand(request, key)
-        routing = Routing(prefixes=demand.new_prefixes, is_background=is_background(request.client_id))
+        routing = Routing(prefixes=demand.digests_to_cache, is_background=is_background(request.client_id))
         if len(replicas) == 1:
             return replicas[0], routing
         load = self._count_requests(state)
@@ -139,9 +150,10 @@ class RoutingTable:
             predictions.append(self._predict(replica, rates, demand, n_ahead, now))
 
         def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
-            capacity = _count_seats(by_id[prediction.instance_id]) + MAX_WAITING_TASKS
-            is_full = prediction.n_requests + 1 >= capacity  # counting this request
-            return is_full, prediction.seconds, prediction.n_requests
+            max_running = _count_seats(by_id[prediction.instance_id])
+            n_free_places = max_running + MAX_WAITING_TASKS - prediction.n_requests
+            is_nearly_full = n_free_places <= 1  # This request would take the queue's last place, or find none.
+            return is_nearly_full, prediction.seconds, prediction.n_requests
 
         predictions.sort(key=rank)
         best = predictions[0]
@@ -164,28 +176,23 @@ class RoutingTable:
             return _Demand(prompt_tokens=1, output_tokens=_DEFAULT_OUTPUT_TOKENS)
         return self._estimate_chat_demand(request, key)
 
-    def _estimate_chat_demand(self, request: ChatParams, key: bytes) -> _Demand:
+    def _estimate_chat_demand(self, request: ChatParams, hmac_key: bytes) -> _Demand:
+        """Estimate a chat's prompt tokens from its characters, and its output tokens from recent requests."""
         conversation = digest_conversation(request)
-        prefixes = list[tuple[str, int]]()
-        reply_sizes = {index: conversation.sizes[index] for index, _ in conversation.replies}
-        n_chars = len(repr(request.listed_tools))
-        for index, digest in enumerate(conversation.digest_prefixes()):
-            n_chars += conversation.sizes[index]
-            # The replica that answered a prefix has also cached its answer.
-            reply_chars = reply_sizes.get(index + 1, 0)
-            keyed_digest = hmac.digest(key, digest, "sha256")[:_DIGEST_BYTES].hex()
-            prefixes.append((keyed_digest, (n_chars + reply_chars) // _CHARS_PER_TOKEN))
-        # The chosen replica will hold the whole system prompt, if there is one, and the whole conversation.
+        tool_chars = len(repr(request.listed_tools))
+        prefixes = _list_prefixes(conversation, tool_chars, hmac_key)
+        # The chosen replica will cache the whole system prompt, if there is one, and the whole conversation.
         system_prefixes = prefixes[: conversation.n_system]
-        new_prefixes = [system_prefixes[-1], prefixes[-1]] if system_prefixes else [prefixes[-1]]
+        prefixes_to_cache = [system_prefixes[-1], prefixes[-1]] if system_prefixes else [prefixes[-1]]
 
-        prompt_tokens = len(request.prompt_token_ids or ()) or n_chars // _CHARS_PER_TOKEN
+        prompt_chars = tool_chars + sum(conversation.sizes)
+        prompt_tokens = len(request.prompt_token_ids or ()) or prompt_chars // _CHARS_PER_TOKEN
         mean_output_tokens = fmean(self._output_tokens or [_DEFAULT_OUTPUT_TOKENS])
         return _Demand(
-            prompt_tokens=1 + prompt_tokens,
+            prompt_tokens=1 + prompt_tokens,  # Even the shortest prompt counts as one token.
             output_tokens=min(mean_output_tokens, request.sampling.max_tokens or mean_output_tokens),
             prefixes=prefixes,
-            new_prefixes=() if request.count_only else tuple(digest for digest, _ in new_prefixes),
+            digests_to_cache=() if request.count_only else tuple(prefix.digest for prefix in prefixes_to_cache),
         )
 
     def _predict(
@@ -217,6 +224,20 @@ class RoutingTable:
             decode_seconds=_round_seconds(decode_seconds),
             is_observed=rates.decode_source == "observed",
         )
+
+
+def _list_prefixes(conversation: Conversation, tool_chars: int, hmac_key: bytes) -> list[_Prefix]:
+    """Return the prefix that ends with each message. Each includes the `tool_chars` characters of tool definitions."""
+    reply_indexes = {index for index, _ in conversation.replies}
+    prefixes = list[_Prefix]()
+    prefix_chars = tool_chars
+    for index, digest in enumerate(conversation.digest_prefixes()):
+        prefix_chars += conversation.sizes[index]
+        # If the next message is the assistant's reply, the replica that generated that reply has cached it too.
+        reply_chars = conversation.sizes[index + 1] if index + 1 in reply_indexes else 0
+        keyed_digest = hmac.digest(hmac_key, digest, "sha256")[:_DIGEST_BYTES].hex()
+        prefixes.append(_Prefix(keyed_digest, (prefix_chars + reply_chars) // _CHARS_PER_TOKEN))
+    return prefixes
 
 
 def prefer_unimpaired(
@@ -271,25 +292,37 @@ def _count_requests_ahead(load: Counter[_LoadKey], replica: Instance, routing: R
 
 
 def _predict_replica_rates(state: State, replicas: Sequence[Instance], now: datetime) -> list[InstanceRates]:
-    """Return each replica's prefill and decode rates, optimistic for unmeasured replicas so that they get tried.
-
-    An unmeasured replica's estimate is scaled by the best ratio of measured to estimated rate among the others. Its
-    decode rate is also raised by the measurement error, `MIN_SPEED_RATIO`.
-    """
-    recent = replace(state, speeds=tuple(speed for speed in state.speeds if now - speed.last_at < MAX_SPEED_AGE))
-    rates = [predict_rates(recent, replica) or _UNKNOWN_RATES for replica in replicas]
-    measured = [index for index, rate in enumerate(rates) if rate.decode_source == "observed"]
-    if not measured or len(measured) == len(replicas):
+    """Return each replica's prefill and decode rates, optimistic for unmeasured replicas so that they get tried."""
+    recent_speeds = tuple(speed for speed in state.speeds if now - speed.last_at < MAX_SPEED_AGE)
+    with_recent_measurements = replace(state, speeds=recent_speeds)
+    rates = [predict_rates(with_recent_measurements, replica) or _UNKNOWN_RATES for replica in replicas]
+    if all(map(_is_measured, rates)) or not any(map(_is_measured, rates)):
         return rates
+    without_measurements = replace(state, speeds=())
+    estimates = [predict_rates(without_measurements, replica) or _UNKNOWN_RATES for replica in replicas]
+    return _boost_unmeasured_rates(rates, estimates)
 
-    without_speeds = replace(state, speeds=())
-    estimates = [predict_rates(without_speeds, replica) or _UNKNOWN_RATES for replica in replicas]
-    prefill_gain = max(rates[i].prefill_tokens_per_second / estimates[i].prefill_tokens_per_second for i in measured)
-    decode_gain = max(rates[i].decode_tokens_per_second / estimates[i].decode_tokens_per_second for i in measured)
-    for index, estimate in enumerate(estimates):
-        if index not in measured:
-            rates[index] = estimate._replace(
-                prefill_tokens_per_second=estimate.prefill_tokens_per_second * prefill_gain,
-                decode_tokens_per_second=estimate.decode_tokens_per_second * decode_gain * MIN_SPEED_RATIO,
-            )
-    return rates
+
+def _is_measured(rates: InstanceRates) -> bool:
+    return rates.decode_source == "observed"
+
+
+def _boost_unmeasured_rates(rates: list[InstanceRates], estimates: list[InstanceRates]) -> list[InstanceRates]:
+    """Return `rates`, with an optimistic guess for each unmeasured replica. `estimates` ignore all measurements.
+
+    If the best measured replica runs at twice its estimate, then an unmeasured replica is assumed to do so too.
+    """
+    pairs = list(zip(rates, estimates, strict=True))
+    measured = [(rate, estimate) for rate, estimate in pairs if _is_measured(rate)]
+    prefill_gain = max(
+        rate.prefill_tokens_per_second / estimate.prefill_tokens_per_second for rate, estimate in measured
+    )
+    decode_gain = max(rate.decode_tokens_per_second / estimate.decode_tokens_per_second for rate, estimate in measured)
+
+    def boost(estimate: InstanceRates) -> InstanceRates:
+        return estimate._replace(
+            prefill_tokens_per_second=estimate.prefill_tokens_per_second * prefill_gain,
+            decode_tokens_per_second=estimate.decode_tokens_per_second * decode_gain * _EXPLORATION_BONUS,
+        )
+
+    return [rate if _is_measured(rate) else boost(estimate) for rate, estimate in pairs]

@@ -28,20 +28,24 @@ def find_cut_points(messages: Sequence[ChatMessage], step_bytes: int) -> list[in
 
 
 def _find_boundaries(messages: Sequence[ChatMessage]) -> list[int]:
-    """Return the indexes of user messages, and of tool calls after a tool result, that a cut may come before."""
+    """Return the index of each message before which the conversation may be cut.
+
+    A cut goes before a user message or a new round of tool calls. It never separates a tool call from its result.
+    """
     result_indexes = {message.call_id: index for index, message in enumerate(messages) if message.role == "tool"}
     boundaries = []
-    has_droppable_messages = False
-    last_result_index = -1
-    for index, message in enumerate(messages):
-        follows_result = index > 0 and messages[index - 1].role == "tool"
-        is_follow_up_call = message.role == "assistant" and message.calls and follows_result
-        are_calls_answered = index > last_result_index  # A cut never separates a call from its result.
-        if has_droppable_messages and are_calls_answered and (message.role == "user" or is_follow_up_call):
+    cut_drops_something = False
+    furthest_result_index = -1  # The furthest result of any call before `index`. It may lie ahead of `index`.
+    for index, (previous, message) in enumerate(pairwise(messages), start=1):
+        cut_drops_something |= previous.role not in _SYSTEM_ROLES  # System messages are never dropped.
+        for call in previous.calls:
+            furthest_result_index = max(furthest_result_index, result_indexes.get(call.id, -1))
+        cut_separates_result = index <= furthest_result_index
+        if not cut_drops_something or cut_separates_result:
+            continue
+        starts_new_tool_round = previous.role == "tool" and message.role == "assistant" and message.calls
+        if message.role == "user" or starts_new_tool_round:
             boundaries.append(index)
-        has_droppable_messages |= message.role not in _SYSTEM_ROLES
-        for call in message.calls:
-            last_result_index = max(last_result_index, result_indexes.get(call.id, index))
     return boundaries
 
 

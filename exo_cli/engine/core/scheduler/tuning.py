@@ -121,19 +121,20 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
         yield from (size for size in _GPU_BATCH_TOKENS if min_size <= size <= max_size and size != current_size)
 
 
-def _list_expert_caches(_state: State, instance: Instance) -> Iterator[object]:
-    """Yield the opposite of a single node's expert cache setting: None to drop the cache, or True to add one."""
+def _list_expert_caches(_state: State, instance: Instance) -> Iterator[bool | None]:
+    """Yield at most one `expert_cache` value to try: None (the default) to drop the cache, or True to add one."""
     shard, *other_shards = instance.shards
     layout = instance.model_card.gguf_layout
-    if other_shards or layout is None or shard.offload is None:  # Only an unsplit llama.cpp instance can have one.
+    if other_shards or layout is None or shard.offload is None:  # Only llama.cpp on a single node has an expert cache.
         return
     if shard.offload.expert_cache_bytes:
         yield None
         return
-    if instance.expert_cache:  # A cache was already requested, and the plan has none.
+    if instance.expert_cache:  # The option is already on and produced no cache, so trying it again would be futile.
         return
-    first_gpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
-    if can_cache_experts(layout, n_gpus=len(shard.devices), first_expert_layer=first_gpu_expert_layer):
+    # Only the layers after the last one with experts on the CPU can have their experts on the GPU.
+    last_cpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1)
+    if can_cache_experts(layout, n_gpus=len(shard.devices), first_expert_layer=last_cpu_expert_layer + 1):
         yield True
 
 

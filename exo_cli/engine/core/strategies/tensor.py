@@ -12,16 +12,18 @@ def validate(card: ModelCard, n_nodes: int) -> str | None:
     """Return an error message if the model's layers cannot be split across `n_nodes`, otherwise None."""
     if n_nodes < 2:
         return "tensor parallelism requires at least two nodes"
-    if card.tensor_sizes is None:  # The card does not list the possible node counts, so require an even split.
+    possible_node_counts = card.tensor_sizes
+    if possible_node_counts is None:  # The counts are unknown, so check that the dimensions divide evenly.
         return _find_uneven_dimension(card, n_nodes)
-    if n_nodes in card.tensor_sizes:
+    if n_nodes in possible_node_counts:
         return None
-    if card.tensor_units:  # Shares may be uneven, so only the number of units limits the node count.
-        limit = max(card.tensor_sizes, default=1)
+    allows_uneven_shares = bool(card.tensor_units)
+    if allows_uneven_shares:  # Divisibility does not matter, so the model must be too small for this many nodes.
+        limit = max(possible_node_counts, default=1)
         return f"{card.model_id} has too few heads or quantization groups for {n_nodes} nodes (at most {limit})"
     reason = _find_uneven_dimension(card, n_nodes) or f"{card.model_id} cannot be split evenly across {n_nodes} nodes"
-    if card.tensor_sizes:
-        reason += f" (possible node counts: {', '.join(map(str, card.tensor_sizes))})"
+    if possible_node_counts:  # The list is empty if no node count works.
+        reason += f" (possible node counts: {', '.join(map(str, possible_node_counts))})"
     return reason
 
 

@@ -129,7 +129,10 @@ class InputEncoder(ABC):
         return fits_model
 
     def _encode_token_ids(self, ids: list[int], params: EmbeddingParams) -> TokenizedInput:
-        """Use the model's own tokens as they are, without a prompt. Truncation keeps the final special tokens."""
+        """Build an input from token IDs that the client made with this model's tokenizer, and not with OpenAI's.
+
+        No prompt is added. Truncation keeps the final special tokens.
+        """
         if params.query is not None or params.prompt_name is not None:
             raise EngineError("the model's own token IDs cannot be combined with a query or prompt", "bad_request")
         is_truncated = len(ids) > self._max_tokens
@@ -138,7 +141,7 @@ class InputEncoder(ABC):
                 message = f"an input of {len(ids)} tokens exceeds the context length of {self._max_tokens} tokens"
                 raise EngineError(message, "context_overflow")
             ids = ids[: self._max_tokens - len(self._last_ids)] + self._last_ids
-        return TokenizedInput(ids, [0] * len(ids), is_truncated)
+        return TokenizedInput(token_ids=ids, type_ids=[0] * len(ids), is_truncated=is_truncated)
 
     def _get_prompt(self, name: str | None) -> str:
         """Return the model's instruction prefix called `name`, or "" for None. Raises EngineError if it is unknown."""

@@ -48,7 +48,7 @@ class EmbeddingScheduler:
         self._batch_tokens = batch_tokens
         self._normalize = normalize
         self._requests = dict[str, EmbeddingRequest]()
-        self._is_oldest_turn = False
+        self._oldest_request_leads = False  # Batches are built around the oldest and the smallest request in turn.
 
     def add_request(self, task_id: str, request: EmbeddingRequest) -> None:
         self._requests[task_id] = request
@@ -73,21 +73,19 @@ class EmbeddingScheduler:
                 yield task_id, self._build_result(self._requests.pop(task_id))
 
     def _select_batch(self) -> list[tuple[str, int]]:
-        """Return the next batch as (task ID, input index) pairs. A lead request's longest input sets its width."""
+        """Return the next batch as (task ID, input index) pairs.
+
+        The batch is built around one request, the lead. The lead's longest pending input sets the batch's width.
+        The inputs of any request that need the least padding to that width fill the batch.
+        """
         pending = {task_id: request.pending() for task_id, request in self._requests.items()}
-        self._is_oldest_turn = not self._is_oldest_turn
-        if self._is_oldest_turn:
-            lead_id = next(iter(pending))  # Requests are stored in order of arrival.
-        else:
-            lead_id = min(pending, key=lambda task_id: len(pending[task_id]))
+        lead_id = self._choose_lead(pending)
         width = max(length for length, _ in pending[lead_id])
-        # Sort (padding, is not the lead's, task ID, index), so that the lead's inputs win a tie in padding.
-        candidates = sorted(
-            (width - length, task_id != lead_id, task_id, index)
-            for task_id, inputs in pending.items()
-            for length, index in inputs
-            if length <= width
-        )
+        candidates = list[tuple[int, int, str, int]]()  # (padding, priority, task ID, input index)
+        for task_id, inputs in pending.items():
+            priority = 0 if task_id == lead_id else 1  # Among inputs with equal padding, the lead's sort first.
+            candidates += [(width - length, priority, task_id, index) for length, index in inputs if length <= width]
+        candidates.sort()
         batch = list[tuple[str, int]]()
         total_padding = 0
         max_inputs = max(1, self._batch_tokens // width)
@@ -97,6 +95,16 @@ class EmbeddingScheduler:
                 break
             batch.append((task_id, index))
         return batch
+
+    def _choose_lead(self, pending_inputs: dict[str, list[tuple[int, int]]]) -> str:
+        """Return the task ID of the oldest request, or on every other call, of the request with the fewest inputs left.
+
+        This way a short query does not wait for a bulk job, and a series of queries does not starve the bulk job.
+        """
+        self._oldest_request_leads = not self._oldest_request_leads
+        if self._oldest_request_leads:
+            return next(iter(pending_inputs))  # Requests are stored in order of arrival.
+        return min(pending_inputs, key=lambda task_id: len(pending_inputs[task_id]))
 
     def _build_result(self, request: EmbeddingRequest) -> GenerationResult | EngineError:
         """Encode a finished request's vectors, cut to its `dimensions`, or return an error if any is not finite."""

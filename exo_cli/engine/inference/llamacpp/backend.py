@@ -30,7 +30,7 @@ PENALTIES = ("presence_penalty", "frequency_penalty")
 """A payload has both of these keys or neither."""
 _MIN_STEP_TOKENS, _MAX_STEP_TOKENS, _STEPS_PER_CONTEXT = 64, 2048, 8
 _MAX_COUNTED_IMAGES = 4096
-_IMAGE_TOKEN = -1
+_IMAGE_FILLER_TOKEN = -1
 _NO_CHAT_PARSER = json.dumps({"parsers": [{"type": "epsilon"}], "rules": {}, "root": 0})
 """Some builds parse all output so far as a chat message after each token, and fail on invalid UTF-8."""
 
@@ -97,32 +97,38 @@ class Backend(ABC):
         for index, following_text in zip(image_indexes, texts[1:], strict=True):
             image = images[int(index)]
             tokens.append(_identify_image(image))
-            tokens += [_IMAGE_TOKEN] * (self._count_image_tokens(image) - 1)
+            tokens += [_IMAGE_FILLER_TOKEN] * (self._count_image_tokens(image) - 1)
             tokens += self.client.tokenize(following_text)
         return tokens
 
     def spell_prompt(self, payload: Payload, tokens: Sequence[int]) -> list[int | str]:
-        """Turn tokens from `tokenize` back into a prompt, in which one marker replaces each image's tokens."""
-        markers = {
+        """Turn tokens from `tokenize` back into a prompt, in which one marker replaces each image's tokens.
+
+        `tokenize` encodes an image as one pseudo-token that identifies it, followed by filler tokens. For example,
+        `[5, image pseudo-token, filler, filler, 7]` becomes `[5, image marker, 7]`.
+        """
+        marker_by_pseudo_token = {
             _identify_image(image): format_marker(index) for index, image in enumerate(payload.get("images", ()))
         }
-        return [markers.get(token, token) for token in tokens if token != _IMAGE_TOKEN]
+        return [marker_by_pseudo_token.get(token, token) for token in tokens if token != _IMAGE_FILLER_TOKEN]
 
     def stream(self, payload: Payload, on_chunk: ChunkCallback) -> None:
         """Run a completion, and pass each chunk to `on_chunk` until that returns True or the response ends.
 
-        The native route always reports token IDs, and accepts them in a prompt for a vision model.
+        An error from the server is passed to `on_chunk` as the last chunk, unless the GPU ran out of memory.
+        In that case this raises GroupLostError, which fails the whole runner and not just this request.
         """
 
         def on_event(event: dict[str, Any]) -> bool:
             if "error" in event:
-                # Running out of GPU memory fails the runner: a small request might succeed, but the plan is too large.
+                # A smaller request might succeed, but a shortage shows that the model needs a smaller memory plan.
                 if cause := find_gpu_shortage(str(event["error"].get("message")), self._read_log()):
                     raise GroupLostError(f"llama.cpp: {cause}")
                 on_chunk(event)
                 return True
             return on_chunk(_to_chunk(event)) or bool(event["stop"])
 
+        # Unlike the OpenAI-style route, `/completion` always reports token IDs and accepts them for a vision model.
         self.client.stream("/completion", self._to_request(payload), on_event)
 
     def sample_token(self, payload: Payload) -> Chunk:
@@ -184,8 +190,8 @@ class Backend(ABC):
 
 
 def _identify_image(image: str) -> int:
-    """Return a negative pseudo-token that is derived from an image's content, and is never `_IMAGE_TOKEN`."""
-    return _IMAGE_TOKEN - 1 - int.from_bytes(hashlib.sha256(image.encode()).digest()[:7])
+    """Return a negative pseudo-token that is derived from an image's content, and is never `_IMAGE_FILLER_TOKEN`."""
+    return _IMAGE_FILLER_TOKEN - 1 - int.from_bytes(hashlib.sha256(image.encode()).digest()[:7])
 
 
 def _to_chunk(event: Mapping[str, Any]) -> Chunk:

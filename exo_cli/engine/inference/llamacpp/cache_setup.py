@@ -54,6 +54,7 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
 
 
 def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:
+    """Describe a server's KV cache, and the bugs of older llama.cpp builds that apply to this model."""
     settings = backend.settings
 
     def count_bytes(n_tokens: int) -> int:
@@ -61,15 +62,19 @@ def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:
         checkpoints_bytes = settings.n_server_checkpoints * memory.checkpoint_bytes(n_tokens)
         return _HEADER_BYTES + _TOKEN_BYTES * n_tokens + memory.sequence_bytes(n_tokens) + checkpoints_bytes
 
+    has_sliding_window = any(spec.window for spec in memory.layout.specs)
+    has_recurrent_state = any(spec.state_size for spec in memory.layout.specs)
     return CacheShape(
         n_slots=settings.plan.n_slots,
         cache_tokens=settings.plan.cache_tokens,
         is_trimmable=memory.layout.is_trimmable,
         count_bytes=count_bytes,
         copy_speedup=_SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP,
-        # Older builds have two bugs that abort the server: one with sliding windows, and one with recurrent states.
-        rewinds_alone=backend.saves_expired_cells and any(spec.window for spec in memory.layout.specs),
-        aborts_on_repeat=backend.aborts_on_repeat and any(spec.state_size for spec in memory.layout.specs),
+        # An older build's checkpoints include the positions that have left the sliding window ("expired cells").
+        # Restoring one can overfill the shared cache, so a slot may rewind to a checkpoint only while it runs alone.
+        rewinds_alone=backend.saves_expired_cells and has_sliding_window,
+        # With a recurrent state, an older build aborts if a request repeats exactly the prompt that a slot has cached.
+        aborts_on_repeat=backend.aborts_on_repeat and has_recurrent_state,
     )
 
 

@@ -42,13 +42,14 @@ class ServerClient:
         return True
 
     def _send_health_request(self) -> None:
+        """Send a health request on a non-blocking socket. The next `poll_health` checks that socket for an answer."""
         try:
             probe = self._probe = socket.socket(socket.AF_UNIX)
             probe.setblocking(False)
             probe.connect(str(self._socket_path))
             probe.send(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         except OSError:  # An unreachable server is reported by the requests that fail on it.
-            self.close()
+            self.close()  # This closes only the probe socket, and the client stays usable.
 
     def close(self) -> None:
         """Abandon the request of `poll_health`."""
@@ -63,9 +64,11 @@ class ServerClient:
             return _parse_object(response.read())
 
     def stream(self, route: str, body: Mapping[str, object], on_event: Callable[[dict[str, Any]], bool]) -> None:
-        """POST `body`, and pass each server-sent event to `on_event` until that returns True, as it must for the last.
+        """POST `body`, and pass each server-sent event to `on_event` until `on_event` returns True.
 
-        On return the server has cancelled the request, so that the next one can have its slot and KV cache.
+        If the HTTP status is an error, `on_event` gets the response's JSON body as the only event.
+        On return the server has ended the request, so that the next request can have its slot and KV cache.
+        Raises ConnectionError if the stream ends before `on_event` has returned True.
         """
         with self._request(route, body) as (response, connection):
             if response.status != http.client.OK:
