@@ -5,6 +5,7 @@ exposes stale state. Failure counts are kept in the replicated state so that bac
 
 Two kinds of failure block an instance's restart. A *terminal* one is not retried. A *held* one awaits the master's
 `RecoveryDecided`. A placement's *failed plans* are its earlier instances that the master replaced for a failure.
+A placement is the user's request to serve a model, which outlives the instances that fulfill it.
 """
 
 from collections.abc import Callable, Mapping
@@ -89,9 +90,10 @@ FAILURES_MAX = 5
 
 
 def clear_terminal_failure(state: State, runner_id: str) -> None:
-    """Let a blocked instance start again, if `runner_id`, which just shut down, is the runner whose failure blocks it.
+    """After a runner has shut down, clear its failure if that failure keeps its instance from restarting.
 
-    Such a runner stays in the state until it is removed on purpose, for example by `exo runners restart`.
+    Despite the name, this clears both kinds of blocking failure: terminal (never retried) and held (awaiting the
+    master's decision). The shutdown of such a runner is deliberate, for example by `exo runners restart`.
     """
     instance = state.instance_of_runner(runner_id)
     if instance is None:
@@ -99,7 +101,7 @@ def clear_terminal_failure(state: State, runner_id: str) -> None:
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.blocks_restart and failures.runner_id == runner_id:
         del state.failures[instance.instance_id]
-        if failures.terminal:  # The placement had been given up, so it starts over too.
+        if failures.terminal:  # Retrying had stopped for good, so give the placement all its retries back.
             _forget_failed_plans(state, instance)
 
 
@@ -108,31 +110,21 @@ def record_runner_failure(
 ) -> None:
     """Add a runner's failure to its instance's consecutive failures, and decide whether it blocks a restart.
 
-    A failure with a diagnosed cause is held until the master decides on recovery. Any other is terminal if it is
-    permanent, or if `FAILURES_MAX` in a row were not network errors.
+    A failure with a diagnosed cause is held: restarts wait until the master decides how to recover. Any other failure
+    is terminal if a retry would repeat it, or after `FAILURES_MAX` failures in a row, not counting network errors.
     """
     instance_id = instance.instance_id
     if _has_served_stably(state.runners.get(runner_id), at):
         _forget_failed_plans(state, instance)
 
-    # One crash makes several ranks fail. Ignore the later reports, unless they tell more than the first.
+    # When one rank crashes, its siblings (the instance's other ranks) fail too. Usually only the first report is kept.
     previous = state.failures.get(instance_id)
     sibling_failures = _list_sibling_failures(state, instance, runner_id)
-    is_same_incident = any(_explains_failure(sibling_failure, status) for sibling_failure in sibling_failures)
-    if is_same_incident and not _supersedes_sibling_failure(status, previous):
+    if _is_already_reported(status, sibling_failures) and not _supersedes_sibling_failure(status, previous):
         return
 
-    # Count each incident once.
-    count, network_count = _count_earlier_failures(previous, at)
-    if is_same_incident:
-        count = max(count, 1)  # The sibling's report has counted it, unless that count was cleared since.
-    elif sibling_failures and network_count:
-        network_count -= 1  # A sibling's network error was counted first, but this crash caused it.
-    else:
-        count += 1
-        if status.is_network_error:
-            network_count += 1
-
+    count, network_count = _count_failures(status, previous, sibling_failures, at)
+    # Only an instance from the oldest log format has no placement. Its failures are never held.
     is_held = status.cause is not None and instance.placement is not None
     is_out_of_retries = count - network_count >= FAILURES_MAX
     state.failures[instance_id] = Failures(
@@ -155,9 +147,31 @@ def _list_sibling_failures(state: State, instance: Instance, runner_id: str) -> 
     return [sibling.status for sibling in siblings if sibling and isinstance(sibling.status, RunnerFailed)]
 
 
+def _is_already_reported(status: RunnerFailed, sibling_failures: list[RunnerFailed]) -> bool:
+    """Return whether another rank of the same instance has reported a failure that accounts for `status`."""
+    return any(_explains_failure(sibling_failure, status) for sibling_failure in sibling_failures)
+
+
 def _explains_failure(earlier: RunnerFailed, later: RunnerFailed) -> bool:
     """Return whether one rank's failure accounts for another's. A network error does not account for a crash."""
     return later.is_network_error or not earlier.is_network_error
+
+
+def _count_failures(
+    status: RunnerFailed, previous: Failures | None, sibling_failures: list[RunnerFailed], at: datetime | None
+) -> tuple[int, int]:
+    """Return an instance's number of consecutive failures including `status`, and how many were network errors."""
+    count, network_count = _count_earlier_failures(previous, at)
+    if _is_already_reported(status, sibling_failures):
+        # Ranks that fail together count once. `count` is 0 only if it was reset after the other rank's report.
+        return max(count, 1), network_count
+    if status.is_network_error:
+        return count + 1, network_count + 1
+    has_sibling_lost_connection = any(sibling_failure.is_network_error for sibling_failure in sibling_failures)
+    if has_sibling_lost_connection and network_count:
+        # This crash broke the sibling's connection. Reclassify the failure that was counted as a network error.
+        return count, network_count - 1
+    return count + 1, network_count
 
 
 def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> tuple[int, int]:
@@ -168,12 +182,16 @@ def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> t
 
 
 def _supersedes_sibling_failure(status: RunnerFailed, previous: Failures | None) -> bool:
-    """Return whether a failure should replace `previous`, which another rank reported for the same incident."""
+    """Return whether a rank's failure should replace `previous`, the record of another rank that failed with it."""
+    # `previous` is None if that record has been cleared since.
     if previous is not None and previous.terminal:
-        return False  # The instance has already been given up.
+        return False  # The instance will not be restarted anyway.
     if previous is not None and previous.is_held and status.cause is None:
-        return False  # The master needs the held failure's cause to decide on recovery.
-    return bool(status.is_permanent) or status.cause in MEMORY_CAUSES
+        return False  # The master has yet to decide how to recover, and needs the cause in `previous` for that.
+    # Two kinds of failure must not be lost, because they call for more than a plain restart.
+    would_fail_again = bool(status.is_permanent)
+    is_out_of_memory = status.cause in MEMORY_CAUSES
+    return would_fail_again or is_out_of_memory
 
 
 def _forget_failed_plans(state: State, instance: Instance) -> None:
@@ -276,37 +294,38 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     """
     runner_id = event.runner_id
     status = event.runner_status
-    if not vars(status).get("fallbacks"):  # Intern the status to save memory, unless that would lose its fallbacks.
+    # To save memory, swap a status that carries no data for a shared instance of its type. Among the types that have a
+    # shared instance, the only data is an optional `fallbacks` field, which lists the runner's degraded modes.
+    if not vars(status).get("fallbacks"):
         status = _INTERNED_STATUSES.get(type(status), status)
+
+    # Update the instance's failures. A shutdown also removes the runner, which nothing else does.
     if type(status) is RunnerShutdown:
-        # This is the only place that removes a runner from the state.
         state.runners.pop(runner_id, None)
         if state.failures:
-            clear_terminal_failure(state, runner_id)
+            clear_terminal_failure(state, runner_id)  # Lets the instance restart if this runner's failure blocked it.
         return
-
     if type(status) is RunnerFailed:
         if (instance := state.instance_of_runner(runner_id)) is not None:
             record_runner_failure(state, instance, runner_id, status, index, at)
     elif state.failures and (instance := state.instance_of_runner(runner_id)) is not None:
         track_recovery(state, instance, status, at)
 
-    # Within one attempt (process), the endpoint and GPU sizes carry over, and a repeated status keeps its start time.
+    # Store the status. While the runner's process (`attempt`) stays the same, keep what that process reported earlier.
     previous = state.runners.get(runner_id)
     since_index, since = index, at
-    endpoint = device_bytes = None
+    ring_endpoint = device_bytes = None
     if previous is not None and previous.attempt == event.attempt:
-        endpoint, device_bytes = previous.ring_endpoint, previous.device_bytes
-        if type(previous.status) is type(status):
+        ring_endpoint, device_bytes = previous.ring_endpoint, previous.device_bytes
+        if type(previous.status) is type(status):  # A repeated status keeps its start index and time.
             since_index, since = previous.since_index, previous.since
-    # Only an idle runner reports its endpoint, and only a loaded one its GPU sizes.
-    if type(status) is RunnerIdle:
-        endpoint = status.ring_endpoint
-    elif type(status) is RunnerLoaded:
+    if type(status) is RunnerIdle:  # Only this status has the address at which the runner listens for other ranks.
+        ring_endpoint = status.ring_endpoint
+    elif type(status) is RunnerLoaded:  # Only this status has the memory that the runner uses on each GPU.
         device_bytes = status.device_bytes or None
     elif type(status) is RunnerFailed:
-        device_bytes = None  # Its process has exited.
-    state.runners[runner_id] = Runner(status, event.attempt, since_index, since, endpoint, device_bytes)
+        device_bytes = None  # The process has exited, which frees its GPU memory.
+    state.runners[runner_id] = Runner(status, event.attempt, since_index, since, ring_endpoint, device_bytes)
 
 
 def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
@@ -388,7 +407,11 @@ def _mark_pending(
     incarnations: tuple[int, ...] = (),
     reason: PendingReason = PendingReason.RESCHEDULING,
 ) -> None:
-    """Queue a lost instance's placement for rescheduling. Passing its nodes' `incarnations` marks it as paused."""
+    """Record that a placement has lost its instance and is waiting for another. `reason` says why it has to wait.
+
+    `incarnations` identifies the process of each of the instance's nodes. If it is given, the placement counts as
+    paused (`PendingPlacement.is_paused`): the model stays loaded, and can resume if those same processes return.
+    """
     names = tuple(
         state.nodes[node_id].facts.name if node_id in state.nodes else node_id for node_id in instance.node_ids
     )
@@ -450,19 +473,18 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
 
 
 def _clear_failures_after_request(state: State, instance: Instance, migration: Migration | None) -> None:
-    """Clear an instance's failed plans and failure count, because it has completed a request."""
+    """Clear an instance's failed plans and failures if a completed request shows that the instance works again."""
     failures = state.failures.get(instance.instance_id)
-    # A resumed request proves nothing: a runner that crashes in every answer would still finish them all.
-    # The exception is a failure without a cause, which is a network error or predates log format 6.
-    was_resumed = migration is not None and migration.cause == "runner_failed"
-    has_failure_without_cause = failures is not None and not failures.cause
-    if was_resumed and not has_failure_without_cause:
-        return
+    was_resumed_after_failure = migration is not None and migration.cause == "runner_failed"
+    # A crash has a `cause`. A network error has none, and neither has a failure in a log from before causes existed.
+    may_have_crashed = failures is None or bool(failures.cause)
+    if was_resumed_after_failure and may_have_crashed:
+        return  # Even a runner that keeps crashing completes requests, because they are resumed after each crash.
     _forget_failed_plans(state, instance)
     if failures is None or failures.terminal:
         return
     if instance.placement is None:
-        return  # This is a format 1 log, in which requests clear no failures.
+        return  # Only the oldest log format has no placements. In such a log, requests never clear failures.
     if is_serving(state, instance):  # Otherwise the instance has failed again since it completed the request.
         del state.failures[instance.instance_id]
 

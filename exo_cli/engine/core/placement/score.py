@@ -2,6 +2,9 @@
 
 Each criterion keeps the best of the candidates that the earlier ones kept. Users find them in
 docs/concepts/placement.md.
+
+A format is one published version of a model's weights, such as a GGUF file. A stored format is already downloaded.
+A split is a plan on several nodes. `is_auto` means `--strategy auto`, with which the user asks for the fastest plan.
 """
 
 from collections.abc import Callable, Sequence
@@ -92,35 +95,38 @@ def _delays_recovery(candidate: Candidate) -> bool:
 
 
 def _measure_change(candidate: Candidate) -> tuple[float, bool]:
-    """Return a sort key for a replacement: its download, then whether its layout differs from all that it replaces."""
+    """Return a sort key that favors the plans that change least about the instances that they replace, if any."""
     plan = candidate.plan
-    replaced_instances = plan.problem.scope.former
-    if not replaced_instances:
+    old_shard_lists = plan.problem.scope.former  # One list of shards for each instance that the plan replaces.
+    if not old_shard_lists:
         return 0, False
     layout = [(shard.node_id, shard.layers, shard.share) for shard in plan.shards]
-    old_layouts = ([(shard.node_id, shard.layers, shard.share) for shard in shards] for shards in replaced_instances)
+    old_layouts = ([(shard.node_id, shard.layers, shard.share) for shard in shards] for shards in old_shard_lists)
     is_new_layout = layout not in old_layouts
     return plan.download_fraction, is_new_layout
 
 
 def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
-    """Return a function that gives a candidate's seconds per token, adjusted for a fair comparison among these.
+    """Return a function that gives a candidate's seconds per token, so that tried and untried plans compare fairly.
 
-    A plan whose speed was observed must not lose to an untried one only because predictions are optimistic. So an
-    untried plan is assumed to be slower than predicted by the smallest observed factor, up to `MAX_SHARED_ERROR`.
+    A tried plan has a speed that was observed in real requests. An untried plan has only a prediction, which may be
+    optimistic. So an untried plan is assumed to miss its prediction by as much as the tried plan that missed least.
     """
     plans = (candidate.plan for candidate in candidates)
-    observed_plans = [plan for plan in plans if plan.problem.speed.has_observations and plan.speed_source == "observed"]
-    if not observed_plans:
+    # Testing `has_observations` first is only a shortcut, because `speed_source` takes longer to compute.
+    tried_plans = [plan for plan in plans if plan.problem.speed.has_observations and plan.speed_source == "observed"]
+    if not tried_plans:
         return lambda candidate: candidate.plan.expected_seconds
     # `expected_seconds` takes the observations into account, and `unobserved_seconds` is the bare prediction.
-    slowdowns = [plan.expected_seconds / plan.unobserved_seconds for plan in observed_plans]
+    slowdowns = [plan.expected_seconds / plan.unobserved_seconds for plan in tried_plans]
+    # Only a slowdown of up to `MAX_SHARED_ERROR` times is assumed to apply to other hardware too.
     assumed_slowdown = min(*slowdowns, MAX_SHARED_ERROR)
 
     def token_seconds(candidate: Candidate) -> float:
         plan = candidate.plan
         if plan.speed_source == "observed":
             return plan.expected_seconds
+        # `expected_seconds` can be the larger time if one of the plan's processors was observed to be slow.
         return max(plan.expected_seconds, assumed_slowdown * plan.unobserved_seconds)
 
     return token_seconds
@@ -140,13 +146,14 @@ def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the plans with the longest context, or with that of a stored format if a download would gain too little."""
+    """Keep the plans with the longest context, counting only up to `CONTEXT_DEFAULT` tokens."""
 
     def useful_tokens(candidate: Candidate) -> int:
         return min(candidate.plan.context_tokens, CONTEXT_DEFAULT)
 
     longest = max(map(useful_tokens, candidates))
     longest_stored = max((useful_tokens(candidate) for candidate in candidates if candidate.is_stored), default=0)
+    # Unless a download at least doubles the context, settle for the longest context of an already downloaded format.
     is_worth_downloading = longest >= 2 * longest_stored
     min_tokens = longest if is_worth_downloading else longest_stored
     return [candidate for candidate in candidates if useful_tokens(candidate) >= min_tokens]
@@ -167,14 +174,15 @@ def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
 def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the candidates that are not clearly slower than the fastest.
 
-    Unless the strategy is `auto`, plans on the same hardware count as equally fast. What tells them apart is mostly
-    the size of their formats, which the catalog only estimates.
+    A slower plan is also kept if it uses the same hardware as a fast plan. Such plans differ mostly in the size of
+    their weights, and those sizes are only estimates. This exception does not apply with `--strategy auto`, where a
+    pipeline and a tensor-parallel plan on the same hardware have to compete on speed.
     """
     is_auto = candidates[0].plan.problem.is_auto
-    token_seconds = _create_time_key(candidates)
-    tolerance = AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO
-    limit_seconds = tolerance * min(map(token_seconds, candidates))
-    fast = [candidate for candidate in candidates if token_seconds(candidate) <= limit_seconds]
+    get_token_seconds = _create_time_key(candidates)
+    max_slowdown = AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO  # Both are factors slightly above 1.
+    max_seconds = max_slowdown * min(map(get_token_seconds, candidates))
+    fast = [candidate for candidate in candidates if get_token_seconds(candidate) <= max_seconds]
     if is_auto:
         return fast
     fast_hardware = {_identify_hardware(candidate.plan) for candidate in fast}
@@ -187,10 +195,11 @@ def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
 
 
 def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Drop the plans that have too few nodes to be fast: fewer than any plan that `_select_fast` keeps."""
+    """Find the fewest nodes on which some plan is about as fast as the fastest, and drop the plans on fewer nodes."""
     is_auto = candidates[0].plan.problem.is_auto
-    contenders = candidates if is_auto else _drop_needless_splits(candidates)
-    n_needed = min(len(candidate.plan.shards) for candidate in _select_fast(contenders))
+    # With `--strategy auto`, speed alone justifies more nodes. Otherwise they must also put more weights on GPUs.
+    justified_candidates = candidates if is_auto else _drop_needless_splits(candidates)
+    n_needed = min(len(candidate.plan.shards) for candidate in _select_fast(justified_candidates))
     return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_needed]
 
 
@@ -219,10 +228,11 @@ def _download_sort_key(candidate: Candidate) -> tuple[bool, float]:
     return not candidate.is_stored, -sum(fractions)
 
 
-def _converts_weights(candidate: Candidate) -> bool:
-    """Return whether MLX would run a GGUF file with a loss of quality, or convert it to run it on a single node.
+def _has_unwanted_conversion(candidate: Candidate) -> bool:
+    """Return whether a plan makes MLX convert a GGUF file when it would be better to run the file on llama.cpp.
 
-    llama.cpp needs neither. In a split, converting pays: MLX overlaps the stages, and each rank reads only its weights.
+    A lossy conversion is always unwanted. A lossless conversion is unwanted only on a single node. On several nodes it
+    pays off, because MLX overlaps the pipeline stages and each rank reads only its own weights.
     """
     plan = candidate.plan
     is_gguf_on_mlx = plan.problem.command.engine == "mlx" and plan.problem.card.source == "gguf"
@@ -278,7 +288,7 @@ CRITERIA = (
     Criterion("is slower", _select_fast),
     Criterion("uses no GPU", _least(lambda each: not each.plan.uses_gpu)),
     Criterion("has more to download", _least(_download_sort_key)),
-    Criterion("converts the weights", _least(_converts_weights)),
+    Criterion("converts the weights", _least(_has_unwanted_conversion)),
     Criterion("has a slower link", _select_fast_links),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
     Criterion("is no better on these nodes", _least(_list_positions)),

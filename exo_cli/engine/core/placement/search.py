@@ -2,6 +2,9 @@
 
 Among a few connected nodes, every set is tried. Among more, sets grow along several orders of the nodes. One of those
 has the largest first, so a fit is found if there is one. A group is a set of nodes that can all work together.
+
+The proposer builds one engine's plans. A layout fixes the nodes of a plan and the layers of each node. A split is a
+plan on several nodes, and it is "sliced" if it is tensor-parallel.
 """
 
 import math
@@ -42,23 +45,24 @@ class Search:
             self._min_nodes = command.min_nodes
             self._max_nodes = n_suitable
         sizes = range(self._min_nodes, self._max_nodes + 1)
-        self._node_counts = [size for size in sizes if self.proposer.check_node_count(size) is None]
+        self._supported_node_counts = [size for size in sizes if self.proposer.check_node_count(size) is None]
 
     def check(self) -> Rejection | None:
-        """Return why the problem has no candidates however much memory there is, or None if it has some."""
+        """Return why no plan is possible however much memory the nodes have, or None if some plan is possible."""
         problem = self.problem
-        if not self._node_counts:
-            # Explain the allowed count that is nearest to two, since the error for one node is uninformative.
-            n_nodes = max(self._min_nodes, min(2, self._max_nodes))
+        if not self._supported_node_counts:
+            # Report why the engine refuses two nodes, because its reason for refusing one node is uninformative.
+            n_nodes = max(self._min_nodes, min(2, self._max_nodes))  # 2, clamped to the requested range.
             if reason := self.proposer.check_node_count(n_nodes):
                 return reject_infeasible(reason, "exo node list")
         if problem.command.layers:
             return self._check_explicit_layers(problem.command.layers)
-        if len(problem.node_ids) < self._min_nodes:
+        if len(problem.node_ids) < self._min_nodes:  # This also catches an empty range of node counts.
             return reject_too_few_nodes(problem.state, problem.command, self._min_nodes, len(problem.node_ids))
-        if 1 in self._node_counts or self._groups:
+        can_run_on_one_node = 1 in self._supported_node_counts
+        if can_run_on_one_node or self._connected_groups:
             return None
-        return self._reject_nodes(problem.node_ids, f"no {self._node_counts[0]} nodes can reach each other")
+        return self._reject_nodes(problem.node_ids, f"no {self._supported_node_counts[0]} nodes can reach each other")
 
     def _reject_nodes(self, node_ids: NodeSet, reason: str) -> Rejection:
         return self.proposer.reject_nodes(node_ids) or reject_unreachable(self.problem.state, node_ids, reason)
@@ -72,11 +76,11 @@ class Search:
         return self._reject_nodes(names, f"--layers: {', '.join(names)} cannot reach each other")
 
     @cached_property
-    def _groups(self) -> list[NodeSet]:
+    def _connected_groups(self) -> list[NodeSet]:
         """The sets of connected, compatible nodes from which a split can be drawn, first those with healthy links."""
         state = self.problem.state
         node_ids = self.problem.node_ids
-        min_split_size = next((size for size in self._node_counts if size > 1), None)
+        min_split_size = next((size for size in self._supported_node_counts if size > 1), None)
         if min_split_size is None:
             return []
         broken_links = find_broken_links(state, node_ids)
@@ -93,12 +97,12 @@ class Search:
         members = {*node_ids}
         if len(members) == 1:
             return members <= {*self.problem.node_ids}
-        return any(members <= {*group} for group in self._groups)
+        return any(members <= {*group} for group in self._connected_groups)
 
     # Given layouts
 
     @cached_property
-    def _layouts(self) -> list[Layout]:
+    def _fixed_layouts(self) -> list[Layout]:
         """The fixed layouts to try: the one that `--layers` gives, or else those of the instances being replaced."""
         problem = self.problem
         counts = self.problem.command.layers
@@ -109,62 +113,69 @@ class Search:
         layouts = list[Layout]()
         for shards in problem.scope.former:
             for layout in self._adapt_replaced_layout(shards):
-                if len(layout.node_ids) in self._node_counts and self._is_connected(layout.node_ids):
+                if len(layout.node_ids) in self._supported_node_counts and self._is_connected(layout.node_ids):
                     layouts.append(layout)
         return layouts
 
     def _adapt_replaced_layout(self, shards: Sequence[Shard]) -> Iterator[Layout]:
-        """Yield a replaced instance's layout unchanged, or if one of its nodes is gone, once with each substitute."""
+        """Yield the layouts that reuse the `shards` of an instance that is being replaced.
+
+        If all the old nodes are still available, yield the old layout. If exactly one is unavailable, yield a layout
+        for each node that could take its place. Yield nothing if more are unavailable, or if the strategy has changed.
+        """
         problem = self.problem
         node_ids = tuple(shard.node_id for shard in shards)
-        was_tensor_parallel = len(shards) > 1 and shards[0].partial_layers is None  # Each rank had every layer.
-        is_tensor_parallel = problem.is_sliced(len(shards))
-        if was_tensor_parallel != is_tensor_parallel:  # With `auto`, the strategy can change. The layout is then void.
+        was_tensor_parallel = len(shards) > 1 and len(shards[0].layers) == shards[0].n_layers  # A rank had all layers.
+        will_be_tensor_parallel = problem.is_sliced(len(shards))
+        if was_tensor_parallel != will_be_tensor_parallel:  # This can happen with `--strategy auto`.
             return
         shares = [shard.share for shard in shards] if was_tensor_parallel else []
         layout = Layout(node_ids, [shard.layers for shard in shards], shares)
-        gone = [node_id for node_id in node_ids if node_id not in problem.positions]
-        if not gone:
+        unavailable_ids = [node_id for node_id in node_ids if node_id not in problem.node_ids]
+        if not unavailable_ids:
             yield layout
-        elif len(gone) == 1:
+        elif len(unavailable_ids) == 1:
             for substitute in problem.node_ids:
                 if substitute not in node_ids:
-                    new_node_ids = tuple(substitute if node_id in gone else node_id for node_id in node_ids)
+                    new_node_ids = tuple(substitute if node_id in unavailable_ids else node_id for node_id in node_ids)
                     yield layout._replace(node_ids=new_node_ids)
 
     # Candidates
 
     def list_fitting(self, context_tokens: int) -> Iterator[Plan]:
-        """Yield the plans that fit in memory: from fixed layouts, from small node sets, then from large groups."""
-        for layout in self._layouts:
+        """Yield the candidate plans that fit in memory with a context of `context_tokens`."""
+        # Try the layout that the user gave with `--layers`, or else the layouts of the instances being replaced.
+        for layout in self._fixed_layouts:
             plan = self.proposer.build(layout, context_tokens)
             if not plan.missing_bytes:
                 yield plan
         if self.problem.command.layers:
-            return
-        tried = dict[frozenset[str], list[Plan]]()
+            return  # The user's layout is the only one allowed.
+        tried = dict[frozenset[str], list[Plan]]()  # Caches the plans for each set of nodes.
+        # Try each single node, and every subset of each small group.
         for node_ids in self._list_small_sets():
             yield from self._try_set(node_ids, context_tokens, tried)
-        for order in self._orders:
-            yield from self._grow(order, context_tokens, tried)
+        # A large group has too many subsets, so add its nodes one at a time, in several different orders.
+        for node_order in self._growth_orders:
+            yield from self._grow(node_order, context_tokens, tried)
 
     def list_overcommitted(self, context_tokens: int) -> Iterator[Plan]:
         """Yield the plans that come closest to fitting: each fixed layout, each single node, and a split per group."""
-        yield from (self.proposer.build(layout, context_tokens) for layout in self._layouts)
+        yield from (self.proposer.build(layout, context_tokens) for layout in self._fixed_layouts)
         if self.problem.command.layers:
             return
         for node_id in self._list_single_nodes():
             yield self.proposer.build(Layout((node_id,), [range(self.problem.card.n_layers)]), context_tokens)
-        for group in self._groups:
+        for group in self._connected_groups:
             yield self.proposer.overcommit(group, self._list_split_sizes(group), context_tokens)
 
     def _list_single_nodes(self) -> list[str]:
-        if 1 not in self._node_counts:
+        if 1 not in self._supported_node_counts:
             return []
         return [node_id for node_id in self.problem.node_ids if self.problem.scope.node_id in (None, node_id)]
 
     def _list_split_sizes(self, group: NodeSet) -> list[int]:
-        return [size for size in self._node_counts if 1 < size <= len(group)]
+        return [size for size in self._supported_node_counts if 1 < size <= len(group)]
 
     def _can_try_all_subsets(self, group: NodeSet) -> bool:
         return len(group) <= MAX_EXHAUSTIVE_NODES or self._list_split_sizes(group) == [len(group)]
@@ -172,7 +183,7 @@ class Search:
     def _list_small_sets(self) -> list[NodeSet]:
         """Return each single node, and every subset of the groups that are small enough to search exhaustively."""
         sets: list[NodeSet] = [(node_id,) for node_id in self._list_single_nodes()]
-        for group in self._groups:
+        for group in self._connected_groups:
             if self._can_try_all_subsets(group):
                 for size in self._list_split_sizes(group):
                     sets += combinations(group, size)
@@ -205,24 +216,30 @@ class Search:
             previous_seconds = seconds
 
     @cached_property
-    def _orders(self) -> list[NodeSet]:
-        """The orders in which to add nodes, for each group that is too large to try every subset."""
+    def _growth_orders(self) -> list[NodeSet]:
+        """The orders in which to add nodes to a plan, for each group that is too large to try every subset."""
         orders = list[NodeSet]()
-        for group in self._groups:
-            if self._can_try_all_subsets(group):
-                continue
-            # Sorting is stable, so each order breaks its ties by the order that it is made from.
-            by_memory = sorted(group, key=lambda node_id: -self.problem.memory[node_id].usable_bytes)
-            by_vram = sorted(by_memory, key=lambda node_id: -self._count_gpu_bytes(node_id))
-            by_speed = sorted(by_vram, key=lambda node_id: -self.problem.speed.best_rate(node_id).bytes_per_second)
-            # The first orders aim only at a fit.
-            orders += [tuple(by_memory), self._defer_pool_sharers(by_memory), self._defer_pool_sharers(by_vram)]
-            by_link = sorted(group, key=self._link_sort_key)
-            for order in (group, by_memory, by_vram, by_speed, by_link):  # The others put nodes with drawbacks last.
-                orders.append(tuple(sorted(order, key=self._drawback_sort_key)))
+        for group in self._connected_groups:
+            if not self._can_try_all_subsets(group):
+                orders += self._list_node_orders(group)
         return list(dict.fromkeys(orders))
 
-    def _defer_pool_sharers(self, node_ids: Sequence[str]) -> NodeSet:
+    def _list_node_orders(self, group: NodeSet) -> list[NodeSet]:
+        """Sort a group's nodes best first in several ways, since no single order always leads to the best plan."""
+        problem = self.problem
+        by_memory = sorted(group, key=lambda node_id: -problem.memory[node_id].usable_bytes)
+        by_vram = sorted(by_memory, key=lambda node_id: -self._count_gpu_bytes(node_id))  # Ties go by memory.
+        by_speed = sorted(by_vram, key=lambda node_id: -problem.speed.best_rate(node_id).bytes_per_second)
+        by_link = sorted(group, key=self._link_sort_key)
+        # To find a fit, add memory as fast as possible. A second node on the same host may add no memory.
+        orders = [tuple(by_memory), *map(self._move_shared_memory_nodes_last, (by_memory, by_vram))]
+        # To find a good plan, put last the nodes with drawbacks: too little disk, poor health or an existing replica.
+        for order in (group, by_memory, by_vram, by_speed, by_link):
+            drawbacks_last = sorted(order, key=self._drawback_sort_key)
+            orders.append(tuple(drawbacks_last))
+        return orders
+
+    def _move_shared_memory_nodes_last(self, node_ids: Sequence[str]) -> NodeSet:
         """Move to the end each node whose RAM and GPUs earlier nodes of its host use too, as it may add no memory."""
         problem = self.problem
         used_pools = set[tuple[str, str]]()

@@ -4,16 +4,18 @@ A token reads every active weight once (Pope et al., "Efficiently Scaling Transf
 costs latency plus size over bandwidth. Pipeline stages and hops add up. Tensor-parallel ranks wait for the slowest rank
 and link. Other load is ignored.
 
-A processor is a CPU or GPU. Its rate is observed in finished requests, else measured on synthetic weights, else
-estimated. An observation is a slowdown relative to the prediction from its basis: the processors and their assumed
-rates. `_is_offloaded` means that llama.cpp runs the model, and sliced ranks are tensor-parallel.
+A processor is a CPU or GPU, and its rate is the bytes of weights that it reads per second. The source of a rate is
+"observed" (in finished requests), else "measured" (by a benchmark on synthetic weights), else "estimated".
+
+Finished requests are timed against a prediction. The *basis* of that prediction is the processors that ran the request
+and the rates assumed for them. An *observation* holds a basis and the *slowdown* of prefill and of decode, which is the
+actual time divided by the predicted time. `card` is always the model card, which describes the model.
 """
 
 from collections.abc import Sequence
 from copy import copy
 from functools import cached_property
 from itertools import accumulate
-from operator import truediv
 from typing import Literal, NamedTuple, Protocol, Self
 
 from exo_cli.engine.core.cards import ModelCard
@@ -42,10 +44,10 @@ _SMALL_MODEL_BYTES = 1 << 30
 _KV_VALUE_BYTES = 2
 _ALL_REDUCES_PER_LAYER = 2
 
-# Assumed for memory that no node has timed: two channels of DDR4, a base Apple chip and a mid-range card.
-_RAM_BYTES_PER_SECOND, _METAL_BYTES_PER_SECOND, _CARD_BYTES_PER_SECOND = 30e9, 100e9, 250e9
+# Assumed for memory that no node has timed: two channels of DDR4, a base Apple chip and a mid-range GPU.
+_RAM_BYTES_PER_SECOND, _METAL_BYTES_PER_SECOND, _DISCRETE_GPU_BYTES_PER_SECOND = 30e9, 100e9, 250e9
 _BASIC_GPU_SLOWDOWN = 2
-_UNPACKED_BITS = 8.5
+_INT8_STORED_BITS = 8.5  # Scales and biases add half a bit to each weight.
 
 # Fixed costs. The CPU figures are checked by `python -m bench speed`; the GPU figures are assumptions.
 _CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 2e-3, 1e-3
@@ -53,8 +55,8 @@ _CPU_LAYER_SECONDS, _GPU_LAYER_SECONDS = 1e-4, 5e-5
 _HOP_SECONDS = 1e-3
 _DIRECT_STEP_SECONDS, _MLX_RING_STEP_SECONDS = 5e-5, 3e-4
 
-# How many times faster than decode a processor is assumed to prefill. A card also computes the weights in RAM.
-_CPU_PREFILL_GAIN, _SHARED_GPU_PREFILL_GAIN, _CARD_PREFILL_GAIN = 5, 10, 25
+# How many times faster than decode a processor is assumed to prefill. A discrete GPU also computes the weights in RAM.
+_CPU_PREFILL_GAIN, _SHARED_GPU_PREFILL_GAIN, _DISCRETE_GPU_PREFILL_GAIN = 5, 10, 25
 _MIN_PREFILL_SECONDS, _SHORT_CONTEXT_TOKENS = 1e-6, 256
 
 # Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
@@ -123,18 +125,26 @@ class _Reads(NamedTuple):
     n_gpu_layers: int
 
 
+class _Calibration(NamedTuple):
+    """An observed slowdown, and the speed model whose predictions must be multiplied by that slowdown."""
+
+    slowdown: float
+    uncalibrated_model: "SpeedModel"
+
+
 def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
-    """Return how many weights in the model's format MLX multiplies per second on a node, or 0 if it is unmeasured."""
+    """Return a node's MLX matmul throughput at the model's bit width, or 0 if the node has not been benchmarked."""
     if (speed := facts.speed) is None:
         return 0.0
-    upcasts_to_float32 = facts.widens and not has_gpu(facts)
-    bits = 32 if upcasts_to_float32 else max(1, card.bits or 16)
+    stored_bits = max(1, card.bits or 16)  # None means 16. The lower bound guards against an invalid model config.
+    upcasts_to_float32 = facts.widens and not has_gpu(facts)  # `widens` means that the CPU backend upcasts weights.
+    bits = 32 if upcasts_to_float32 else stored_bits
     if bits == 4:
         return speed.int4
-    # Only 4, 8 and 16 bits are measured. Scale a measured rate by the bytes that are read.
+    # The benchmark covers only 4, 8 and 16 bits. For other widths, assume that the time grows with the bits read.
     if bits >= 16:
         return speed.float16 * 16 / bits
-    return min(speed.int4, speed.int8 * 8 / bits)  # No width is unpacked faster than 4 bits.
+    return min(speed.int4, speed.int8 * 8 / bits)  # 4-bit weights are the fastest, so their throughput is the cap.
 
 
 class SpeedModel:
@@ -145,24 +155,28 @@ class SpeedModel:
         self._command = command
         self._ledger = ledger
         self._card = card = command.model_card
-        self._is_offloaded = is_offloaded(command.engine, card)
-        self._mlx_rates = dict[tuple[str, bool], Rate]()
+        self._uses_llamacpp = is_offloaded(command.engine, card)
+        self._mlx_rate_cache = dict[tuple[str, bool], Rate]()  # The key is (node ID, whether the rate is the GPU's).
 
-        # Count the bytes that one token reads. Experts that it is not routed to are inactive.
-        if self._is_offloaded and (layout := card.gguf_layout):
-            self._expert_bytes = [layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
-            bytes_per_layer = [layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes for layer in layout.layers]
-            self._head_bytes = float(layout.output_bytes)
-            self._has_experts = layout.has_experts
-        else:
-            bytes_per_layer = [spec.active_bytes for spec in card.layout.layers] if card.layout else []
+        # Count the active bytes, which are the weights that one token reads. They exclude the experts that it skips.
+        if self._uses_llamacpp and (gguf_layout := card.gguf_layout):
+            layers = gguf_layout.layers
+            self._active_expert_bytes = [layer.expert_bytes - layer.inactive_bytes for layer in layers]
+            bytes_per_layer = [layer.dense_bytes + layer.expert_bytes - layer.inactive_bytes for layer in layers]
+            self._head_bytes = float(gguf_layout.output_bytes)
+            self._has_experts = gguf_layout.has_experts
+        else:  # `card.layout` describes the layers for other engines. Its `specs` lists each distinct layer once.
+            self._active_expert_bytes = []  # Only llama.cpp can place a layer's experts on another processor.
+            bytes_per_layer = [layer.active_bytes for layer in card.layout.layers] if card.layout else []
             self._head_bytes = card.vocab_size * card.hidden_size * bits_per_weight(card) / 8
-            self._has_experts = card.layout is not None and any(spec.inactive_bytes for spec in card.layout.specs)
+            self._has_experts = card.layout is not None and any(layer.inactive_bytes for layer in card.layout.specs)
         if not bytes_per_layer:  # Without a layout, all layers count as equal.
             bytes_per_layer = [card.layer_bytes] * card.n_layers
-        self._active_bytes = list(accumulate(bytes_per_layer, initial=0))  # Entry n is the sum of the first n layers.
+        self._active_bytes_prefix_sums = list(accumulate(bytes_per_layer, initial=0))
+        self._total_active_bytes = self._active_bytes_prefix_sums[-1]
 
-        self._observed = [speed for speed in state.speeds if speed.basis.model_class == self._model_class]
+        # Keep the observations of similar models, and derive from them the rates of individual processors.
+        self._observations = [speed for speed in state.speeds if speed.basis.model_class == self._model_class]
         self._known_rates = self._find_observed_rates()
 
     # Observations
@@ -170,23 +184,25 @@ class SpeedModel:
     def _find_observed_rates(self) -> dict[tuple[str, str | None], Rate]:
         """Return the rate of each processor that has run a whole model by itself, by node ID and device ID."""
         rates = dict[tuple[str, str | None], Rate]()
-        for observed in self._observed:
-            processor, *other_processors = observed.basis.processors
+        for observed in self._observations:
+            processor, *other_processors = observed.basis.processors  # The processors that ran the timed requests.
             if other_processors:
                 continue  # A shared slowdown cannot be attributed to one processor.
-            slowdown = observed.decode.value  # The observed time divided by the predicted time.
-            if slowdown and self._is_current(processor):
+            slowdown = observed.decode.value  # Actual time / predicted time, or None if too few requests were timed.
+            if slowdown and self._is_processor_unchanged(processor):
+                # The slowdown applies to the whole step, so it lowers the read rate and also raises the fixed costs.
                 actual_rate = observed.basis.bytes_per_second[0] / slowdown
                 rates[processor.node_id, processor.device_id] = Rate(actual_rate, "observed", overhead=slowdown)
         return rates
 
     @cached_property
     def _model_class(self) -> ModelClass:
+        """The traits that another model must share for its observed speed to predict this model's speed."""
         return ModelClass(
             engine=engine_name(self._command.engine),
             bits=self._card.bits,
             has_experts=self._has_experts,
-            is_small=self._active_bytes[-1] < _SMALL_MODEL_BYTES,
+            is_small=self._total_active_bytes < _SMALL_MODEL_BYTES,
             batch_tokens=self._command.batch_tokens,
             has_expert_cache=bool(self._command.expert_cache),
         )
@@ -200,7 +216,7 @@ class SpeedModel:
         devices = self._state.nodes[processor.node_id].facts.devices
         return next((device for device in devices if device.device_id == processor.device_id), None)
 
-    def _is_current(self, processor: Processor) -> bool:
+    def _is_processor_unchanged(self, processor: Processor) -> bool:
         """Return whether a processor is in the cluster, and would run with the same backend or threads."""
         if processor.node_id not in self._state.nodes:
             return False
@@ -218,24 +234,34 @@ class SpeedModel:
 
     def _find_observed(self, ranks: Sequence[Rank]) -> ObservedSpeed | None:
         """Return the speed observed on exactly these ranks' processors with the same kind of split, or None."""
-        if not self._observed:
+        if not self._observations:
             return None
         processors = self._list_processors(ranks)
-        is_sliced = self._is_sliced(ranks)
-        for observed in self._observed:
-            if observed.basis.processors == processors and observed.basis.is_tensor_parallel == is_sliced:
+        is_tensor_parallel = self._is_tensor_parallel(ranks)
+        for observed in self._observations:
+            if observed.basis.processors == processors and observed.basis.is_tensor_parallel == is_tensor_parallel:
                 return observed
         return None
+
+    def _find_calibration(self, ranks: Sequence[Rank], *, for_prefill: bool = False) -> _Calibration | None:
+        """Return how much slower than predicted these ranks ran real requests, or None if too few were timed."""
+        observed = self._find_observed(ranks)
+        if observed is None:
+            return None
+        # Until prefill has been timed, the decode slowdown stands in for the prefill slowdown.
+        slowdown = observed.prefill.value if for_prefill and observed.prefill.value else observed.decode.value
+        # `with_basis` returns a copy of this model that has no observations, so the copy finds no calibration.
+        return _Calibration(slowdown, uncalibrated_model=self.with_basis(observed.basis)) if slowdown else None
 
     @property
     def has_observations(self) -> bool:
         """Whether requests to this class of model have been timed anywhere."""
-        return bool(self._observed)
+        return bool(self._observations)
 
     def find_basis(self, ranks: Sequence[Rank]) -> SpeedBasis:
-        """Return the processors and rates to compare a request with: those of earlier samples, or else current ones."""
+        """Return the basis for predicting the speed of `ranks`: their processors, and the rate assumed for each."""
         if observed := self._find_observed(ranks):
-            return observed.basis
+            return observed.basis  # Reuse the basis of earlier timed requests, so that all slowdowns are comparable.
         processors = self._list_processors(ranks)
         rates = list[Rate]()
         for processor in processors:
@@ -244,14 +270,14 @@ class SpeedModel:
         return SpeedBasis(
             model_class=self._model_class,
             processors=processors,
-            is_tensor_parallel=self._is_sliced(ranks),
+            is_tensor_parallel=self._is_tensor_parallel(ranks),
             bytes_per_second=tuple(max(1, round(rate.bytes_per_second)) for rate in rates),
         )
 
     def with_basis(self, basis: SpeedBasis | None) -> Self:
         """Return a copy of this model that ignores all observed requests, and uses the rates of `basis` if given."""
         model = copy(self)
-        model._observed = []
+        model._observations = []
         model._known_rates = {}
         if basis is not None:
             for processor, bytes_per_second in zip(basis.processors, basis.bytes_per_second, strict=True):
@@ -280,23 +306,25 @@ class SpeedModel:
             cpu = self.cpu_rate(node_id)
             slowdown = _BASIC_GPU_SLOWDOWN if device.is_basic else 1
             return Rate(cpu.bytes_per_second / slowdown, overhead=cpu.overhead * slowdown)
-        return Rate(_CARD_BYTES_PER_SECOND)
+        return Rate(_DISCRETE_GPU_BYTES_PER_SECOND)
 
     def best_rate(self, node_id: str) -> Rate:
         """Return the rate of the fastest processor that the command's engine can use on a node."""
         devices = self._state.nodes[node_id].facts.devices
-        if self._is_offloaded:
+        if self._uses_llamacpp:
             rates = [self.cpu_rate(node_id)]
             rates += [self.gpu_rate(node_id, device) for device in devices if device.llamacpp_name]
             return max(rates)
         if not self._runs_on_gpu(node_id):
             return self.cpu_rate(node_id)
-        device = next((device for device in devices if device.runs_mlx), None)
-        return self.gpu_rate(node_id, device) if device else self._get_mlx_rate(node_id, on_gpu=True)
+        mlx_gpu = next((device for device in devices if device.runs_mlx), None)
+        if mlx_gpu is None:  # A node that runs an older release lists no devices, even if it has a GPU.
+            return self._get_mlx_rate(node_id, on_gpu=True)
+        return self.gpu_rate(node_id, mlx_gpu)
 
     def list_unwanted_gpus(self, node_id: str) -> list[Device]:
         """Return the GPUs that llama.cpp must leave idle: all if the CPU was requested, else slow integrated ones."""
-        if not self._is_offloaded or self._command.processor == "gpu":
+        if not self._uses_llamacpp or self._command.processor == "gpu":
             return []
         devices = [device for device in self._state.nodes[node_id].facts.devices if device.llamacpp_name]
         if self._command.processor == "cpu":
@@ -305,15 +333,16 @@ class SpeedModel:
 
     def _beats_cpu(self, node_id: str, device: Device) -> bool:
         """Return whether an integrated GPU would serve a typical request faster than the node's CPU."""
+        is_weak_gpu = device.is_basic  # Its product family is usually slower than a CPU.
         if self.gpu_rate(node_id, device).source != "observed":
-            return not device.is_basic  # Until it has served requests, only a basic GPU is presumed slower.
+            return not is_weak_gpu  # The GPU has not been timed in real requests, so go by its family.
         on_cpu = _WholeModel(node_id, range(self._card.n_layers))
         reservation = DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)  # Only its ID is read.
         on_gpu = on_cpu._replace(devices=[reservation])
         cpu_seconds = self._request_seconds([on_cpu])
-        # A prediction may be optimistic. Give the GPU the benefit of that doubt, unless it is presumed slower.
-        is_cpu_predicted = self.cpu_rate(node_id).source != "observed"
-        if is_cpu_predicted and not device.is_basic:
+        is_cpu_time_predicted = self.cpu_rate(node_id).source != "observed"
+        if is_cpu_time_predicted and not is_weak_gpu:
+            # The GPU's time is real, but the CPU's time is a prediction, which may be too low by up to this factor.
             cpu_seconds *= MAX_SHARED_ERROR
         return self._request_seconds([on_gpu]) < cpu_seconds
 
@@ -321,49 +350,56 @@ class SpeedModel:
         return TYPICAL_PROMPT_TOKENS * self.prefill_seconds(ranks) + TYPICAL_OUTPUT_TOKENS * self.step_seconds(ranks)
 
     def list_distinct_speeds(self, node_ids: Sequence[str]) -> list[float] | None:
-        """Return each node's best rate, or None if they differ by less than their error or only some are measured."""
+        """Return each node's best rate in bytes per second if some nodes are clearly faster than others, else None."""
         rates = [self.best_rate(node_id) for node_id in node_ids]
         speeds = [rate.bytes_per_second for rate in rates]
         sources = {rate.source for rate in rates}
-        if len(sources) > 1:  # Rates from different sources are not comparable.
-            if "observed" in sources:  # Without the observations, they may have a common source.
-                return self.with_basis(None).list_distinct_speeds(node_ids)
+        if len(sources) > 1:  # An observed rate, a measured rate and an estimated rate cannot be compared.
+            if "observed" in sources:  # Without observations, the rates may be all measured or all estimated.
+                model_without_observations = self.with_basis(None)
+                return model_without_observations.list_distinct_speeds(node_ids)
             return None
-        min_ratio = _MIN_ESTIMATED_RATIO if "estimated" in sources else MIN_SPEED_RATIO
-        return speeds if max(speeds) >= min_ratio * min(speeds) else None
+        min_significant_ratio = _MIN_ESTIMATED_RATIO if "estimated" in sources else MIN_SPEED_RATIO
+        return speeds if max(speeds) >= min_significant_ratio * min(speeds) else None
 
     def _runs_on_gpu(self, node_id: str) -> bool:
         """Return whether a shard that has no offload plan computes on the node's GPU."""
         return bool(engine_profile(self._command.engine).backends) and has_gpu(self._state.nodes[node_id].facts)
 
     def _get_mlx_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
-        if (node_id, on_gpu) not in self._mlx_rates:
-            self._mlx_rates[node_id, on_gpu] = self._find_mlx_rate(node_id, on_gpu=on_gpu)
-        return self._mlx_rates[node_id, on_gpu]
+        if (node_id, on_gpu) not in self._mlx_rate_cache:
+            self._mlx_rate_cache[node_id, on_gpu] = self._find_mlx_rate(node_id, on_gpu=on_gpu)
+        return self._mlx_rate_cache[node_id, on_gpu]
 
     def _find_mlx_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
-        """Return the rate of the processor that MLX uses: measured, else from its memory bandwidth, else assumed."""
+        """Return the rate of the processor that MLX uses: from the node's matmul benchmark, or else an estimate."""
         facts = self._state.nodes[node_id].facts
-        bits = bits_per_weight(self._card)
         if weight_rate := weights_per_second(facts, self._card):
-            return Rate(weight_rate * bits / 8, "measured")
-        if on_gpu:
-            assumed_bandwidth = _METAL_BYTES_PER_SECOND if "mlx_metal" in facts.backends else _CARD_BYTES_PER_SECOND
-            return Rate(facts.bytes_per_second or assumed_bandwidth)
-        # Take the best bandwidth on the host: its nodes read the same RAM, and other load only lowers a measurement.
+            return Rate(weight_rate * bits_per_weight(self._card) / 8, "measured")
+        if not on_gpu:
+            return self._estimate_cpu_rate(node_id)
+        default_bandwidth = _METAL_BYTES_PER_SECOND if "mlx_metal" in facts.backends else _DISCRETE_GPU_BYTES_PER_SECOND
+        return Rate(facts.bytes_per_second or default_bandwidth)
+
+    def _estimate_cpu_rate(self, node_id: str) -> Rate:
+        """Estimate the rate of a node's CPU from the RAM bandwidth of its host."""
+        # All nodes on a host read the same RAM. Take their best measurement, because other load can only lower one.
         nodes = self._state.all_nodes()
-        neighbors = (nodes[other].facts for other in self._ledger.neighbors(node_id))
-        bandwidth = max((neighbor.bytes_per_second or 0 for neighbor in neighbors if not has_gpu(neighbor)), default=0)
-        # A CPU unpacks every quantized width but 4 bits as slowly as it reads 8-bit weights.
-        efficiency = 1 if self._card.bits == 4 else min(1, bits / _UNPACKED_BITS)
-        return Rate((bandwidth or _RAM_BYTES_PER_SECOND) * efficiency)
+        facts_on_host = (nodes[other_id].facts for other_id in self._ledger.neighbors(node_id))
+        ram_bandwidths = (facts.bytes_per_second or 0 for facts in facts_on_host if not has_gpu(facts))
+        bandwidth = max(ram_bandwidths, default=0) or _RAM_BYTES_PER_SECOND
+        if self._card.bits == 4:  # A CPU unpacks 4-bit weights as fast as it can read them.
+            return Rate(bandwidth)
+        # Any other weight of under 8 bits takes as long as an 8-bit weight, so part of the bandwidth goes unused.
+        used_fraction = min(1, bits_per_weight(self._card) / _INT8_STORED_BITS)
+        return Rate(bandwidth * used_fraction)
 
     # Ranks
 
     def _count_reads(self, rank: Rank, *, has_head: bool) -> _Reads:
         """Divide the weights that one token reads on a rank between its GPUs and its CPU."""
         layers = rank.layers
-        prefix_sums = self._active_bytes
+        prefix_sums = self._active_bytes_prefix_sums
         total_bytes = prefix_sums[layers.stop] - prefix_sums[layers.start] + (self._head_bytes if has_head else 0.0)
         if rank.offload is None:  # The whole shard is on one processor.
             if rank.devices or self._runs_on_gpu(rank.node_id):
@@ -378,11 +414,11 @@ class SpeedModel:
         first_gpu_layer = layers.stop - n_gpu_layers
         gpu_bytes = prefix_sums[layers.stop] - prefix_sums[first_gpu_layer] + n_gpu_heads * self._head_bytes
         # The CPU reads the experts that stay in RAM, except for hits in the GPU's expert cache.
-        gpu_bytes -= sum(self._expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
+        gpu_bytes -= sum(self._active_expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
         if rank.offload.expert_cache_bytes and (layout := self._card.gguf_layout):
             # At worst, all experts are equally likely to be used.
             cached_fraction = rank.offload.expert_cache_bytes / sum(layer.expert_bytes for layer in layout.layers)
-            gpu_bytes += cached_fraction * sum(self._expert_bytes)
+            gpu_bytes += cached_fraction * sum(self._active_expert_bytes)
         return _Reads(gpu_bytes, total_bytes - gpu_bytes, n_gpu_layers)
 
     def _list_devices(self, rank: Rank) -> list[Device]:
@@ -418,7 +454,7 @@ class SpeedModel:
     def _layers(self) -> list[_Layer]:
         """Each layer's KV cache bytes per position and its sliding window, from whichever layout the card has."""
         card = self._card
-        if self._is_offloaded and card.gguf_layout:
+        if self._uses_llamacpp and card.gguf_layout:
             return [_Layer(_KV_VALUE_BYTES * layer.kv_size, layer.window) for layer in card.gguf_layout.layers]
         if card.layout is None:
             return [_Layer(card.kv_bytes(tokens=1, n_layers=1, bytes_per_number=_KV_VALUE_BYTES))] * card.n_layers
@@ -443,11 +479,12 @@ class SpeedModel:
         if reads.gpu_bytes:
             seconds += reads.gpu_bytes / self._find_gpu_rate(rank).bytes_per_second
             has_discrete_gpu = any(not device.shares_ram for device in self._list_devices(rank))
-            batch_gain = _CARD_PREFILL_GAIN if has_discrete_gpu else _SHARED_GPU_PREFILL_GAIN
-        # Multiplying by a cached value costs as much as by a weight, once for each query head that uses it.
+            batch_gain = _DISCRETE_GPU_PREFILL_GAIN if has_discrete_gpu else _SHARED_GPU_PREFILL_GAIN
+        # Add attention. Each query head multiplies by every value in its KV cache, and each such multiplication is
+        # assumed to cost as much as reading one weight. So rescale the cache's read time to the size of a weight.
         queries_per_kv_head = self._card.n_heads / self._card.n_kv_heads
-        weight_to_cache_bits = bits_per_weight(self._card) / 16
-        seconds += self._read_cache_seconds(rank, context_tokens) * queries_per_kv_head * weight_to_cache_bits
+        weight_to_kv_size_ratio = bits_per_weight(self._card) / (8 * _KV_VALUE_BYTES)
+        seconds += self._read_cache_seconds(rank, context_tokens) * queries_per_kv_head * weight_to_kv_size_ratio
         return max(seconds / batch_gain, _MIN_PREFILL_SECONDS)
 
     # Links
@@ -458,7 +495,7 @@ class SpeedModel:
 
     def list_hops(self, node_ids: Sequence[str]) -> list[tuple[str, str]]:
         """Return the (source, sink) pairs that a token travels. With llama.cpp, it returns to rank 0 each time."""
-        if not self._is_offloaded:
+        if not self._uses_llamacpp:
             return ring_hops(node_ids)
         return [hop for other in node_ids[1:] for hop in ring_hops([node_ids[0], other])]
 
@@ -528,93 +565,98 @@ class SpeedModel:
         return float(f"{1 / self.step_seconds(ranks):.3g}")
 
     def prefill_seconds(self, ranks: Sequence[Rank], context_tokens: int = _SHORT_CONTEXT_TOKENS) -> float:
-        """Return the time per token of a long prompt. llama.cpp's ranks take turns, and others work in parallel."""
-        observed = self._find_observed(ranks)
-        if observed and (slowdown := observed.prefill.value or observed.decode.value):
-            return slowdown * self.with_basis(observed.basis).prefill_seconds(ranks, context_tokens)
+        """Return the time per token of a long prompt, corrected by any slowdown observed in real requests."""
+        if calibration := self._find_calibration(ranks, for_prefill=True):
+            return calibration.slowdown * calibration.uncalibrated_model.prefill_seconds(ranks, context_tokens)
         stage_times = [self._prefill_stage_seconds(rank, context_tokens) for rank in ranks]
         hops = self.list_hops([rank.node_id for rank in ranks])
         transfer_times = [
             self._hidden_state_bytes(source) / self.link(source, sink).bytes_per_second for source, sink in hops
         ]
-        if self._is_offloaded:
+        if self._uses_llamacpp:  # Its ranks take turns, so their times add up.
             return sum(stage_times) + sum(transfer_times)
-        if self._is_sliced(ranks):
+        if self._is_tensor_parallel(ranks):
+            # Each stage time is for the whole model, but the ranks share that work. All-reduces await the slowest link.
             return max(stage_times) / len(ranks) + _ALL_REDUCES_PER_LAYER * self._card.n_layers * max(transfer_times)
         return max(stage_times + transfer_times)  # A full pipeline runs at the pace of its slowest part.
 
     def attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
         """Return what reading the cache adds to a step. Predictions leave it out, and so must samples."""
         seconds = [self._read_cache_seconds(rank, context_tokens) for rank in ranks]
-        return max(seconds) / len(ranks) if self._is_sliced(ranks) else sum(seconds)
+        return max(seconds) / len(ranks) if self._is_tensor_parallel(ranks) else sum(seconds)
 
     def step_seconds(self, ranks: Sequence[Rank], n_positions: float = 1) -> float:
-        """Return the time of one forward pass over `n_positions` tokens."""
-        if (observed := self._find_observed(ranks)) and (slowdown := observed.decode.value):
-            return slowdown * self.with_basis(observed.basis).step_seconds(ranks, n_positions)
+        """Return the time of one forward pass over `n_positions` tokens, corrected by any observed slowdown."""
+        if calibration := self._find_calibration(ranks):
+            return calibration.slowdown * calibration.uncalibrated_model.step_seconds(ranks, n_positions)
         hops = self.list_hops([rank.node_id for rank in ranks])
         hop_seconds = [_HOP_SECONDS + self._transfer_seconds(*hop, n_positions) for hop in hops]
         starts_on_gpu = ranks[0].devices or self._runs_on_gpu(ranks[0].node_id)
         seconds = _GPU_TOKEN_SECONDS if starts_on_gpu else _CPU_TOKEN_SECONDS  # The fixed cost of a step.
-        if self._is_sliced(ranks):  # Nothing returns to rank 0, so the ring's last hop is not taken.
+        if self._is_tensor_parallel(ranks):
+            # The all-reduces already give rank 0 the result, so the ring's last hop, back to rank 0, is not needed.
             return seconds + sum(hop_seconds[:-1]) + self._tensor_parallel_seconds(ranks, n_positions)
         for index, rank in enumerate(ranks):
             seconds += self.stage_seconds(rank, has_head=index == 0, n_positions=n_positions)
         return seconds + sum(hop_seconds)
 
     def speculative_seconds(self, ranks: Sequence[Rank]) -> float:
-        """Return the mean time per token with speculative decoding, which pays each latency less often.
+        """Return the mean time per token with speculative decoding, corrected by any observed slowdown.
 
-        It assumes that `COPIED_FRACTION` of the output is copied from the prompt, and that the rest is new text.
+        `COPIED_FRACTION` of the output is assumed to be copied from the prompt, so prompt lookup can draft that part.
+        The rest is new text, which only a draft model can speed up.
         """
-        if (observed := self._find_observed(ranks)) and (slowdown := observed.decode.value):
-            return slowdown * self.with_basis(observed.basis).speculative_seconds(ranks)
+        if calibration := self._find_calibration(ranks):
+            return calibration.slowdown * calibration.uncalibrated_model.speculative_seconds(ranks)
         new_token_seconds = self.step_seconds(ranks)
         draft = self._command.draft or "lookup"
         if draft == "none" or self._command.engine != "mlx":
             return new_token_seconds
 
-        windowed_seconds = self._windowed_token_seconds(ranks)
-        if draft != "lookup":  # A model drafts new text too: each step verifies one draft token.
+        lookup_seconds = self._lookup_token_seconds(ranks)
+        if draft != "lookup":  # There is a draft model, so each step of new text also verifies one draft token.
             drafted_seconds = self.step_seconds(ranks, n_positions=2) / (1 + _MODEL_ACCEPTANCE)
             new_token_seconds = min(new_token_seconds, drafted_seconds)
-        copied_token_seconds = min(new_token_seconds, windowed_seconds)
+        copied_token_seconds = min(new_token_seconds, lookup_seconds)
         return (1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds
 
-    def _windowed_token_seconds(self, ranks: Sequence[Rank]) -> float:
-        """Return the time per token of a copied run of text, which is verified in windows of draft tokens."""
+    def _lookup_token_seconds(self, ranks: Sequence[Rank]) -> float:
+        """Return the time per token while prompt-lookup speculation copies a passage from the prompt."""
+        # Each forward pass verifies one window of draft tokens. A typical passage takes `_WINDOWS_PER_COPY` windows.
         first_window_seconds = self.step_seconds(ranks, _WINDOW_POSITIONS)
         next_window_seconds = first_window_seconds
-        if not self._is_sliced(ranks):  # Windows overlap in a pipeline, at the pace of its slowest stage.
+        if not self._is_tensor_parallel(ranks):  # Windows overlap in a pipeline, at the pace of its slowest stage.
+            # Rank 0 also has the output head and the fixed cost of a step, which `step_seconds` includes.
             first_stage = self.step_seconds(ranks[:1], _WINDOW_POSITIONS)
             later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
-            next_window_seconds = max(first_stage, *later_stages, first_window_seconds / _WINDOWS_PER_COPY)
+            # At most `_WINDOWS_PER_COPY` windows are in flight during one round trip, which also limits the pace.
+            min_interval = first_window_seconds / _WINDOWS_PER_COPY
+            next_window_seconds = max(first_stage, *later_stages, min_interval)
         copy_seconds = first_window_seconds + (_WINDOWS_PER_COPY - 1) * next_window_seconds
         tokens_per_copy = (_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS  # The last window is half used.
         return copy_seconds / tokens_per_copy
 
-    def _is_sliced(self, ranks: Sequence[Rank]) -> bool:
+    def _is_tensor_parallel(self, ranks: Sequence[Rank]) -> bool:
         return len(ranks) > 1 and len(ranks[0].layers) == self._card.n_layers
 
     @cached_property
-    def _block_bytes(self) -> tuple[int, int, int]:
+    def _sharded_bytes_by_kind(self) -> tuple[int, int, int]:
         """The weights that tensor parallelism divides, in the order of a `TensorSlice`."""
         layout = self._card.layout
-        return layout.count_block_bytes() if layout else (0, 0, self._active_bytes[-1])
+        return layout.count_block_bytes() if layout else (0, 0, self._total_active_bytes)
 
     def _tensor_parallel_seconds(self, ranks: Sequence[Rank], n_positions: float) -> float:
         """Return the time of a tensor-parallel step. Each attention, recurrent or MLP block awaits its slowest rank."""
         node_ids = [rank.node_id for rank in ranks]
         rates = [self.best_rate(node_id).bytes_per_second for node_id in node_ids]
-        replicated_bytes = self._active_bytes[-1] - sum(self._block_bytes)
+        replicated_bytes = self._total_active_bytes - sum(self._sharded_bytes_by_kind)
         # Only rank 0 reads the output head. Every rank reads the replicated weights.
         read_seconds = self._head_bytes / rates[0] + replicated_bytes / min(rates)
-        # A rank's slice gives its fraction of each kind of block. Regroup the fractions by kind.
+        # There are three kinds of block. `slices[rank][kind]` is the fraction of one kind's weights that a rank holds.
         slices = self._card.tensor_slices([rank.share for rank in ranks])
-        fractions_by_block = zip(*slices, strict=True)
-        for block_bytes, rank_fractions in zip(self._block_bytes, fractions_by_block, strict=True):
-            seconds_per_byte_by_rank = map(truediv, rank_fractions, rates)
-            read_seconds += block_bytes * float(max(seconds_per_byte_by_rank))
+        for kind, sharded_bytes in enumerate(self._sharded_bytes_by_kind):
+            seconds_per_byte = (rank_slice[kind] / rate for rank_slice, rate in zip(slices, rates, strict=True))
+            read_seconds += sharded_bytes * float(max(seconds_per_byte))
         on_gpu = self._runs_on_gpu(node_ids[0])
         overhead_per_layer = _GPU_LAYER_SECONDS if on_gpu else _CPU_LAYER_SECONDS
         overhead_per_layer += _ALL_REDUCES_PER_LAYER * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)

@@ -111,18 +111,21 @@ def _throughput(test: Phase, run: Run) -> float | None:
 
 
 def _sum_rank_times(run: Run, n_ranks: int) -> list[RankTime | None]:
-    """Sum each rank's times over the periods that the engine timed. A rank that some period lacks gets None."""
+    """Return each rank's total compute and wait time in a run, or None for a rank whose times are incomplete.
+
+    The engine times its ranks until it goes idle, and reports those times with the last request that finished. So most
+    requests carry no report, and a run has several reports if the engine went idle between requests.
+    """
     if n_ranks == 1:
         return [RankTime(compute_seconds=_duration(run), wait_seconds=0.0)]
-    # A run has several periods if the engine went idle between requests.
-    periods = [request.usage.ranks for request in run if len(request.usage.ranks) == n_ranks]
+    reports = [request.usage.ranks for request in run if len(request.usage.ranks) == n_ranks]
     totals: list[RankTime | None] = []
     for rank in range(n_ranks):
-        reported = [period[rank] for period in periods]
-        times = [time for time in reported if time is not None]
+        times = [rank_time for report in reports if (rank_time := report[rank]) is not None]
+        if not reports or len(times) < len(reports):
+            totals.append(None)
+            continue
         compute_seconds = sum(time.compute_seconds for time in times)
         wait_seconds = sum(time.wait_seconds for time in times)
-        total = RankTime(compute_seconds=compute_seconds, wait_seconds=wait_seconds)
-        is_fully_timed = bool(periods) and len(times) == len(periods)
-        totals.append(total if is_fully_timed else None)
+        totals.append(RankTime(compute_seconds=compute_seconds, wait_seconds=wait_seconds))
     return totals

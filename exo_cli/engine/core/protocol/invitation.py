@@ -7,7 +7,7 @@ attempts, guessing succeeds with a probability of 1 in 38 million.
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
@@ -23,6 +23,10 @@ _ID_LENGTH, _CODE_LENGTH = 2, 8
 _MAX_CLOSED_INVITATIONS = 64
 
 PairingRejectionReason = Literal["wrong", "used", "old", "closed"]
+_WRONG_CODE: Final = "wrong"
+_ALREADY_USED: Final = "used"
+_EXPIRED_OR_REPLACED: Final = "old"
+_NO_ATTEMPTS_LEFT: Final = "closed"
 Base64 = Annotated[str, Field(max_length=64, pattern=r"^[A-Za-z0-9+/]+=*$")]
 
 
@@ -110,34 +114,37 @@ class InvitationManager:
     """Issues invitations and limits pairing attempts. It holds no secret other than the join code.
 
     At most one invitation is active. It closes when it is used, expires, is superseded or has three failed attempts.
+    In a `PairingRejection`, the wire field `closed` holds the reason for any rejection, even if the invitation is open.
     """
 
     def __init__(self) -> None:
         self._active: Invitation | None = None
-        self._closed = OrderedDict[str, PairingRejectionReason]()
+        self._recent_close_reasons = OrderedDict[str, PairingRejectionReason]()  # By invitation ID.
 
     def invite(self, generate_code: Callable[[], JoinCode], now: float) -> Invitation:
-        """Replace the active invitation with a new one whose ID was not used recently."""
+        """Replace the active invitation with a new one, whose ID differs from those of recently closed invitations."""
         if (previous := self.get_active(now)) is not None:
-            self._close(previous, "old")
+            self._close(previous, reason=_EXPIRED_OR_REPLACED)
         code = generate_code()
-        while code.invitation_id in self._closed:
+        while code.invitation_id in self._recent_close_reasons:
             code = generate_code()
         self._active = Invitation(code, now + INVITATION_TTL_SECONDS)
         return self._active
 
     def get_active(self, now: float) -> Invitation | None:
         if self._active is not None and now >= self._active.expires_at:
-            self._close(self._active, "old")
+            self._close(self._active, reason=_EXPIRED_OR_REPLACED)
         return self._active
 
     def begin_attempt(self, invitation_id: str, now: float) -> Invitation | PairingRejection:
-        """Start a pairing attempt and return its invitation, or a rejection. Each start uses up one attempt."""
+        """Use up one attempt of the active invitation and return that invitation, or else return a rejection."""
         invitation = self.get_active(now)
         if invitation is None or invitation.code.invitation_id != invitation_id:
-            return PairingRejection(closed=self._closed.get(invitation_id, "wrong"))
+            # The ID either belongs to an invitation that has closed, or is unknown, which means a wrong code.
+            reason = self._recent_close_reasons.get(invitation_id, _WRONG_CODE)
+            return PairingRejection(closed=reason)  # Despite its name, `closed` holds the reason for any rejection.
         if not invitation.attempts_left:
-            return PairingRejection(closed="closed")
+            return PairingRejection(closed=_NO_ATTEMPTS_LEFT)
         invitation.attempts_left -= 1
         invitation.attempts_in_flight += 1
         return invitation
@@ -146,21 +153,21 @@ class InvitationManager:
         """Record an attempt's result. Return None to admit the joiner, otherwise a rejection.
 
         Of several concurrent attempts with the correct code, only the first is admitted.
-        A rejection's `closed` field is its reason: "wrong" means a wrong code, and "closed" that no attempts are left.
+        A rejection's `closed` field holds the reason, and does not imply that the invitation has closed.
         """
         invitation.attempts_in_flight -= 1
-        if self.get_active(now) is not invitation:  # it closed during the attempt
-            reason = self._closed.get(invitation.code.invitation_id, "old")
+        if self.get_active(now) is not invitation:  # The invitation closed during the attempt.
+            reason = self._recent_close_reasons.get(invitation.code.invitation_id, _EXPIRED_OR_REPLACED)
             return PairingRejection(closed=reason)
         if is_verified:
-            self._close(invitation, "used")
+            self._close(invitation, reason=_ALREADY_USED)
             return None
         if not invitation.attempts_left and not invitation.attempts_in_flight:
-            self._close(invitation, "closed")
-        return PairingRejection(closed="wrong", tries=invitation.attempts_left)
+            self._close(invitation, reason=_NO_ATTEMPTS_LEFT)
+        return PairingRejection(closed=_WRONG_CODE, tries=invitation.attempts_left)
 
     def _close(self, invitation: Invitation, reason: PairingRejectionReason) -> None:
-        self._closed[invitation.code.invitation_id] = reason
+        self._recent_close_reasons[invitation.code.invitation_id] = reason
         self._active = None
-        if len(self._closed) > _MAX_CLOSED_INVITATIONS:
-            self._closed.popitem(last=False)
+        if len(self._recent_close_reasons) > _MAX_CLOSED_INVITATIONS:
+            self._recent_close_reasons.popitem(last=False)

@@ -1,4 +1,8 @@
-"""JSON views of the measured topology. Scripts depend on their keys."""
+"""JSON views of the measured topology. Scripts depend on their keys.
+
+An edge is the probed connection from a source node to one address of a sink node. A node has an endpoint for each of
+its addresses, and advertises one of those addresses to the whole cluster.
+"""
 
 from collections.abc import Iterator
 from itertools import permutations
@@ -47,14 +51,19 @@ def _link_state(state: State, edge: Edge, endpoint: Endpoint) -> str:
 
 
 def _classify_failure(state: State, edge: Edge, endpoint: Endpoint) -> str:
-    """Return `broken` or `one-way` for a fault, or `unreachable` for an address that the source need not reach."""
+    """Classify an edge that fails to connect as `broken`, `one-way` or `unreachable`.
+
+    `broken` and `one-way` are faults. `unreachable` is not a fault: the address is just on a network that the source is
+    not on. Every node should be able to reach the sink's advertised address, so a failure there is always a fault.
+    """
     source = state.nodes[edge.source].facts
     sink = state.nodes[edge.sink].facts
     is_advertised = edge.address in sink.addresses
-    source_interfaces = {own.interface for own in source.endpoints}
-    has_lost_interface = edge.interface is not None and edge.interface not in source_interfaces
-    if has_lost_interface and not is_advertised:
-        return "unreachable"  # the source was unplugged, and the sink kept its address
+    source_interfaces = {source_endpoint.interface for source_endpoint in source.endpoints}
+    # The source's network interface for this edge is gone, for example because its cable was unplugged.
+    has_source_left_network = edge.interface is not None and edge.interface not in source_interfaces
+    if has_source_left_network and not is_advertised:
+        return "unreachable"
     if _is_one_way(state, edge.source, edge.sink, endpoint.interface):
         return "one-way"
     has_ever_worked = bool(edge.rtt_seconds)
@@ -62,16 +71,21 @@ def _classify_failure(state: State, edge: Edge, endpoint: Endpoint) -> str:
 
 
 def _is_one_way(state: State, source: str, sink: str, sink_interface: str | None) -> bool:
-    """Return whether the sink reaches the source through an interface at which the source cannot reach the sink."""
-    on_interface = (endpoint for endpoint in state.nodes[sink].facts.endpoints if endpoint.interface == sink_interface)
-    if any(_working_edge(state, source, sink, endpoint) for endpoint in on_interface):
+    """Return whether connections between two nodes can go out through `sink_interface`, but cannot come in."""
+    sink_endpoints = state.nodes[sink].facts.endpoints
+    interface_endpoints = (endpoint for endpoint in sink_endpoints if endpoint.interface == sink_interface)
+    incoming_edges = (_working_edge(state, endpoint, sender=source, receiver=sink) for endpoint in interface_endpoints)
+    if any(incoming_edges):
         return False
-    reverse_edges = (_working_edge(state, sink, source, endpoint) for endpoint in state.nodes[source].facts.endpoints)
-    return any(edge.interface == sink_interface for edge in reverse_edges if edge)
+    source_endpoints = state.nodes[source].facts.endpoints
+    outgoing_edges = (_working_edge(state, endpoint, sender=sink, receiver=source) for endpoint in source_endpoints)
+    # An edge's `interface` is that of its sender, which here is the sink.
+    return any(edge.interface == sink_interface for edge in outgoing_edges if edge)
 
 
-def _working_edge(state: State, source: str, sink: str, endpoint: Endpoint) -> Edge | None:
-    edge = state.edges.get(edge_key(source, sink, endpoint.address))
+def _working_edge(state: State, endpoint: Endpoint, *, sender: str, receiver: str) -> Edge | None:
+    """Return the edge from `sender` to an endpoint of `receiver`, or None if that edge is broken or was not probed."""
+    edge = state.edges.get(edge_key(sender, receiver, endpoint.address))
     return edge if edge and not edge.is_broken else None
 
 

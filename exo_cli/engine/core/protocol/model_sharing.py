@@ -16,6 +16,7 @@ FetchStatus = Literal["nothing", "waiting", "fetching"]
 """How a node is obtaining its missing files: not at all, by waiting for peers, or from the hub."""
 
 PEER_STALL_SECONDS = 20.0
+_OFFLINE_WAIT_SECONDS = PEER_STALL_SECONDS / 4
 _MAX_ATTEMPTS = 2
 
 
@@ -45,20 +46,22 @@ class DownloadCoordinator:
         layers: range | None = None,
         link_rate: Callable[[str], int] = lambda _: 0,
     ) -> None:
-        """Start with no known peers. An offline node does not compete to fetch from the hub.
+        """Start with no known peers.
 
-        `link_rate` returns the bytes per second from a peer, or 0 if unknown.
+        `layers` are the layers that this node needs, or None for the whole model. `link_rate` returns the bytes per
+        second from a peer, or 0 if unknown.
         """
         self._link_rate = link_rate
+        # Peers may leave the hub download to a "waiting" node. An offline node has no hub, so it reports "nothing".
         self.status: FetchStatus = "nothing" if is_offline else "waiting"
         self.layers = layers
         self._node_id = node_id
         self._is_offline = is_offline
         self._last_peer_activity = now
-        self._requesters = set[str]()
-        self._inventories = dict[str, PeerInventory]()
-        self._changed_at = dict[str, float]()
-        self._failures = Counter[tuple[str, str]]()
+        self._requesters = set[str]()  # The peers that asked this node for the model in the current polling round.
+        self._inventories = dict[str, PeerInventory]()  # By peer ID.
+        self._inventory_changed_at = dict[str, float]()  # By peer ID.
+        self._failed_transfers = Counter[tuple[str, str]]()  # By (peer ID, file name).
 
     def begin_round(self) -> None:
         """Reset the recorded requesters before polling all peers again."""
@@ -70,8 +73,8 @@ class DownloadCoordinator:
 
     def update_inventories(self, inventories: Mapping[str, PeerInventory], now: float) -> None:
         """Store this round's responses by node ID, and when each last changed. Absent peers count as unreachable."""
-        self._changed_at = {
-            node_id: self._changed_at[node_id] if self._inventories.get(node_id) == inventory else now
+        self._inventory_changed_at = {
+            node_id: self._inventory_changed_at[node_id] if self._inventories.get(node_id) == inventory else now
             for node_id, inventory in inventories.items()
         }
         self._inventories = dict(inventories)
@@ -86,7 +89,7 @@ class DownloadCoordinator:
         candidates = dict[str, int]()
         for node_id, inventory in self._inventories.items():
             size = inventory.available_bytes.get(file, 0)
-            if size > local_bytes and self._failures[node_id, file] < _MAX_ATTEMPTS:
+            if size > local_bytes and self._failed_transfers[node_id, file] < _MAX_ATTEMPTS:
                 candidates[node_id] = size
         if not candidates:
             return None
@@ -99,20 +102,21 @@ class DownloadCoordinator:
 
     def record_failure(self, node_id: str, file: str) -> None:
         """Count a failed or corrupt transfer. After `_MAX_ATTEMPTS` failures the peer is skipped for that file."""
-        self._failures[node_id, file] += 1
+        self._failed_transfers[node_id, file] += 1
 
     def should_fetch_from_hub(self, now: float, missing_files: Collection[str] = ()) -> bool:
         """Return whether this node should fetch from the hub. Call after a round in which no peer had more data.
 
         It should not while a peer is fetching any of `missing_files`. Of the nodes that wait for the same files, the
-        one with the lowest ID fetches.
+        one with the lowest ID fetches. For an offline node, True means giving up: the fetch then reports the error.
         """
         fetching = self._active_peers("fetching", now)
         if self._filter_overlapping_peers(fetching, missing_files):
             return False
         if self._is_offline:
-            # The hub request will fail, so give peers that also need the model time to start.
-            return now - self._last_peer_activity >= PEER_STALL_SECONDS / 4
+            # Peers are this node's only source, so give them some time to start a download before giving up.
+            return now - self._last_peer_activity >= _OFFLINE_WAIT_SECONDS
+        # A peer that has asked this node for the model is waiting for the model too.
         waiting = self._requesters | self._active_peers("waiting", now)
         rivals = self._filter_overlapping_peers(waiting, missing_files)
         return all(self._node_id < node_id for node_id in rivals)
@@ -136,5 +140,5 @@ class DownloadCoordinator:
         return {
             node_id
             for node_id, inventory in self._inventories.items()
-            if inventory.status == status and now - self._changed_at[node_id] < timeout
+            if inventory.status == status and now - self._inventory_changed_at[node_id] < timeout
         }

@@ -35,13 +35,18 @@ def _random_tokens(length: int) -> Tokens:
 def _build_speculative_prompt() -> Tokens:
     """Build a prompt from which prompt-lookup speculation drafts both right and wrong tokens.
 
-    It repeats a cue, each time followed by a shorter prefix of `OUTPUT` and by junk, and ends with the cue. Right and
-    wrong tokens both come within the first two drafts, which are always tried. Later ones depend on timings.
+    Logit biases force the model to answer with the fixed tokens `OUTPUT`. Prompt lookup drafts whatever followed an
+    earlier occurrence of the latest tokens. The prompt ends with a cue, and each earlier cue is followed by the start
+    of `OUTPUT` (right tokens) and then by junk (wrong tokens).
     """
-    cue = _random_tokens(8)
-    junk = _random_tokens(4)
-    decoys = (token for length in (7, 6, 5) for token in (*cue, *OUTPUT[:length], *junk))
-    return *_random_tokens(WINDOW_TOKENS), *decoys, *cue
+    padding = _random_tokens(WINDOW_TOKENS)  # Makes the prompt longer than the sliding attention window.
+    cue = _random_tokens(length=8)
+    junk = _random_tokens(length=4)
+    prompt = [*padding]
+    # The runs of right tokens are short, so that the first two drafts reach the junk. Later drafts may be skipped.
+    for n_right_tokens in (7, 6, 5):
+        prompt += [*cue, *OUTPUT[:n_right_tokens], *junk]
+    return *prompt, *cue
 
 
 PROMPTS: Mapping[rpc.SelfTestMode, tuple[Tokens, ...]] = {
@@ -69,14 +74,18 @@ def build_forced_request(prompt: Tokens, mode: rpc.SelfTestMode) -> ChatParams:
     The logit biases put the cycle's tokens first, in order. The repetition penalty then rules out those generated most
     recently, which leaves the next one in the cycle.
     """
+    # The biases are 100, 88, ..., 28. The gaps between them are wide, so that the model's logits cannot reorder them.
+    logit_bias = tuple((token, 100.0 - 12 * position) for position, token in enumerate(_CYCLE))
+    # The penalty divides a logit by 10, which takes even the highest bias (100) well below the lowest (28).
     sampling = Sampling(
         temperature=0, max_tokens=len(OUTPUT), repetition_penalty=10, repetition_context=len(_CYCLE) - 1
     )
     fields = {
         "prompt_token_ids": prompt,
         "sampling": sampling,
-        "logit_bias": tuple((token, 100.0 - 12 * rank) for rank, token in enumerate(_CYCLE)),
+        "logit_bias": logit_bias,
         "top_logprobs": _TOP_LOGPROBS,
+        # `benchmark=True` turns off speculation and the prefix cache. "speculative" is the same but allows speculation.
         "benchmark": "speculative" if mode == "speculative" else True,
     }
     return build_speed_request().model_copy(update=fields)

@@ -50,28 +50,35 @@ class LogFold:
 
     def __init__(self, *, check: bool = False) -> None:
         """Start from an empty state. `check` enables invariant checking."""
+        # The results so far.
         self.state = State()
         self.findings = Findings()
         self.incidents = IncidentTracker()
-        self.on_signal: SignalSink = self.incidents.observe
-        self.events = 0
+        self.events = 0  # The number of events applied.
         self.first_index: int | None = None
-        self.is_done = False
-        self.torn_tail: TornTail | None = None
-        self.diverged = False
-        self._check = check
-        self._checker: InvariantChecker | None = None
-        self._stop_index = math.inf  # a damaged log may have any index
-        self._has_header = False
-        self._is_complete = True
-        self._skipped: dict[str, int] = {}
+        self.last_at: datetime | None = None  # The time of the latest record.
+        self.torn_tail: TornTail | None = None  # An incomplete write at the end of the log.
+        self.diverged = False  # Whether the computed state has differed from a hash in the log.
+        self._skip_counts: dict[str, int] = {}  # The number of skipped lines, by reason.
+
+        # Where to stop. By default, the whole log is read.
+        self._stop_index = math.inf
         self._stop_time: datetime | None = None
-        self.last_at: datetime | None = None
-        self.timed = True
-        self._translator = UpstreamTranslator()
+        self.is_done = False  # Whether the stop index or time has been reached.
+
+        # What is known about the log being read.
+        self.timed = True  # Whether its records have real timestamps.
+        self._has_header = False
+        self._is_gap_free = True  # Whether no record has been missed since the state was last loaded from a header.
+        self._current_line_bytes = 0
+        self._stopped_runners: dict[str, None] = {}  # An ordered set of the IDs of runners that have shut down.
+
+        # The helpers that process each event.
+        self.on_signal: SignalSink = self.incidents.observe  # Receives each change in availability.
         self._observers: list[EventObserver] = []
-        self._stopped_runners: dict[str, None] = {}
-        self._line_bytes = 0
+        self._check = check
+        self._checker: InvariantChecker | None = None  # Created on first use.
+        self._translator = UpstreamTranslator()
 
     def add_observer(self, observer: EventObserver) -> None:
         """Register a callback that receives the preceding state, the event and its size in bytes, for each event."""
@@ -91,7 +98,7 @@ class LogFold:
         Raises:
             BadLineError: A header contains an invalid state.
         """
-        self._line_bytes = size
+        self._current_line_bytes = size
         if self.is_done:
             return
         if type(line) is Record:
@@ -103,7 +110,7 @@ class LogFold:
 
     def skip_line(self, *, unknown: bool) -> None:
         """Count a skipped line. Unlike a corrupt line, a record of `unknown` type takes an index and is a finding."""
-        self._is_complete = False
+        self._is_gap_free = False
         self._count_skipped("unknown_events" if unknown else "damaged_lines")
         if unknown:
             self.state.index += 1
@@ -122,7 +129,7 @@ class LogFold:
             "events": self.events,
             "first_index": self.first_index,
             "diverged": self.diverged,
-            "is_whole": self._is_complete,
+            "is_whole": self._is_gap_free,
             "timed": self.timed,
             "last_at": format_rfc3339(self.last_at),
             "findings": [finding.to_dict() for finding in self.findings.sorted_by_index()],
@@ -140,7 +147,7 @@ class LogFold:
         self.events = checkpoint["events"]
         self.first_index = checkpoint["first_index"]
         self.diverged = checkpoint["diverged"]
-        self._is_complete = checkpoint["is_whole"]
+        self._is_gap_free = checkpoint["is_whole"]
         self.timed = checkpoint["timed"]
         self.last_at = datetime.fromisoformat(checkpoint["last_at"]) if checkpoint["last_at"] else None
         for finding in checkpoint["findings"]:
@@ -172,9 +179,12 @@ class LogFold:
         }
 
     def _serialize_finding(self, finding: Finding) -> FindingJson:
-        """Serialize a finding. In an upstream (untimed) log, its remedy is rewritten for upstream's HTTP API."""
-        if not self.timed and finding.id != LOG_ENTITY_ID:
+        """Serialize a finding. For a log from upstream exo, replace its remedy with one for upstream's HTTP API."""
+        is_upstream_log = not self.timed  # Only the logs of upstream exo, a separate project, lack timestamps.
+        is_about_cluster = finding.id != LOG_ENTITY_ID  # No API call can fix a finding about the log file itself.
+        if is_upstream_log and is_about_cluster:
             remedy, inspect_command = split_remedy(self._translator.suggest_remedy(finding.kind, finding.id))
+            # `Finding.look` is the command with which the user can look into the problem.
             finding = replace(finding, remedy=remedy, look=inspect_command)
         return finding.to_dict()
 
@@ -194,7 +204,7 @@ class LogFold:
         if self.first_index is None:
             self.first_index = index
         if not self.timed:  # An exported upstream log, whose timestamps are placeholders.
-            self._apply_untimed_event(record.event, index, self._line_bytes)
+            self._apply_untimed_event(record.event, index, self._current_line_bytes)
             self.is_done = index == self._stop_index
             return
 
@@ -206,7 +216,7 @@ class LogFold:
             self.on_signal(signal, index, record.at)
         if self._observers:
             indexed_event = IndexedEvent(index, record.event, record.at, record.term, record.by, record.cause)
-            self._notify_observers(indexed_event, self._line_bytes)
+            self._notify_observers(indexed_event, self._current_line_bytes)
 
         if self._check:
             checker = self._checker or self._start_checker()
@@ -258,7 +268,7 @@ class LogFold:
     def _report_out_of_order(self, record: Record) -> None:
         for finding in check_record_order(self.state, record):
             self.findings.add(finding)
-        self._is_complete = self._is_complete and record.index == self.state.index + 1
+        self._is_gap_free = self._is_gap_free and record.index == self.state.index + 1
 
     def _handle_header(self, header: SegmentHeader) -> None:
         """Adopt a header's state at the start of the log or after a gap. Otherwise, verify the state against it."""
@@ -268,7 +278,7 @@ class LogFold:
         if is_jump and header.adopted_from is None:  # Only installing another node's snapshot explains a jump.
             description = f"a segment starting at {header.base_index + 1} appears"
             self.findings.add(make_gap_finding(header.base_index + 1, self.state.index, description))
-        has_missed_records = is_jump or not self._is_complete
+        has_missed_records = is_jump or not self._is_gap_free
         if is_log_start or has_missed_records:
             self._restore_from_header(header)
         else:
@@ -286,7 +296,7 @@ class LogFold:
         if state.index != header.base_index:
             raise BadLineError(f"header state is at index {state.index}, expected {header.base_index}")
         self.state = state
-        self._is_complete = True
+        self._is_gap_free = True
         for signal in iter_snapshot_signals(state):
             self.on_signal(signal, state.index, None)
         self._verify_state_hash(header.state_hash, header.base_index, header.version)
@@ -298,8 +308,8 @@ class LogFold:
         if footer.index != self.state.index:
             description = f"a closing line for record {footer.index} appears"
             self.findings.add(make_gap_finding(footer.index + 1, self.state.index, description))
-            self._is_complete = False
-        elif self._is_complete:
+            self._is_gap_free = False
+        elif self._is_gap_free:
             self._verify_state_hash(footer.state_hash, footer.index, None)
 
     def _verify_state_hash(self, recorded: str, index: int, version: str | None) -> None:
@@ -315,7 +325,7 @@ class LogFold:
         self.findings.add(make_log_finding("diverged", index, Diagnostic(message, Hint("exo --version", advice))))
 
     def _count_skipped(self, name: str) -> None:
-        self._skipped[name] = self._skipped.get(name, 0) + 1
+        self._skip_counts[name] = self._skip_counts.get(name, 0) + 1
 
     def _build_notes(self) -> dict[str, object]:
         """Return informational counts that are not findings, such as skipped lines and leftover tasks."""
@@ -329,7 +339,7 @@ class LogFold:
             "findings_omitted": self.findings.n_omitted,
         }
         nonzero_counts = {name: count for name, count in counts.items() if count}
-        return {**self._skipped, **nonzero_counts, **self._dominant_entity_note()}
+        return {**self._skip_counts, **nonzero_counts, **self._dominant_entity_note()}
 
     def _dominant_entity_note(self) -> dict[str, object]:
         """Return a note if one entity accounts for a large share of a long log, which may indicate an event flood."""

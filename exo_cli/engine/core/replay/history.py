@@ -418,7 +418,7 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
     entity_type, entity_id = entity
     match entity_type:
         case "runner":
-            return _describe_final_runner_state(state, entity_id, had_shutdown=had_shutdown)
+            return _describe_final_runner_state(state, entity_id, had_earlier_shutdown=had_shutdown)
         case "instance" if entity_id in state.instances:
             return "it is placed"
         case "task" if entity_id in state.tasks:
@@ -438,14 +438,15 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
             return "it is not in the state"
 
 
-def _describe_final_runner_state(state: State, runner_id: str, *, had_shutdown: bool) -> str:
+def _describe_final_runner_state(state: State, runner_id: str, *, had_earlier_shutdown: bool) -> str:
     """Describe a runner's final status, noting if it outlived its instance or node."""
     runner = state.runners.get(runner_id)
     instance = state.instance_of_runner(runner_id)
     if runner is None:
         return "it is not in the state" + (", but its instance is" if instance is not None else "")
     status = f"it has been {runner.status.type} since record {runner.since_index}"
-    shutdown_note = "no RunnerShutdown followed" if had_shutdown else "no RunnerShutdown was logged"
+    # A runner that shut down earlier is in the state only if it came back. Then no second shutdown followed.
+    shutdown_note = "no RunnerShutdown followed" if had_earlier_shutdown else "no RunnerShutdown was logged"
     if instance is None:
         return f"{status}, its instance is gone, and {shutdown_note}"
     shard = instance.shard_for_runner(runner_id)

@@ -1,4 +1,4 @@
-"""The one table of released JSON names that have a standard name.
+"""The one table of renamed JSON keys and kinds, which maps each new (standard) name to its old (released) name.
 
 A key's "standard" name is its current one, and its "released" name is the one that earlier releases used.
 Code, tables and docs use the standard names. JSON output and RPC results carry both, so scripts and plugins keep
@@ -139,32 +139,39 @@ def standard_kind(kind: str) -> str:
 
 
 def add_aliases(kind: str, item: Any, within: tuple[str, ...] = ()) -> Any:
-    """Return a copy of `item` with each renamed key under both names. `within` names keys that wrap the items."""
-    for path, released in RELEASED_KEYS.get(kind, {}).items():
-        full_paths = [f"{key}.{path}" for key in within] if within else [path]
+    """Return a copy of a JSON `item` of this `kind` in which each renamed key appears under its new and its old name.
+
+    If `item` only wraps the objects of this kind, as in `{"items": [...]}`, `within` lists the wrapping keys.
+    """
+    for new_key_path, old_name in RELEASED_KEYS.get(kind, {}).items():
+        full_paths = [f"{wrapper}.{new_key_path}" for wrapper in within] if within else [new_key_path]
         for full_path in full_paths:
-            item = _rewrite(item, full_path, released, keep=True)
+            item = _apply_rename(item, full_path, old_name, include_old_key=True)
     return item
 
 
 def hide_aliases(kind: str, item: Any, *, keep_values: bool = False) -> Any:
     """Return a copy of an item without its released keys. `keep_values` keeps those whose values were renamed too."""
     for path, released in RELEASED_KEYS.get(kind, {}).items():
-        item = _rewrite(item, path, released, keep=keep_values and released.values is not None)
+        item = _apply_rename(item, path, released, include_old_key=keep_values and released.values is not None)
     return item
 
 
-def _rewrite(value: Any, path: str, released: Released, *, keep: bool) -> Any:
-    """Return a copy of `value` that has the standard key at the dotted `path`, and the released key only if `keep`."""
-    key, _, subpath = path.partition(".")
+def _apply_rename(value: Any, new_key_path: str, old_name: Released, *, include_old_key: bool) -> Any:
+    """Return a copy of a JSON `value` in which one renamed key has its new name, and optionally its old name too.
+
+    For example, with the path "beacon.peers" and the old key "heard", `{"beacon": {"heard": 1}}` becomes
+    `{"beacon": {"peers": 1}}`. With `include_old_key`, it becomes `{"beacon": {"heard": 1, "peers": 1}}`.
+    """
+    key, _, subpath = new_key_path.partition(".")
     if isinstance(value, list):
-        return [_rewrite(element, path, released, keep=keep) for element in value]
+        return [_apply_rename(element, new_key_path, old_name, include_old_key=include_old_key) for element in value]
     if not isinstance(value, Mapping) or (subpath and key not in value):
         return value  # the path does not exist here
     if subpath:
-        return {**value, key: _rewrite(value[key], subpath, released, keep=keep)}
-    fields = _with_both_names(value, key, released)
-    return {name: field for name, field in fields if keep or name != released.key}
+        return {**value, key: _apply_rename(value[key], subpath, old_name, include_old_key=include_old_key)}
+    pairs = _with_both_names(value, key, old_name)
+    return {name: field for name, field in pairs if include_old_key or name != old_name.key}
 
 
 def _with_both_names(item: Mapping[str, Any], key: str, released: Released) -> Iterator[tuple[str, Any]]:

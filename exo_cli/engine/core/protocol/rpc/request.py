@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast, get_args
 
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases as add_aliases_for_kind
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -34,12 +34,15 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
         return Request(self, params)
 
     def add_aliases(self, result: Any) -> Any:
-        """Return `result` with each renamed key of its resources under both its current and its released (old) name."""
-        # The resource type is `Node` for `ListResult[Node]`. For a non-generic result, it is the type of `item`.
-        type_args = get_args(self._result)
-        resource_type = type_args[0] if type_args else getattr(self._result, "__annotations__", {}).get("item")
-        kind = getattr(resource_type, "__name__", "")
-        return add_aliases(kind, result, within=("item", "items"))
+        """Return `result` with every renamed JSON key present under both its new and its old name."""
+        # The renames depend on the kind of resource in the result, such as "Node". The result's type tells the kind.
+        if type_args := get_args(self._result):  # A generic type, such as `ListResult[Node]`.
+            resource_type = type_args[0]
+        else:  # A plain TypedDict, which may have a field such as `item: Node`.
+            field_types = getattr(self._result, "__annotations__", {})
+            resource_type = field_types.get("item")
+        kind = getattr(resource_type, "__name__", "")  # Empty if the result has no resource, so nothing is added.
+        return add_aliases_for_kind(kind, result, within=("item", "items"))
 
 
 class Request(Generic[_ResultT_co, _EventT_co]):

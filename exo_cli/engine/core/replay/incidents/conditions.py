@@ -1,4 +1,9 @@
-"""Track each logged condition (an impairment of a node, link or runner; see `core.health`) as a fault."""
+"""Track each logged condition (an impairment of a node, link or runner; see `core.health`) as a fault.
+
+The master logs when a condition is raised and when it is cleared. A *fault* is the `Incident` object that tracks one
+condition, and `fault.cleared` is when the fault ended. If a condition is cleared while some of its nodes are absent,
+recovery is unproven. The fault then stays open until those nodes, which `fault.awaited_ids` lists, have rejoined.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -28,20 +33,21 @@ _ROOT_CAUSES: Final[Mapping[ConditionKind, RootCause]] = {
 
 
 def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open a fault for a raised condition, or reopen its last one, and record the instances that it affects."""
-    condition = Condition.model_validate_json(signal.conditions[0])
+    """Open or reopen the fault (an `Incident`) that tracks a raised condition, and record the affected instances."""
+    condition = Condition.model_validate_json(signal.conditions[0])  # This signal carries one condition, as JSON.
+    master_id = signal.peer_id  # In this kind of signal, `peer_id` holds the master that logged the condition.
     for node_id, name in ((condition.node_id, condition.host), (condition.peer_id, condition.peer_host)):
         if node_id and name:  # a node may be impaired before it ever joins
             history.host_names.setdefault(node_id, name)
     fault = _find_latest(history, condition)
-    if fault is None or not _continues(history, fault, condition, now):
-        fault = _build_fault(condition, master=signal.peer_id, now=now)
+    if fault is None or not _continues_fault(history, fault, condition, now):
+        fault = _build_fault(condition, master=master_id, now=now)
         history.add_incident(fault)
 
     # Whether the fault is new or reopened, it is now ongoing and described by the latest condition.
     fault.condition = condition
     fault.cleared = None
-    fault.awaited_ids = []
+    fault.awaited_ids = []  # A reopened fault no longer waits for absent nodes to rejoin and confirm its end.
     # Without host names the diagnosis uses IDs, which the report replaces with current, unambiguous names.
     fault.cause, fault.remedy = diagnose_condition(condition.model_copy(update={"host": "", "peer_host": ""}))
     for instance_id, instance in history.instances.items():
@@ -50,12 +56,16 @@ def on_raised(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def _build_fault(condition: Condition, master: str, now: Position) -> Incident:
+    """Create the `Incident` that tracks a condition logged at `now`. The caller fills in the `cause` message."""
     start = _find_onset(condition, master, now)
-    fault = Incident("condition", _classify(condition), start, condition.node_id, cause="", logged=now)
+    fault = Incident(
+        kind="condition", root_cause=_classify(condition), start=start, node_id=condition.node_id, cause="", logged=now
+    )
     if condition.kind in LINK_KINDS:
         fault.peer_id = condition.peer_id or ""
     if fault.root_cause == "runner":
         fault.runner_id = condition.subject
+    # `latency_seconds` is how long before `now` the fault may have begun: the time to detect it and then to log it.
     logging_delay_seconds = now.seconds_since(start) or 0.0
     fault.latency_seconds = CONDITION_DETECTION_SECONDS + logging_delay_seconds
     return fault
@@ -77,11 +87,12 @@ def on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def confirm_recovery(history: FaultHistory, node_id: str, now: Position) -> None:
-    """Note that a node has rejoined, and end each cleared condition that was waiting for no other absent node."""
+    """Note that a node has rejoined, and end each fault that was waiting only for that node."""
     for fault in history.iter_uncleared("condition"):
-        if node_id in fault.awaited_ids:
+        if node_id in fault.awaited_ids:  # The condition was logged as over while this node was absent.
             fault.awaited_ids.remove(node_id)
-            fault.cleared = None if fault.awaited_ids else now
+            if not fault.awaited_ids:
+                fault.cleared = now
 
 
 def bears_on(fault: Incident, instance: InstanceInfo) -> bool:
@@ -108,23 +119,24 @@ def _find_latest(history: FaultHistory, condition: Condition) -> Incident | None
     return next((fault for fault in reversed(history.incidents) if fault.condition and fault.signature == key), None)
 
 
-def _continues(history: FaultHistory, fault: Incident, condition: Condition, now: Position) -> bool:
-    """Return whether a raised condition continues `fault`, its last incident, rather than starting a new one.
+def _continues_fault(history: FaultHistory, fault: Incident, condition: Condition, now: Position) -> bool:
+    """Return whether a newly raised condition continues `fault`, which tracked the condition's last occurrence.
 
-    It does if `fault` is still open, or was cleared recently and one of its nodes has just rejoined and seen it again.
+    An open fault is always continued. A fault that ended recently is continued if one of the condition's nodes has just
+    rejoined the cluster, because the condition probably lasted throughout that node's absence.
     """
     if fault.cleared is None:
         return True
     if impact_of(condition) is Impact.DISABLE:
-        return False  # A node cannot rejoin with a disabling condition, so this is a new one.
+        return False  # This kind of condition keeps a node out of the cluster, so a rejoin proves that it had ended.
     if not now.is_within(CORRELATION_SECONDS, fault.cleared):
         return False
     for node_id in _list_nodes(condition):
         host = history.hosts.get(node_id)
         if host is None or host.joined is None:
             continue
-        has_joined_since = host.joined.index > fault.detected.index
-        if has_joined_since and now.is_within(CORRELATION_SECONDS, host.joined):
+        has_joined_since_fault = host.joined.index > fault.detected.index
+        if has_joined_since_fault and now.is_within(CORRELATION_SECONDS, host.joined):
             return True
     return False
 

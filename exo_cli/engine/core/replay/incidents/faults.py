@@ -152,12 +152,11 @@ class Outage:
         return self.instance_ids[-1]
 
     def move_to(self, instance_id: str, instance: InstanceInfo) -> None:
-        """Make the outage wait for a replacement instance, or for the original one if that has resumed."""
-        self.is_resumed = instance_id == self.instance_ids[0]
-        del self.instance_ids[1:]  # Keep the original instance, and forget any earlier replacement.
-        if not self.is_resumed:
-            self.instance_ids.append(instance_id)
-        self.status = "down"
+        """Make the outage last until an instance is ready: a replacement, or the original resumed after a pause."""
+        original_id = self.instance_ids[0]
+        self.is_resumed = instance_id == original_id
+        self.instance_ids[:] = [original_id] if self.is_resumed else [original_id, instance_id]
+        self.status = "down"  # The model has an instance again, but stays down until that instance is ready.
         self.placement_id = instance.placement_id
         self.node_ids = instance.node_ids
 
@@ -250,22 +249,25 @@ class Incident:
     @property
     def end(self) -> Position | None:
         """When the incident was over, or None while it is ongoing."""
-        ends = self._list_part_ends()
+        ends = self._list_required_ends()
         if None in ends:
             return None
         return max(filter(None, ends), key=lambda end: end.index)
 
-    def _list_part_ends(self) -> list[Position | None]:
-        """Return the end of each part that keeps the incident open, with None for a part that is ongoing."""
-        if self.occurrences:
+    def _list_required_ends(self) -> list[Position | None]:
+        """Return when each thing that keeps the incident open ended, with None for each that is still ongoing."""
+        if self.occurrences:  # This incident merges the repeats of a recurring fault, so it ends with the last repeat.
             return [occurrence.end for occurrence in self.occurrences]
         outage_ends = [outage.end for outage in self.outages]
         if self.condition:
+            # The root cause is a condition (a health problem, such as packet loss). The incident stays open until the
+            # models serve again and every health problem has cleared.
             return outage_ends + [fault.cleared for fault in self.faults if fault.condition]
-        if outage_ends:
+        if outage_ends:  # Any other incident is over once its outages are, even if the fault itself persists.
             return outage_ends
-        # Without an outage, the faults themselves count. A clean stop is then over at once.
+        # No model went down, so the faults themselves decide. Health problems that were only consequences do not count.
         faults = (fault for fault in self.faults if fault.condition is None)
+        # A node's clean stop is over as soon as it starts.
         return [fault.start if fault.kind == "node_stopped" else fault.cleared for fault in faults]
 
     @property

@@ -99,19 +99,21 @@ class FaultHistory:
         return (incident for incident in self.incidents if incident.kind in kinds and incident.cleared is None)
 
     def open_outage(self, incident: Incident, instance_id: str, instance: InstanceInfo) -> None:
-        """Attribute an instance's outage and its interrupted requests to an incident."""
+        """Add an instance's outage to `incident`, and blame the incident for the instance's interrupted requests."""
         outage = Outage(instance.model_id, instance.placement_id, [instance_id], instance.node_ids)
         incident.outages.append(outage)
         if instance.deleted is not None:
             self.apply_deletion(outage, instance)
+        # Skip the requests that failed more than `REQUEST_LEAD_SECONDS` before the incident began.
         incident.add_requests(
             task_id
             for task_id, interrupted_at in instance.interrupted.items()
-            if incident.start.is_within(REQUEST_LEAD_SECONDS, interrupted_at)  # Earlier ones had another cause.
+            if incident.start.is_within(REQUEST_LEAD_SECONDS, start=interrupted_at)
         )
+        # Requests that already moved to a replica have incidents of their own. Merge those into this incident.
         self._absorb_migrations(incident, instance)
-        instance.interrupted.clear()
-        self.may_have_outages = True
+        instance.interrupted.clear()  # No later incident may be blamed for these requests.
+        self.may_have_outages = True  # `list_open_outages` skips its search while this flag is false.
 
     def _absorb_migrations(self, incident: Incident, instance: InstanceInfo) -> None:
         """Merge into `incident` the requests that left the instance for a replica before the fault was logged."""

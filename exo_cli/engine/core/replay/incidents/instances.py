@@ -2,6 +2,9 @@
 
 Each `on_*` function handles the signal of that name at the log position `now`. An incident is one fault, and has an
 outage for each instance that it kept from serving. A placement is the desired model that successive instances serve.
+
+`incident.cleared` is when the fault itself ended. The incident stays open (`incident.end` is None) for as long as one
+of its outages lasts. `incident.cause` is a message, and `incident.root_cause` is a broad category, such as "disk".
 """
 
 from collections.abc import Mapping
@@ -60,16 +63,17 @@ def on_instance_created(history: FaultHistory, signal: Signal, _now: Position) -
 
 
 def on_placement_pending(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open an incident for a placement that waits for an instance, unless it already has an open outage."""
+    """Record that a model is down because its placement is waiting for a new instance, unless that is already known."""
     if any(outage.placement_id == signal.placement_id for _, outage in history.list_open_outages()):
         return
-    # Record its last instance as lost with a node, so that the outage waits for a replacement.
+    # The signal describes the lost instance. Mark it as rescheduled, so that its outage waits for a replacement.
     instance = InstanceInfo.from_signal(signal)
     instance.deleted = now
     instance.delete_reason = DeleteReason.NODE_LOST.value
     instance.is_rescheduled = True
     put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
-    incident = Incident("placement_pending", "other", now, node_id="", cause=signal.detail, cleared=now)
+    incident = Incident("placement_pending", root_cause="other", start=now, node_id="", cause=signal.detail)
+    incident.cleared = now  # No ongoing fault is known, so only the outage keeps the incident open.
     history.add_incident(incident)
     history.open_outage(incident, signal.instance_id, instance)
 
@@ -104,14 +108,16 @@ def on_instance_ready(history: FaultHistory, signal: Signal, now: Position) -> N
 
 
 def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Record when an instance stopped serving, and the requests that this interrupted."""
+    """Record when an instance stopped serving, and which requests it dropped. Blame any recent address change."""
     if (instance := history.instances.get(signal.instance_id)) is not None:
         instance.down_since = instance.down_since or now
-        _blame_address_change(history, signal.instance_id, instance, now)
-    on_task_failed(history, signal, now)  # The signal also lists the interrupted requests.
+        _open_outage_if_address_changed(history, signal.instance_id, instance, now)
+    _record_interrupted_requests(history, signal, now)
 
 
-def _blame_address_change(history: FaultHistory, instance_id: str, instance: InstanceInfo, now: Position) -> None:
+def _open_outage_if_address_changed(
+    history: FaultHistory, instance_id: str, instance: InstanceInfo, now: Position
+) -> None:
     """Open an outage in the latest incident, if that is a recent address change of one of the instance's nodes."""
     if not history.incidents:
         return
@@ -124,7 +130,12 @@ def _blame_address_change(history: FaultHistory, instance_id: str, instance: Ins
 
 
 def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Add failed requests to the incident of their instance's open outage, or else save them for a later incident."""
+    """Record a failed request, so that an incident of its instance can be blamed for it."""
+    _record_interrupted_requests(history, signal, now)
+
+
+def _record_interrupted_requests(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Add a signal's requests to the incident that has their instance down, or else save them for a later incident."""
     if outages := history.list_open_outages(signal.instance_id):
         latest_incident, _ = outages[-1]
         latest_incident.add_requests(signal.task_ids)
@@ -135,18 +146,21 @@ def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None
 
 def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Count a resumed request in the incident that interrupted it, or in a new incident if there is none."""
+    task_id = signal.task_ids[0]  # This kind of signal names exactly one request.
     incident = _find_recent_incident(history, signal.instance_id, now)
     if incident is None:
-        incident = Incident("request_migrated", "other", now, node_id="", cause=signal.detail, cleared=now)
+        incident = Incident("request_migrated", root_cause="other", start=now, node_id="", cause=signal.detail)
+        incident.cleared = now  # The request has resumed, so the fault is already over.
         history.add_incident(incident)
         instance = history.instances.get(signal.instance_id) or history.deleted_instances.get(signal.instance_id)
         if instance is not None:
             incident.node_id = instance.node_ids[0]
             incident.model_id = instance.model_id
             incident.runner_id = instance.runner_ids[0]
-            incident.exposed = {signal.instance_id: instance.model_id}
-            instance.interrupted.pop(signal.task_ids[0], None)  # So that no later incident counts it again.
-    incident.add_requests(signal.task_ids)
+            incident.exposed = {signal.instance_id: instance.model_id}  # The affected instances, with their models.
+            # `interrupted` holds the requests that no incident explains yet. The new incident explains this request.
+            instance.interrupted.pop(task_id, None)
+    incident.add_requests([task_id])
     incident.n_migrated += 1
     incident.pause_seconds = max(incident.pause_seconds, signal.pause_seconds)
 
@@ -162,55 +176,75 @@ def _find_recent_incident(history: FaultHistory, instance_id: str, now: Position
 
 def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Record an instance's interrupted requests, move it to the deleted instances, and update its open outages."""
-    on_task_failed(history, signal, now)
+    _record_interrupted_requests(history, signal, now)
     instance = history.instances.pop(signal.instance_id, None)
     if instance is None:
         return
-    reason = signal.detail
-    instance.deleted = now
-    instance.delete_reason = reason
-    instance.is_rescheduled = instance.placement_id in signal.placement_ids
-    put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
     outages = history.list_open_outages(signal.instance_id)
-    if reason == DeleteReason.NODE_LOST:  # The node's loss is logged next, and will look for this instance.
+    reason = signal.detail  # The string value of a `DeleteReason`.
+    if reason == DeleteReason.NODE_LOST:  # The node's loss is logged next, and its handler will look for this instance.
         history.lost_instance_ids = [*history.lost_instance_ids[-MAX_DELETED_INSTANCES:], signal.instance_id]
     elif reason == DeleteReason.UNKNOWN and any(incident.kind == "node_lost" for incident, _ in outages):
-        instance.delete_reason = DeleteReason.NODE_LOST.value  # Upstream logs and snapshots give no reason.
+        reason = DeleteReason.NODE_LOST.value  # Some logs give no reason, so infer it from the instance's outage.
+
+    instance.deleted = now
+    instance.delete_reason = reason
+    surviving_placement_ids = signal.placement_ids  # A placement that survives the deletion gets another instance.
+    instance.is_rescheduled = instance.placement_id in surviving_placement_ids
+    put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)
     for _, outage in outages:
         history.apply_deletion(outage, instance)
 
 
 def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Record a runner's failure in a new incident or in the one that it continues, and reopen the instance's outage."""
+    """Record a runner's failure in a new or continued incident, and open an outage of the runner's instance."""
     if (instance := history.instances.get(signal.instance_id)) is None:
         return
     on_instance_down(history, signal, now)
     kind = _classify_failure(signal, instance)
-    incident = _find_runner_incident(history, signal, kind, now)
-    if _is_symptom_of_other_fault(history, signal, incident):
+    continued_incident = _find_runner_incident(history, signal, kind, now)
+    if _is_symptom_of_other_fault(history, signal, continued_incident):
         return
-
-    is_new_failure = not signal.is_repeat  # A repeat was already reported, by another rank or before a snapshot.
-    if incident is None:
-        incident = history.add_incident(Incident(kind, "runner", now, signal.node_id, signal.detail, cleared=now))
-    elif is_new_failure:
-        incident.count += 1
-    elif incident.kind == "connection_lost" and not signal.is_network:
-        # Another rank first reported the lost connection. This is the crash that broke it, so it takes over.
-        if incident.count == 1:  # A connection that was lost several times remains a separate incident.
-            incident = _merge_into_earlier_crash(history, incident, signal, kind, now)
-    else:
-        return  # Any other repeat adds nothing.
+    incident = _count_failure_in_incident(history, signal, kind, continued_incident, now)
+    if incident is None:  # The failure was already reported, and this report adds nothing.
+        return
     _record_failure(incident, signal, kind, now)
-    incident.outages.clear()  # A runner's incident has exactly one outage.
+    incident.outages.clear()  # A runner's incident has exactly one outage, so the new outage replaces any earlier one.
     history.open_outage(incident, signal.instance_id, instance)
 
 
-def _is_symptom_of_other_fault(history: FaultHistory, failure: Signal, continued: Incident | None) -> bool:
-    """Return whether a failure is a lost connection of an instance that another kind of fault has taken down."""
+def _count_failure_in_incident(
+    history: FaultHistory, failure: Signal, kind: IncidentKind, continued_incident: Incident | None, now: Position
+) -> Incident | None:
+    """Count a runner's failure in `continued_incident`, or in a new incident if that is None. Return the incident.
+
+    Return None if the failure was already reported and this report adds nothing.
+    """
+    if continued_incident is None:
+        incident = Incident(kind, root_cause="runner", start=now, node_id=failure.node_id, cause=failure.detail)
+        incident.cleared = now  # The failure itself is over at once. The outage will keep the incident open.
+        return history.add_incident(incident)
+    if not failure.is_repeat:  # `is_repeat` means that it was already reported, by another rank or before a snapshot.
+        continued_incident.count += 1
+        return continued_incident
+
+    # A repeat matters only if it reveals the crash behind a connection loss that another rank reported first.
+    reveals_crash = continued_incident.kind == "connection_lost" and not failure.is_network
+    if not reveals_crash:
+        return None
+    if continued_incident.count > 1:
+        return continued_incident  # An incident with several connection losses is never merged into an earlier crash.
+    return _merge_into_earlier_crash(history, continued_incident, failure, kind, now)
+
+
+def _is_symptom_of_other_fault(history: FaultHistory, failure: Signal, continued_incident: Incident | None) -> bool:
+    """Return whether a runner only lost its connection because some other fault had already taken its instance down.
+
+    `continued_incident` is the instance's earlier runner incident that `failure` would be added to, if there is one.
+    """
     is_already_down = bool(history.list_open_outages(failure.instance_id))
-    if continued is not None and continued.end is None and continued.kind == "connection_lost":
-        return False  # The instance is down because of a lost connection, which this failure continues.
+    if continued_incident and continued_incident.end is None and continued_incident.kind == "connection_lost":
+        return False  # The instance is still down from an earlier lost connection, which is the same fault.
     return failure.is_network and is_already_down
 
 
@@ -228,11 +262,14 @@ def _merge_into_earlier_crash(
 
 
 def _classify_failure(signal: Signal, instance: InstanceInfo) -> IncidentKind:
+    """Classify a runner's failure as a lost connection, a crash, or a failure to start the instance at all."""
     if signal.is_network:
         return "connection_lost"
+    # A repeat is a failure that was already reported, by another rank or before a snapshot. A snapshot does not say
+    # whether the instance was ever ready, so a repeat is assumed to be a crash.
     if instance.was_ready or signal.is_repeat:
         return "runner_crashed"
-    return "placement_failed"  # The instance has never been ready.
+    return "placement_failed"
 
 
 def _record_failure(incident: Incident, signal: Signal, kind: IncidentKind, now: Position) -> None:
@@ -285,30 +322,33 @@ def _is_same_download(incident: Incident, signal: Signal) -> bool:
 
 
 def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
-    """Open an outage in `incident` for each instance that is waiting for its model on its node."""
+    """Add to a download's `incident` an outage for each instance that is waiting for that download."""
     for instance_id, instance in history.instances.items():
-        needs_download = instance.model_id == incident.model_id and incident.node_id in instance.node_ids
-        if needs_download and not instance.is_serving:
+        uses_downloaded_files = instance.model_id == incident.model_id and incident.node_id in instance.node_ids
+        if uses_downloaded_files and not instance.is_serving:  # An instance that is serving has already loaded them.
             history.open_outage(incident, instance_id, instance)
 
 
 def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Record any damaged files that a failed download was replacing, then open or update the failure's incident."""
     on_files_damaged(history, signal, now)
-    root_cause = _ROOT_CAUSES.get(signal.failure_cause, "other")
-    for incident in history.iter_uncleared("download_failed"):
-        if _is_same_download(incident, signal) and incident.end is None:  # It failed again. Keep the latest details.
-            incident.cause = signal.detail
-            incident.root_cause = root_cause
-            incident.failure_cause = signal.failure_cause
-            if not signal.is_repeat:
-                incident.count += 1
+    is_new_failure = not signal.is_repeat  # A repeat is an old failure that a snapshot of the state lists again.
+    category = _ROOT_CAUSES.get(signal.failure_cause, "other")
+    # An incident is uncleared until its download completes, but it ends earlier if all its outages have ended.
+    for earlier in history.iter_uncleared("download_failed"):
+        if _is_same_download(earlier, signal) and earlier.end is None:  # It failed again. Keep the latest details.
+            earlier.cause = signal.detail  # The error message.
+            earlier.failure_cause = signal.failure_cause  # The error code, if there is one.
+            earlier.root_cause = category
+            if is_new_failure:
+                earlier.count += 1
             return
-    incident = Incident("download_failed", root_cause, now, signal.node_id, signal.detail, model_id=signal.model_id)
+    incident = Incident("download_failed", category, start=now, node_id=signal.node_id, cause=signal.detail)
+    incident.model_id = signal.model_id
     incident.failure_cause = signal.failure_cause
     incident.is_timeout = signal.is_timeout
     _open_download_outages(history, incident)
-    if incident.outages or not signal.is_repeat:  # An old failure in a snapshot matters only if it blocks an instance.
+    if is_new_failure or incident.outages:  # An old failure matters only if it keeps an instance from serving.
         history.add_incident(incident)
 
 
