@@ -135,7 +135,7 @@ class Node:
         on_ready: Callable[[rpc.Node], None] | None,
         given_options: JsonObject | None = None,
     ) -> None:
-        """Create the parts that need no event loop. See `run_node` for `given_options`."""
+        """Create the parts that need no event loop. `given_options` has only the options that the user has set."""
         self.options = options
         self.paths = paths
         self._on_ready = on_ready
@@ -145,17 +145,24 @@ class Node:
         self.node_id = load_or_create_node_id(paths)
         self.secret = None if options.solo else read_secret(paths.secret)
         self.name = options.name or platform.node() or self.node_id
-        sharing_args = (self.node_id, self._request_data, lambda: self.state)
         trusts_code = options.trust_remote_code
-        self.store = (
-            SharingStore(paths.models, *sharing_args, trusts_code=trusts_code, conversions=paths.converted)
-            if options.share
-            else ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
-        )
+        if options.share:  # Exchange model files with peers.
+            self.store: ModelStore = SharingStore(
+                paths.models,
+                self.node_id,
+                request_peer=self._request_data,
+                state=lambda: self.state,  # The `state` property works only once `main` has created the replica.
+                trusts_code=trusts_code,
+                conversions=paths.converted,
+            )
+        else:
+            self.store = ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         self.condition_board = ConditionBoard(self.node_id)
         self._server = ServerSupervisor(build_server_argv(options, paths)) if options.serves_http else None
         self._stop = ShutdownTrigger()
-        self._facts_probe = FactsProbe(self.name, options, paths, lambda: self.secret, self._stop.requested)
+        self._facts_probe = FactsProbe(
+            self.name, options, paths, secret=lambda: self.secret, stopping=self._stop.requested
+        )
 
     @property
     def state(self) -> State:
@@ -387,12 +394,12 @@ class Node:
         return self.executor.pids
 
     def list_conditions(self) -> list[Condition]:
-        """Return the impairments that the replica knows of, plus local ones that have not reached it yet."""
+        """Return the current conditions (health problems), from the replica and from this node's own monitors."""
         known = self.replica.list_conditions(trio.current_time())
         known_keys = {condition.key for condition in known}
-        # A hung disk blocks the event loop, so its condition never reaches the replica.
+        # The monitors' reports reach the replica through its input queue, which stalls while the log's disk hangs.
         local_only = (condition for condition in self.condition_board.conditions if condition.key not in known_keys)
-        # Placement never uses a client node, so a reason to avoid one is irrelevant.
+        # Client nodes run no models, so drop the conditions that only keep models off such a node.
         relevant = self.replica.context.conditions.without_clients(local_only, self.state)
         return [*known, *(name_hosts(condition, self.state) for condition in relevant)]
 

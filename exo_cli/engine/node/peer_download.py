@@ -186,36 +186,47 @@ class PeerDownloader:
     async def _query_peers(self, addresses: Mapping[str, str]) -> dict[str, ModelInventory]:
         """Ask the peers which files of the model they have. Return their inventories by node ID."""
         assert self.card.revision is not None, "only models with a commit or digest are shared"
-        request = GetModelInventory(
-            model_id=self.card.model_id, commit=self.card.revision, waits=self.coordinator.status == "waiting"
-        )
+        # Of the nodes that wait for the same files, only one downloads from the hub. Tell the peers if this node waits.
+        is_waiting = self.coordinator.status == "waiting"
+        request = GetModelInventory(model_id=self.card.model_id, commit=self.card.revision, waits=is_waiting)
         responses = await query_peers(self.request_peer, addresses, request)
         return {node_id: response for node_id, response in responses.items() if isinstance(response, ModelInventory)}
 
     def _process_inventory(self, response: ModelInventory, local_sizes: Mapping[str, int]) -> PeerInventory:
-        """Convert a peer's response for the coordinator, and adopt any manifest or checksums that this node lacks."""
-        status = response.doing
-        bytes_by_file = response.here
+        """Return what a peer has and needs of the model. Also adopt its manifest or checksums if this node lacks them.
+
+        In `response`, `doing` is the peer's download status, and `here` is how many bytes the peer has of each file.
+        """
+        peer_status = response.doing
+        peer_bytes_by_file = response.here
         hashed_bytes = response.hashed_bytes or 0
         peer_manifest = parse_manifest(response.manifest)
         if peer_manifest is None or not self._accept_manifest(peer_manifest):
-            return PeerInventory(status, {}, progress_bytes=hashed_bytes)  # It offers no files.
+            return PeerInventory(peer_status, available_bytes={}, progress_bytes=hashed_bytes)
+        self._adopt_missing_checksums(peer_manifest, local_sizes)
         assert self._full_manifest is not None, "a manifest was accepted"
-        # If a mirror gives no checksums, the peer's manifest gains them as it completes files.
+
+        files_peer_needs = None  # None means unknown.
+        is_peer_downloading = peer_status != "nothing"  # The other statuses are "waiting" and "fetching".
+        if is_peer_downloading:
+            peer_layers = range(*response.layers) if response.layers else None
+            files_peer_needs = frozenset(self._full_manifest.select(FileSelection(peer_layers)).files)
+        offered_bytes = usable_peer_bytes(self._full_manifest, peer_manifest, peer_bytes_by_file)
+        # This total shows that the peer is not stuck, so it includes the files that this node cannot use.
+        progress_bytes = sum(peer_bytes_by_file.values()) + hashed_bytes
+        return PeerInventory(peer_status, offered_bytes, files_peer_needs, progress_bytes=progress_bytes)
+
+    def _adopt_missing_checksums(self, peer_manifest: Manifest, local_sizes: Mapping[str, int]) -> None:
+        """Copy from a peer's manifest the checksums that this node lacks for its incomplete files.
+
+        Some mirrors of the hub publish no checksums, but a peer knows the checksum of each file that it has completed.
+        """
+        assert self._full_manifest is not None, "a manifest was accepted"
         merged = adopt_checksums(self._full_manifest, peer_manifest, self._missing_files(local_sizes))
         if merged != self._full_manifest:
             self._needed_manifest = merged.select(self.need)
             self._full_manifest = merged
-            self._close_transfer()  # The next download reopens it with the new checksums.
-
-        files_peer_needs = None
-        if status != "nothing":  # A peer's needs are unknown until it starts.
-            peer_layers = range(*response.layers) if response.layers else None
-            files_peer_needs = frozenset(self._full_manifest.select(FileSelection(peer_layers)).files)
-        offered_bytes = usable_peer_bytes(self._full_manifest, peer_manifest, bytes_by_file)
-        # Count all of its files, because the growth of any one shows that the peer makes progress.
-        progress_bytes = sum(bytes_by_file.values()) + hashed_bytes
-        return PeerInventory(status, offered_bytes, files_peer_needs, progress_bytes=progress_bytes)
+            self._close_transfer()  # The next download reopens the transfer with the new checksums.
 
     def _select_sources(self, local_sizes: Mapping[str, int]) -> dict[str, tuple[str, int]]:
         """Map each missing file, smallest first, to a source node ID and the bytes available there."""

@@ -108,59 +108,69 @@ class PeerNetwork:
         return response
 
     async def request(self, name: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
-        """Send a request to the node that advertises the address `name`, over the best link that works.
+        """Send a request to a peer over the best link that works. `name` is the address that the peer advertises.
+
+        With `data`, use the peer's socket for long-running requests instead of its control socket.
 
         Raises:
-            trio.BrokenResourceError, trio.TooSlowError: see `Transport.request`.
+            trio.BrokenResourceError, trio.TooSlowError: the peer is unreachable, or did not respond within `seconds`.
             InvalidMessageError: the response is malformed or uses another protocol.
         """
-        candidates = self.routes.candidates(self._replica.state, self._replica.node_id, name, message)
-        if not candidates:
+        advertised_address = name
+        link_addresses = self.routes.candidates(self._replica.state, self._replica.node_id, advertised_address, message)
+        if not link_addresses:  # The route table leaves out only the addresses that lead back to this node.
             raise trio.BrokenResourceError("this is the node's own address")
-        has_other_links = candidates != [name]
-        if has_other_links and is_idempotent(message):  # Only such a request may safely arrive twice.
+        has_other_links = link_addresses != [advertised_address]
+        if has_other_links and is_idempotent(message):  # A hedged request may arrive twice.
             with trio.fail_after(seconds):
-                return await self._hedge(name, candidates, message, seconds, data)
-        best_address = self.routes.select(name, candidates, trio.current_time())[0]
+                return await self._hedge(advertised_address, link_addresses, message, seconds, data=data)
+        best_address = self.routes.select(advertised_address, link_addresses, trio.current_time())[0]
         return await self.request_at(best_address, message, seconds, data=data)
 
-    async def _hedge(self, name: str, candidates: list[str], message: Message, seconds: float, data: bool) -> Envelope:
-        """Send a hedged request: retry on another link whenever one fails or goes silent. Return the first response.
+    async def _hedge(
+        self, advertised_address: str, link_addresses: list[str], message: Message, seconds: float, *, data: bool
+    ) -> Envelope:
+        """Send a hedged request: try another link whenever one fails or goes silent. Return the first response.
 
-        `name` is the peer's advertised address, and `candidates` are the addresses of its links. If all attempts fail,
-        raise an InvalidMessageError if there was one, or else the error of the best link.
+        `link_addresses` are the peer's addresses, best link first. `data` selects its socket for long-running requests.
+        If no attempt succeeds, raise an InvalidMessageError if there was one, or else the error of the best link.
         """
         started = set[str]()
         responses = list[Envelope]()
-        errors = dict[str, Exception]()
-        peer_id = self.routes.owner(name)
+        errors_by_address = dict[str, Exception]()
+        peer_id = self.routes.owner(advertised_address)
 
-        async def attempt(address: str, scope: trio.CancelScope) -> None:
-            """Try one link, and cancel `scope` once there is a response or all links have failed."""
+        async def attempt(address: str, all_attempts: trio.CancelScope) -> None:
+            """Try one link. Cancel `all_attempts` once there is a response or every link has failed."""
             try:
                 response = await self.request_at(address, message, seconds, data=data)
             except _LINK_ERRORS as error:
-                errors[address] = error
+                errors_by_address[address] = error
             else:
                 # Any node at the advertised address will do, but another address must still lead to the same peer.
-                if address == name or response.source == peer_id:
+                if address == advertised_address or response.source == peer_id:
                     responses.append(response)
                 else:
-                    errors[address] = trio.BrokenResourceError(f"another node answers at {address}")
-            if responses or len(errors) == len(candidates):
-                scope.cancel()
+                    errors_by_address[address] = trio.BrokenResourceError(f"another node answers at {address}")
+            if responses or len(errors_by_address) == len(link_addresses):
+                all_attempts.cancel()
+
+        def select_links() -> list[str]:
+            """Return the links to try now. The result changes as links fail or stop delivering heartbeats."""
+            return self.routes.select(advertised_address, link_addresses, trio.current_time(), failed=errors_by_address)
 
         async with trio.open_nursery() as nursery:
-            # The selection changes as links fail or stop delivering heartbeats. A response cancels this loop.
-            while selected := self.routes.select(name, candidates, trio.current_time(), failed=errors):
+            while selected := select_links():
                 for address in selected:
                     if address not in started:
                         started.add(address)
                         nursery.start_soon(attempt, address, nursery.cancel_scope)
                 await trio.sleep(_RESELECT_SECONDS)
-            nursery.cancel_scope.cancel()  # Every live link has failed, so do not wait for the silent ones.
+            # No link is left to try. Any attempt that still runs is on a silent link, so do not wait for it.
+            nursery.cancel_scope.cancel()
         if responses:
             return responses[0]
-        invalid_message_errors = [error for error in errors.values() if isinstance(error, InvalidMessageError)]
-        best_link_error = next(errors[address] for address in candidates if address in errors)
-        raise invalid_message_errors[0] if invalid_message_errors else best_link_error
+        for error in errors_by_address.values():
+            if isinstance(error, InvalidMessageError):
+                raise error
+        raise next(errors_by_address[address] for address in link_addresses if address in errors_by_address)

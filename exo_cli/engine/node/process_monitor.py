@@ -57,13 +57,14 @@ class ProcessMonitor:
     def __init__(
         self, replica: Replica, board: ConditionBoard, home_id: str | None, runner_pids: Callable[[], Mapping[str, int]]
     ) -> None:
+        """`home_id` is the marker in the environment of this node's runner processes, by which a scan finds them."""
         self._replica = replica
         self._board = board
         self._home_id = home_id
         self._runner_pids = runner_pids
-        self._scanned_pids: dict[str, int] | None = None
-        self._strays: list[MarkedProcess] = []
-        self._counts = Counter[tuple[str, ...]]()
+        self._scanned_pids: dict[str, int] | None = None  # By runner ID, as of the last scan. None before the first.
+        self._strays: list[MarkedProcess] = []  # Marked processes that belong to no supervised runner.
+        self._counts = Counter[tuple[str, ...]]()  # How many checks in a row found each mismatch, by `Condition.key`.
 
     async def run(self) -> None:
         while True:

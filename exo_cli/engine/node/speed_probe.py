@@ -21,6 +21,7 @@ from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 
 _TIMEOUT_SECONDS = 120.0
+_BLAS_THREADS = 1
 _LOG = logging.getLogger(__name__)
 
 
@@ -40,7 +41,7 @@ class SpeedProbe:
         self._arguments = (str(threads or default_thread_count()), cpu_dtype or "auto")
         self._file = paths.cache / "speed.json"
         self._blas_dir = paths.blas
-        self._kernel_cache = paths.kernel_cache_environment()
+        self._kernel_cache_variables = paths.kernel_cache_environment()
         self._is_started = self._has_failed = False
         self.speed: NodeSpeed | None = None
         with suppress(OSError, ValueError):
@@ -68,8 +69,8 @@ class SpeedProbe:
 
     async def _measure(self) -> NodeSpeed:
         """Run the runner's benchmark in a subprocess. Raises OSError, ValueError or trio.TooSlowError."""
-        environment = os.environ | await trio.to_thread.run_sync(blas_environment, self._blas_dir, 1)
-        environment |= self._kernel_cache
+        blas_variables = await trio.to_thread.run_sync(blas_environment, self._blas_dir, _BLAS_THREADS)
+        environment = os.environ | blas_variables | self._kernel_cache_variables
         argv = [*self._command, "--measure-speed", *self._arguments]
         with trio.fail_after(_TIMEOUT_SECONDS):
             process = await trio.run_process(

@@ -29,6 +29,14 @@ class _WatchedRunner:
     is_ready: bool = False
 
 
+def _describe_fatal_stall(runner: LocalRunner, stall: Stall) -> str:
+    """Return the error message for a runner that is killed because of a stall."""
+    if stall.peer_rank is None:
+        return f"stalled: {stall.evidence}"
+    cause = f"{stall.evidence} for {stall.seconds:.0f} s"
+    return f"rank {runner.shard.rank} lost its connection to rank {stall.peer_rank}: {cause}"
+
+
 class StallMonitor:
     """Samples every runner process, and applies the verdicts of its `StallDetector`."""
 
@@ -70,26 +78,29 @@ class StallMonitor:
     def _check_runner(self, watched: _WatchedRunner, runner: LocalRunner, handle: RunnerHandle) -> None:
         """Sample one runner, update its condition, and kill it if its stall cannot recover."""
         if (liveness := handle.ping()) is None:
-            return  # The runner's signs of life cannot be judged now.
-        # Engines start their child processes during setup, so look for new ones only then.
-        activity = watched.sampler.sample(find_children=liveness.is_setting_up or not watched.is_ready)
+            return  # The runner is stopping, or its latest reports have not been read yet.
+        # Engines start child processes only during setup. The first sample of a ready runner finds the last children.
+        was_ready_at_last_sample = watched.is_ready
+        activity = watched.sampler.sample(find_children=liveness.is_setting_up or not was_ready_at_last_sample)
         watched.is_ready = runner.status_name in {"RunnerReady", "RunnerRunning"}
+
         is_placed = runner.instance.instance_id in self._replica.state.instances
         is_group_intact = is_placed and self._is_group_intact(runner)
         stall = watched.detector.update(liveness, activity, is_group_intact=is_group_intact)
-        # An instance leaves the state while it waits for a lost node. Its processes are kept, even if they stall.
+        # An instance that is not placed may be waiting for a lost node. Keep its runners, even if they stall.
         if stall is None or not is_placed:
             watched.condition = None
             return
-        is_already_reporting = watched.condition is not None
-        if is_already_reporting or not self._leaves_report_to_other_rank(runner, stall):
-            watched.condition = self._build_condition(runner, stall)
+        self._report_stall(watched, runner, stall)
         if stall.should_kill and stall.seconds >= self._min_kill_seconds:
-            if stall.peer_rank is None:
-                handle.fail(f"stalled: {stall.evidence}")
-            else:
-                cause = f"{stall.evidence} for {stall.seconds:.0f} s"
-                handle.fail(f"rank {runner.shard.rank} lost its connection to rank {stall.peer_rank}: {cause}")
+            handle.fail(_describe_fatal_stall(runner, stall))
+
+    def _report_stall(self, watched: _WatchedRunner, runner: LocalRunner, stall: Stall) -> None:
+        """Create or refresh a runner's stall condition. A new stall gets none if another rank is to report it."""
+        is_new_stall = watched.condition is None
+        if is_new_stall and self._leaves_report_to_other_rank(runner, stall):
+            return
+        watched.condition = self._build_condition(runner, stall)
 
     def _is_group_intact(self, runner: LocalRunner) -> bool:
         """Return whether all of an instance's nodes are healthy members, and all its ranks have joined the ring."""
@@ -103,14 +114,18 @@ class StallMonitor:
         return are_alive and are_connected and replica.is_member and not is_any_disabled
 
     def _leaves_report_to_other_rank(self, runner: LocalRunner, stall: Stall) -> bool:
-        """Return whether this rank should not report a dead ring connection, which both of its ends see.
+        """Return whether to leave it to another rank to report a stall.
 
-        That is so while rank 0 has its head start, and once any rank of the instance has reported a stall.
+        Both ends of a dead connection between two ranks see the stall, but only one of them should report it.
         """
-        if stall.peer_rank is None:
+        is_dead_connection = stall.peer_rank is not None
+        if not is_dead_connection:
             return False
-        waits_for_rank0 = runner.shard.rank > 0 and stall.seconds < UNREACHABLE_SECONDS + _FOLLOWER_DELAY_SECONDS
-        return waits_for_rank0 or any(
+        # Rank 0 reports after UNREACHABLE_SECONDS. The other ranks wait a little longer, so that rank 0 goes first.
+        if runner.shard.rank > 0 and stall.seconds < UNREACHABLE_SECONDS + _FOLLOWER_DELAY_SECONDS:
+            return True
+        # Do not report if any rank of the instance has already done so.
+        return any(
             condition.kind is ConditionKind.RUNNER_STALLED and condition.subject in runner.instance.runner_ids
             for condition in self._replica.list_conditions(trio.current_time())
         )

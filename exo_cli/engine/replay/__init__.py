@@ -44,8 +44,11 @@ def replay(
 ) -> Result[Replay]:
     """Replay a log and return its state, incidents, findings, query results and exit code.
 
-    `at` stops the replay at a timestamp or index (negative counts from the end). `cache` is the directory for the
-    sidecar indexes of large logs.
+    Args:
+        at: The timestamp or record index at which to stop. A negative index counts from the end.
+        check: Check the invariants, and fail if one is violated.
+        strict: Fail on an incomplete last record, and on an unknown event in a log of upstream (the original) exo.
+        cache: The directory for sidecars, which are SQLite indexes of large logs.
 
     Raises:
         NotFoundError: the log, index or queried entity does not exist.
@@ -74,30 +77,40 @@ def replay(
             report = query.build_report(parallel_fold.result(), path)
             return _build_result(parallel_fold, report, check=False, strict=strict)
 
-        # Otherwise read the whole log in order.
-        upstream = source.remote
-        if at is None and upstream is not None and upstream.index >= 0:  # Its index is -1 before the first event.
-            at = upstream.index  # Stop at the state that the server reported, since its log may have grown.
-        # Entity histories and timelines both include findings.
-        needs_checks = check or query.timeline or query.explain is not None
-        fold = create_fold(source, check=needs_checks)
-        stop_index = query.attach(fold, at)
-        fold_source(fold, source, SkipPolicy(skip_bad, skip_unknown), strict=strict)
+        # Slowest: read the whole log in order.
+        fold, required_index = _fold_in_order(
+            source, query, at, SkipPolicy(skip_bad, skip_unknown), check=check, strict=strict
+        )
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
-    _require_stop_records(path, fold, at=stop_index, last=query.stop_index)
+    _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
-    if upstream is not None:
-        _add_upstream_differences(result, fold, upstream)
+    if source.remote is not None:  # The log came from a running upstream server.
+        _add_upstream_differences(result, fold, source.remote)
     return result
 
 
-def _require_stop_records(path: str, fold: LogFold, *, at: int | None, last: int | None = None) -> None:
-    """Raise NotFoundError unless the replay stopped exactly at `at`, and not after `last`."""
-    if at is not None and fold.state.index != at:
-        raise _make_missing_record_error(path, fold, at)
-    if last is not None and fold.state.index > last:
-        raise _make_missing_record_error(path, fold, last)
+def _fold_in_order(
+    source: LogSource, query: ReplayQuery, at: int | str | None, skip_policy: SkipPolicy, *, check: bool, strict: bool
+) -> tuple[LogFold, int | None]:
+    """Replay a log from its start. Return the fold, and the index of the record that it must have ended on, if any."""
+    server = source.remote  # None unless the log comes from a running upstream server.
+    if at is None and server is not None and server.index >= 0:  # The index is -1 before the first event.
+        at = server.index  # Stop at the state that the server reported, since its log may have grown.
+    # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
+    needs_checks = check or query.timeline or query.explain is not None
+    fold = create_fold(source, check=needs_checks)
+    required_index = query.attach(fold, at)
+    fold_source(fold, source, skip_policy, strict=strict)
+    return fold, required_index
+
+
+def _check_stop_point(path: str, fold: LogFold, *, exact_index: int | None, max_index: int | None = None) -> None:
+    """Raise NotFoundError unless the replay stopped at `exact_index`, and not after `max_index`. None skips a check."""
+    if exact_index is not None and fold.state.index != exact_index:
+        raise _make_missing_record_error(path, fold, exact_index)
+    if max_index is not None and fold.state.index > max_index:
+        raise _make_missing_record_error(path, fold, max_index)
 
 
 def _add_upstream_differences(result: Result[Replay], fold: LogFold, remote: UpstreamClient) -> None:
@@ -116,9 +129,10 @@ def _add_upstream_differences(result: Result[Replay], fold: LogFold, remote: Ups
 def _replay_from_sidecar(
     source: LogSource, sidecar: Sidecar, path: str, at: int | str | None, query: ReplayQuery, *, strict: bool
 ) -> Result[Replay]:
-    """Replay a log from the nearest checkpoint in its sidecar index."""
+    """Replay a log from the nearest checkpoint in its sidecar index, up to `at`: a record index or a timestamp."""
     fold = LogFold()
-    stop_index = query.attach(fold, at)
+    query.attach(fold, at)
+    stop_index = at if isinstance(at, int) else None
     stop_time = format_rfc3339(parse_timestamp(at)) if isinstance(at, str) else None
     checkpoint = sidecar.find_checkpoint(record=stop_index, time=stop_time)
     if checkpoint is None:
@@ -126,9 +140,10 @@ def _replay_from_sidecar(
     fold.resume(load(checkpoint.state), checkpoint.metadata, checkpoint.incidents)
     query.load_history(sidecar, fold)
     fold_native_log(fold, source, SkipPolicy(), locate_checkpoint(source, checkpoint))
-    _require_stop_records(path, fold, at=stop_index)
+    _check_stop_point(path, fold, exact_index=stop_index)
     fold_result = fold.result()
-    if query.explain is not None:  # An entity's history includes findings, and this fold has run no checks.
+    wants_entity_history = query.explain is not None
+    if wants_entity_history:  # A history includes findings. This fold has run no checks, so use the stored findings.
         fold_result["findings"] = sidecar.get("findings")
         fold_result["notes"] = sidecar.get("notes")
     return _build_result(fold, query.build_report(fold_result, path), check=False, strict=strict)
@@ -140,8 +155,10 @@ def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundErr
     has_applied_nothing = fold.first_index is None
     if has_applied_nothing and reached > at:  # The log's base state is already past `at`.
         return make_lookup_error(f"the log {path} begins at record {reached + 1}, after {at}", path)
-    if fold.is_done:  # The fold stopped before the end of the log, so the log skips that index.
-        location = f"after record {reached}" if reached < at else f"before {reached + 1}"
+    if fold.is_done:  # The fold stopped itself on meeting a later index, so the log has a gap at `at`.
+        # If a record follows the gap, the fold stops short of `at`. If a snapshot follows it, the fold jumps past `at`.
+        stopped_before_gap = reached < at
+        location = f"after record {reached}" if stopped_before_gap else f"before {reached + 1}"
         return make_lookup_error(f"the log {path} has no record {at}: it has a gap {location}", path, "--check")
     return make_lookup_error(f"the log {path} has no record {at}; the last record is {reached}", path)
 

@@ -1,9 +1,10 @@
 """Answer `exo replay --why`: the reason that an instance is not serving, or was deleted.
 
 A verdict (`Reason`) is the planner's explanation of what one runner does next, or why it cannot proceed.
+A fold is a replayed log. `fold.incidents` is its incident tracker, which also remembers every recent instance.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from exo_cli.engine.core.desired_state import describe_pending, placement_instances
@@ -42,40 +43,48 @@ _DELETE_REASONS: Final[Mapping[str, str]] = {
 def explain_causes(
     fold: LogFold, query: str, node: str, incidents: Sequence[Incident]
 ) -> tuple[list[Cause], list[Reason]]:
-    """Return a cause for each instance that matches `query`, and the planner's verdicts for its runners on `node`.
+    """Explain the status of each instance that matches `query`. If there is none, explain the hosts that match.
 
-    An empty `node` means every node. Deleted instances are included if no placed one matches, or if a fault removed
-    them and nothing has replaced them. If `query` names a host that has no instance, the cause describes the host.
+    Return those causes, and the planner's verdict (of type `Reason`) for each matching runner of a placed instance.
+    A nonempty `node` limits the answer to the instances and runners on that node.
     """
     names = Names.of_fold(fold)
-    tracker = fold.incidents
-    matched_runners = _match_runners(fold, names, query, node)
+    runner_ids_by_instance = _match_runners(fold, names, query, node)
     causes: list[Cause] = []
     verdicts: list[Reason] = []
 
     for instance_id, instance in fold.state.instances.items():
-        if instance_id not in matched_runners:
+        if instance_id not in runner_ids_by_instance:
             continue
-        # The cause takes all of the instance's runners into account, but only the matched ones are listed.
+        # The explanation takes all of the instance's runners into account, but only the matching ones are listed.
         instance_verdicts = _list_verdicts(fold, instance)
-        verdicts += [verdict for verdict in instance_verdicts if verdict["runner_id"] in matched_runners[instance_id]]
-        status, cause = _explain_placed(fold, instance, instance_verdicts)
-        causes.append(_make_cause(instance_id, tracker.instances[instance_id], status, cause, names, incidents))
+        matching_ids = runner_ids_by_instance[instance_id]
+        verdicts += [verdict for verdict in instance_verdicts if verdict["runner_id"] in matching_ids]
+        status, explanation = _explain_placed(fold, instance, instance_verdicts)
+        info = fold.incidents.instances[instance_id]
+        causes.append(_make_cause(instance_id, info, names, incidents, status=status, explanation=explanation))
 
-    deleted_ids = [instance_id for instance_id in tracker.deleted_instances if instance_id in matched_runners]
-    has_placed_match = bool(causes)
+    for instance_id in _select_deleted_ids(fold, runner_ids_by_instance.keys(), has_placed_match=bool(causes)):
+        info = fold.incidents.deleted_instances[instance_id]
+        status, explanation = _explain_deleted(fold, instance_id, info, incidents)
+        causes.append(_make_cause(instance_id, info, names, incidents, status=status, explanation=explanation))
+
+    if causes or node:  # A question that is limited to a node is only about instances.
+        return causes, verdicts
+    node_ids = [node_id for node_id in names.hosts if names.matches(query, ("node", node_id))]
+    return [_make_host_cause(node_id, fold, names, incidents) for node_id in node_ids], verdicts
+
+
+def _select_deleted_ids(fold: LogFold, matching_ids: Collection[str], *, has_placed_match: bool) -> list[str]:
+    """Return the most recently deleted instances among `matching_ids`, newest first.
+
+    If a placed instance matches too, keep only the instances that a fault removed and that nothing has replaced.
+    """
+    deleted_ids = [instance_id for instance_id in fold.incidents.deleted_instances if instance_id in matching_ids]
     if has_placed_match:
         unplaced_ids = _find_unplaced_instances(fold)
         deleted_ids = [instance_id for instance_id in deleted_ids if instance_id in unplaced_ids]
-    for instance_id in reversed(deleted_ids[-MAX_DELETED_LISTED:]):  # The latest deletions, newest first.
-        info = tracker.deleted_instances[instance_id]
-        status, cause = _explain_deleted(fold, instance_id, info, incidents)
-        causes.append(_make_cause(instance_id, info, status, cause, names, incidents))
-
-    if not causes and not node:
-        node_ids = [node_id for node_id in names.hosts if names.matches(query, ("node", node_id))]
-        causes = [_make_host_cause(node_id, fold, names, incidents) for node_id in node_ids]
-    return causes, verdicts
+    return list(reversed(deleted_ids[-MAX_DELETED_LISTED:]))
 
 
 def _list_verdicts(fold: LogFold, instance: Instance) -> list[Reason]:
@@ -184,14 +193,14 @@ def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence
 
 
 def _make_cause(
-    instance_id: str, info: InstanceInfo, status: str, cause: str, names: Names, incidents: Sequence[Incident]
+    instance_id: str, info: InstanceInfo, names: Names, incidents: Sequence[Incident], *, status: str, explanation: str
 ) -> Cause:
     return {
         "id": instance_id,
         "model": shorten_model_name(info.model_id),
         "hosts": [names.format_host(node_id) for node_id in info.node_ids],
         "status": status,
-        "cause": names.substitute(cause),
+        "cause": names.substitute(explanation),
         "incidents": [incident for incident in incidents if incident_mentions(incident, instance_id)],
     }
 

@@ -41,8 +41,9 @@ _MAX_REJECTIONS_PER_FAILURE = 3
 def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) -> Result[LogComparison]:
     """Return a comparison of the logs, the authoritative history, findings and an exit code.
 
-    The exit code is 10 if current logs diverge. With `check`, the history's invariants are checked and findings give
-    exit code 1.
+    The findings include the failures that a node wrote to its own journal but never got into the authoritative log.
+    The exit code is DIFFERS if the given logs diverge. With `check`, the history's invariants are checked too, and
+    findings give the exit code FAILED.
 
     Raises:
         UsageError: a log is repeated or is a pipe, or native and upstream logs are mixed.
@@ -52,17 +53,18 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         raise UsageError("the same log was given more than once", "exo replay --help")
     if any(map(is_pipe, paths)):
         raise UsageError("cannot compare a pipe: each log must be read twice", "exo replay --help")
-    diff, unreported = _diff_logs(paths, skip_policy)
+    diff, unlogged_failures = _diff_logs(paths, skip_policy)
     authoritative = diff.authoritative_log
     result = replay(authoritative.path, check=check, **skip_policy._asdict())
     replayed = result["item"]
-    unreported_findings = [finding.to_dict() for finding in unreported.iter_findings(load(replayed["state"]))]
+    final_state = load(replayed["state"])
+    journal_findings = [finding.to_dict() for finding in unlogged_failures.iter_findings(final_state)]
     item: LogComparison = {
         "logs": [log.to_dict(authoritative.last_index) for log in diff.logs],
         "last_common_index": diff.last_common_index,
         "first_difference": diff.first_difference,
         "authoritative_log": authoritative.path,
-        "findings": [*unreported_findings, *replayed["findings"]],
+        "findings": [*journal_findings, *replayed["findings"]],
         "events": replayed["events"],
         "state_hash": replayed["state_hash"],
         "notes": replayed["notes"],
@@ -75,7 +77,7 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         code = result["exit_code"]
     elif diff.first_difference:
         code = ExitCode.DIFFERS
-    elif check and (unreported_findings or result["exit_code"] == ExitCode.FAILED):
+    elif check and (journal_findings or result["exit_code"] == ExitCode.FAILED):
         code = ExitCode.FAILED
     else:
         code = ExitCode.OK

@@ -269,14 +269,15 @@ def load_log_with_names(path: str, *, skip_bad: bool = False, skip_unknown: bool
 def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[int, str]]) -> EditCheck:
     """Check a log with some events removed or inserted, and report how its findings change.
 
-    `without` lists the indexes to remove. `added` pairs an index with an event file to insert before it.
+    `without` lists the indexes of the events to remove. `added` pairs an index with an event file to insert before it.
+    The result has the edited log's findings, those that the edit made vanish ("removed"), and those it caused ("new").
 
     Raises:
         NotFoundError: An index or file does not exist.
         BadDataError: A file does not contain a valid event.
     """
     log, names = load_log_with_names(path)
-    events = log.placed
+    events = log.placed  # Despite its name, this list has every event of the log.
     first = log.base.index + 1
     end = events[-1].index + 1 if events else first  # An event inserted at `end` is appended.
     missing = [index for index in without if not first <= index < end]
@@ -295,7 +296,8 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
         "hosts": dict(names.hosts),
         "fails_check": result.findings.fails_check,
     }
-    return cast("EditCheck", add_aliases("EditCheck", item))  # released programs call this function
+    # Programs written against earlier releases read some keys under their old names, so include both names.
+    return cast("EditCheck", add_aliases("EditCheck", item))
 
 
 def _load_event(file: Path) -> Event:

@@ -100,11 +100,14 @@ class ExportWriter:
     has_header: bool = False
 
     def write_header(self, header: SegmentHeader, state: State, *, diverged: bool) -> None:
-        """Write a segment header. If redacting, rehash its state, but write a wrong hash if the original `diverged`."""
+        """Write a segment header, redacted if required.
+
+        `diverged` means that the header's state hash does not match the replayed `state`.
+        """
         if self.redaction is not None:
-            header = self.redaction.redact_header(header, state)
+            header = self.redaction.redact_header(header, state)  # This also computes a new, valid state hash.
             update = {"version": __version__}
-            if diverged:
+            if diverged:  # A valid hash would hide the mismatch from whoever replays the export.
                 update["state_hash"] = _MISMATCHED_HASH
             header = header.model_copy(update=update)
         self.has_header = True
@@ -150,15 +153,17 @@ class ExportFold(LogFold):
             self._feed_header_or_footer(line, size)
 
     def _feed_header_or_footer(self, line: SegmentHeader | SegmentFooter, size: int) -> None:
-        """Apply the line first, to learn whether its state hash matches. Then export it if it is in range."""
+        """Apply a header or footer, which checks its state hash. Then export the line if it is in the export range."""
+        # Applying a header can itself end the range, and such a header must still be exported. So look before applying.
         is_after_range = self.is_done
         had_diverged = self.diverged
         super().feed(line, size)
-        diverges_here = self.diverged and not had_diverged
+        diverges_here = self.diverged and not had_diverged  # This line is the first whose state hash is wrong.
         if isinstance(line, SegmentHeader):
             self._last_header = line
-        # An export from `first` on gets its first header only together with that record.
-        is_before_range = self._writer.first is not None and not self._writer.has_header
+        # If the range has a start index, the writer writes nothing, not even a header, until that record arrives.
+        has_start_index = self._writer.first is not None
+        is_before_range = has_start_index and not self._writer.has_header
         if is_before_range or is_after_range:
             return
         if isinstance(line, SegmentHeader):

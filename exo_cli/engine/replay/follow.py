@@ -102,18 +102,19 @@ class _FindingReporter:
         self._pending.append(finding.to_dict())  # serialize now: the same record may resolve it
 
     def flush(self, *, at_eof: bool = False) -> None:
-        """Report the queued findings, once the replay has caught up with the head index or the end of the file.
-
-        Until then they are old and are dropped. On catching up, report all active findings and those just resolved.
-        """
-        findings = self._pending
+        """Empty the queue of findings. Report them, unless the replay is still catching up on old records."""
+        queued = self._pending
         self._pending = []
-        if not self._is_caught_up:
-            if self._fold.state.index < self._head_index and not at_eof:
-                return
+        if self._is_caught_up:
+            to_report = queued
+        elif at_eof or self._fold.state.index >= self._head_index:  # The replay has just caught up.
             self._is_caught_up = True
+            # Nothing has been reported so far, so include the active findings that began in old records.
             active = [finding.to_dict() for finding in self._fold.findings.active.values()]
-            resolved = [finding for finding in findings if finding["until_index"] is not None]
-            findings = active + resolved
-        for finding in findings:
+            # Only a resolved finding has an `until_index`.
+            just_resolved = [finding for finding in queued if finding["until_index"] is not None]
+            to_report = active + just_resolved
+        else:
+            return
+        for finding in to_report:
             self._on_finding(finding)

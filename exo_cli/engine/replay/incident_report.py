@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
 from exo_cli.engine.core.desired_state import describe_pending_reason
+from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.hints import split_hint
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
@@ -83,21 +84,27 @@ def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> 
 
 
 def _add_unlogged_conditions(fold: LogFold, path: str) -> IncidentTracker:
-    """Return the fold's incident tracker, extended with the journal's link conditions that began after the log's end.
+    """Return the fold's incident tracker, or a copy with the link conditions that began after the log's last record.
 
-    Those conditions may explain the log's last faults.
+    The log at `path` lacks those conditions, but they may explain its last faults. They are read from the journal, the
+    diagnostic file that the log's node also keeps.
     """
-    tracker = fold.incidents
-    if fold.is_done:  # The replay stopped at a requested point, so later conditions do not apply.
-        return tracker
+    stopped_before_log_end = fold.is_done
+    if stopped_before_log_end:
+        return fold.incidents
     logged_keys = {condition.key for condition in fold.state.conditions}
+    later_conditions = list[Condition]()
     for condition in read_link_conditions(path):
         if condition.since is None or fold.last_at is None:
             continue  # Without both times, their order is unknown.
         if condition.key not in logged_keys and condition.since.timestamp() > fold.last_at.timestamp():
-            tracker = deepcopy(tracker)  # Leave the fold's own tracker unchanged.
-            signal = Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),))
-            tracker.observe(signal, fold.state.index, condition.since)
+            later_conditions.append(condition)
+    if not later_conditions:
+        return fold.incidents
+    tracker = deepcopy(fold.incidents)
+    for condition in later_conditions:
+        signal = Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),))
+        tracker.observe(signal, fold.state.index, condition.since)
     return tracker
 
 
@@ -154,15 +161,20 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
     return item
 
 
-def _classify_status(incident: Incident, start: Position) -> Literal["ongoing", "recovered", "ended"]:
-    """Classify an incident as "ongoing", "recovered", or "ended", which means over without a recovery."""
+def _classify_status(incident: Incident, first_occurrence: Position) -> Literal["ongoing", "recovered", "ended"]:
+    """Classify an incident as "ongoing", "recovered", or "ended", which means over without a recovery.
+
+    If the fault recurred, `first_occurrence` may be earlier than `incident.start`.
+    """
     if incident.end is None:
         return "ongoing"
-    if incident.end == start:  # It had no duration, so there was nothing to recover from.
+    if incident.end == first_occurrence:  # It had no duration, so there was nothing to recover from.
         return "ended"
-    if incident.is_retired and incident.end == incident.cleared:  # Only its machine's retirement ended it.
+    # Retiring a machine (removing it for good) sets `cleared`. An incident that ends at that moment did not recover.
+    if incident.is_retired and incident.end == incident.cleared:
         return "ended"
-    if incident.condition is not None:  # The impairment is gone, whatever became of the models.
+    is_impairment = incident.condition is not None  # For example, a lossy link.
+    if is_impairment:  # The impairment is gone, whatever became of the models.
         return "recovered"
     no_model_came_back = all(outage.status in {"deleted", "superseded"} for outage in incident.outages)
     return "ended" if incident.outages and no_model_came_back else "recovered"
@@ -200,11 +212,14 @@ def _describe_pattern(pattern: Pattern) -> reports.Pattern:
 
 def _describe_consequences(incident: Incident, names: Names) -> list[reports.Consequence]:
     """Describe each distinct fault that an incident caused, with the time of its first occurrence and its count."""
+    # Two kinds of incidents include the repeats of their root fault in their own count, so those are not listed again:
+    # an incident that was merged from several occurrences, and an impairment (`condition`).
+    counts_own_repeats = bool(incident.occurrences) or incident.condition is not None
     items: dict[tuple[str, ...], reports.Consequence] = {}
     for fault in incident.consequences:
-        repeats_root_fault = fault.signature == incident.signature
-        if repeats_root_fault and (incident.occurrences or incident.condition is not None):
-            continue  # The incident's recurrence pattern already counts it.
+        repeats_root_fault = fault.signature == incident.signature  # All repeats of a fault have the same signature.
+        if repeats_root_fault and counts_own_repeats:
+            continue
         new_item: reports.Consequence = {
             "kind": _get_reported_kind(fault),
             "at": format_rfc3339(fault.start.at),
@@ -327,33 +342,50 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
 
 def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]:
     """Return the `exo replay` options that best explain an incident. They need no running cluster."""
-    tracker = fold.incidents
-    for outage in incident.outages:
-        instance_id = outage.latest_instance_id
-        is_known = instance_id in tracker.instances or instance_id in tracker.deleted_instances
-        if outage.end is None and is_known:  # Ask why it is still down, at the point where this replay stopped.
-            at_option = ["--at", str(fold.state.index)] if fold.is_done else []
-            return ["--why", instance_id, *at_option]
+    if (instance_id := _find_down_instance(incident, fold)) is not None:
+        stopped_before_log_end = fold.is_done  # If so, the suggested replay must stop at the same record.
+        at_option = ["--at", str(fold.state.index)] if stopped_before_log_end else []
+        return ["--why", instance_id, *at_option]
     from_option = ["--from", str(max(0, incident.start.index - _RECORDS_BEFORE))]
-    precedes_first_record = incident.start.index < (fold.first_index or 0)
-    is_from_snapshot = fold.timed and incident.start.at is None  # In a log with times, only snapshots have none.
-    has_no_node_at_fault = incident.kind in {"master_changed", "request_migrated"} or not incident.node_id
-    if precedes_first_record or is_from_snapshot or has_no_node_at_fault:  # Show the nearby records instead.
+    if not _has_history_to_explain(incident, fold):  # Show the nearby records instead.
         return ["--events", *from_option, "--to", str(incident.start.index + _RECORDS_AFTER)]
     subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
     return ["--explain", subject, *from_option]
 
 
+def _find_down_instance(incident: Incident, fold: LogFold) -> str | None:
+    """Return the ID of an instance that is still down, if any. Skip instances that the tracker no longer remembers."""
+    tracker = fold.incidents
+    for outage in incident.outages:
+        instance_id = outage.latest_instance_id
+        if outage.end is None and (instance_id in tracker.instances or instance_id in tracker.deleted_instances):
+            return instance_id
+    return None
+
+
+def _has_history_to_explain(incident: Incident, fold: LogFold) -> bool:
+    """Return whether a node or runner is at fault, and the log has the record at which the incident began."""
+    precedes_first_record = incident.start.index < (fold.first_index or 0)
+    # An incident that is known only from a state snapshot has no start time, even if the log's records have times.
+    is_from_snapshot = fold.timed and incident.start.at is None
+    has_no_node_at_fault = incident.kind in {"master_changed", "request_migrated"} or not incident.node_id
+    return not (precedes_first_record or is_from_snapshot or has_no_node_at_fault)
+
+
 def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
-    """Return whether the time `at` of a rejection lies within `period`, and not after the replay's stop point."""
+    """Return whether a placement that was rejected at the time `at` belongs in the report on `period`.
+
+    A period is bounded by record indexes (`first`, `last`), and possibly also by times (`since`, `until`).
+    """
     since = period.since
     until = period.until
-    if until is None and fold.is_done:  # The replay stopped at a requested point.
-        until = fold.last_at
+    stopped_before_log_end = fold.is_done
+    if until is None and stopped_before_log_end:
+        until = fold.last_at  # The time of the last replayed record.
     starts_at_index_only = since is None and period.first is not None
     ends_at_index_only = until is None and period.last is not None
     if starts_at_index_only or ends_at_index_only:
-        return False  # A rejection has no record index to compare.
+        return False  # A rejection is not in the log, so it has no record index to compare.
     if since is not None and at < _format_sortable_time(since):
         return False
     return until is None or at <= _format_sortable_time(until)
@@ -388,9 +420,18 @@ def _count_rejections(fold: LogFold, path: str, names: Names, period: Period) ->
 
 def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> list[reports.Incident]:
     """Return an incident for each recent reason that a placement was rejected."""
-    latest_by_cause = _count_rejections(fold, path, names, period)
-    # Describe a blank incident once, for the fields that all rejections share.
-    rejection = Incident(
+    last_time_and_count_by_cause = _count_rejections(fold, path, names, period)
+    template = _build_rejection_template(fold, names)
+    return [
+        {**template, "at": last_at, "cause": cause, "count": count}
+        for cause, (last_at, count) in last_time_and_count_by_cause.items()
+    ]
+
+
+def _build_rejection_template(fold: LogFold, names: Names) -> reports.Incident:
+    """Return the output fields that all rejected placements share. The caller sets "at", "cause" and "count"."""
+    # The output needs every field of an ordinary incident. Describing a blank incident gives those their empty values.
+    blank_incident = Incident(
         kind="placement_rejected",
         root_cause="other",
         start=_NO_RECORD,
@@ -399,6 +440,7 @@ def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period)
         cause="",
         note="the model was not placed",
     )
-    template = _describe_incident(rejection, fold, names)
+    template = _describe_incident(blank_incident, fold, names)
+    # A rejection has no log record, so it has no indexes, and the next command to run cannot point at a record.
     template.update({"since_index": None, "until_index": None, "next": f"{REPLAY_COMMAND} --show nodes"})
-    return [{**template, "at": at, "cause": cause, "count": count} for cause, (at, count) in latest_by_cause.items()]
+    return template

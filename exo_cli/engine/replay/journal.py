@@ -68,15 +68,20 @@ def read_node_id(path: str) -> str | None:
 def iter_unlogged_entries(
     path: str, entity_ids: Collection[str], event_rows: Sequence[EventRow], complete_from_index: int
 ) -> Iterator[JsonObject]:
-    """Yield the journal's rejections that mention one of `entity_ids`, and their failures that the log lacks.
+    """Yield the journal entries about `entity_ids` that the event log at `path` lacks.
 
-    If `entity_ids` includes the log's own node, all of that node's failures count. `event_rows` is the logged history,
-    complete from `complete_from_index`; earlier failures are skipped because they may have been logged.
+    There are two kinds: rejections of a command, peer or snapshot, and failures of a runner or download.
+
+    Args:
+        entity_ids: The IDs to look for. If one is the node that wrote the journal, all failures there are relevant.
+        event_rows: The logged events of those entities, in which each failure is looked up.
+        complete_from_index: `event_rows` may omit events before this index, so older failures are not yielded.
     """
     entries = list(read_journal_entries(path, *_UNLOGGED_KINDS))
-    is_log_owner = bool(entries) and read_node_id(path) in entity_ids
+    if not entries:
+        return
     wanted_ids = set(entity_ids)
-    if is_log_owner:
+    if read_node_id(path) in entity_ids:  # Asking about the journal's node means asking about whatever failed on it.
         wanted_ids.update(str(entry.get("id")) for entry in entries if entry["kind"] == "failed")
     logged_failures = _parse_logged_failures(event_rows)
     for entry in entries:

@@ -52,15 +52,19 @@ def fold_in_parallel(source: LogSource) -> LogFold | None:
 
 
 def _partition_files(files: Sequence[Path], sizes: Sequence[int], n_partitions: int) -> list[list[str]]:
-    """Split segments into at most `n_partitions` consecutive runs of about equal size."""
+    """Split a log's files into at most `n_partitions` consecutive partitions of about equal size.
+
+    Each partition also gets the first file of the next, whose header has the state that the partition must end in.
+    For example, four files of equal size and two partitions give [[a, b, c], [c, d]].
+    """
     total_bytes = sum(sizes)
-    # A file belongs to the equal share of the bytes in which it ends. The `+ 1` keeps the last one in the last share.
-    share_by_file = [end_offset * n_partitions // (total_bytes + 1) for end_offset in accumulate(sizes)]
-    # Cut before the first file of each later share. A share in which no file ends gets no partition.
-    later_shares = sorted(set(share_by_file) - {0})
-    boundaries = [0, *(share_by_file.index(share) for share in later_shares), len(files)]
-    # Each partition also gets the next segment, whose header it must match.
-    return [list(map(str, files[start : end + 1])) for start, end in pairwise(boundaries)]
+    # Divide the bytes into `n_partitions` equal ranges, and find the range in which each file ends.
+    # The `+ 1` keeps the end of the last file inside the last range.
+    range_by_file = [end_offset * n_partitions // (total_bytes + 1) for end_offset in accumulate(sizes)]
+    # The first partition starts at file 0. Each later one starts at the first file that ends in its range.
+    later_ranges = sorted(set(range_by_file) - {0})
+    boundaries = [0, *(range_by_file.index(number) for number in later_ranges), len(files)]
+    return [list(map(str, files[start : next_start + 1])) for start, next_start in pairwise(boundaries)]
 
 
 def _estimate_uncompressed_bytes(path: Path) -> int:
@@ -142,34 +146,40 @@ def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker
 def fold_partition(
     files: Sequence[Path], on_signal: SignalSink, *, is_first: bool, is_last: bool, tick: Callable[[], object]
 ) -> dict[str, Any] | None:
-    """Replay one partition, and return its checkpoint ("mark"), final state and any incomplete last record.
+    """Replay one partition of a log, and return its checkpoint (under "mark"), final state and any torn tail.
 
     Return None if the log violates an invariant, has a wrong state hash, or has an incomplete record before its end.
-    Unless `is_last`, the final file belongs to the next partition and only its header is read. `tick` reports progress.
+
+    Args:
+        files: The partition's segments. Unless it is the last partition, the next one's first segment follows them.
+        on_signal: Receives the events that matter to incident tracking.
+        tick: Reports progress.
     """
     fold = LogFold()
-    # Mute the signals of the first header, because the previous partition has already emitted them.
-    fold.on_signal = on_signal if is_first else lambda _signal, _index, _at: None
+    # The first line is a header whose snapshot produces signals. The previous partition has already covered those.
+    fold.on_signal = on_signal if is_first else _ignore_signal
     for number, path in enumerate(files):
         is_final_file = number == len(files) - 1
-        is_end_of_log = is_final_file and is_last
-        belongs_to_next_partition = is_final_file and not is_last
         for entry in scan_log(path):
             if isinstance(entry, TornTail):
-                if not is_end_of_log:
+                if not (is_final_file and is_last):  # Only the very end of the log may be incomplete.
                     return None
                 fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
             elif isinstance(entry, ScannedLine):
                 fold.feed(entry.line, entry.size)
-                fold.on_signal = on_signal  # Unmute after the first header.
+                fold.on_signal = on_signal  # From the second line on, every partition passes its signals on.
                 if entry.number % _TICK_RECORDS == 0:
                     tick()
-                if belongs_to_next_partition and isinstance(entry.line, SegmentHeader):
-                    break  # Its header was needed only to check that this partition ends in the same state.
+                if is_final_file and not is_last and isinstance(entry.line, SegmentHeader):
+                    break  # This is the next partition's header. Feeding it has verified this partition's final state.
     result = fold.result()
     if result["findings"] or fold.diverged:
         return None
     return {"mark": fold.checkpoint(), "state": result["state"], "torn_tail": fold.torn_tail}
+
+
+def _ignore_signal(_signal: Signal, _index: int, _at: datetime | None) -> None:
+    pass
 
 
 def main(argv: Sequence[str]) -> int:

@@ -112,20 +112,21 @@ class ReplayQuery:
         return required_index
 
     def _set_stop_point(self, fold: LogFold, at: int | str | None) -> int | None:
-        """Stop the fold at `at` (an index or a timestamp) or at `stop_index`, whichever comes first.
+        """Stop the fold at `at` (an index or a timestamp) or at the end of the reported range, whichever comes first.
 
-        Return the index that the log must contain, if any.
+        If the fold is to stop at the index `at`, return that index: the user asked for that very record, so the log
+        must contain it. Otherwise return None, because a timestamp or a range may reach beyond the end of the log.
         """
         if isinstance(at, str):
             if not fold.timed:
                 raise make_no_timestamps_error()
             fold.stop_after_time(parse_timestamp(at))
-        elif at is not None and (self.stop_index is None or at <= self.stop_index):
-            fold.stop_at(at)
-            return at
-        if self.stop_index is not None:
-            fold.stop_at(self.stop_index)
-        return None  # The log may end before a time or `stop_index`.
+        requested_index = at if isinstance(at, int) else None
+        range_end_index = self.stop_index
+        earliest_index = min((index for index in (requested_index, range_end_index) if index is not None), default=None)
+        if earliest_index is not None:
+            fold.stop_at(earliest_index)
+        return requested_index if requested_index == earliest_index else None
 
     def _is_in_range(self, index: int) -> bool:
         return (self.first is None or index >= self.first) and (self.last is None or index <= self.last)
@@ -178,12 +179,17 @@ class ReplayQuery:
         return True
 
     def can_use_sidecar(self, at: int | str | None) -> bool:
-        """Return whether to answer from a sidecar, which has checkpoints, entity histories and the final findings."""
+        """Return whether to answer from a sidecar. `at` is the index or timestamp at which the replay stops, if any.
+
+        A sidecar has state checkpoints, the history of each entity, and the findings at the end of the log.
+        """
         if self._needs_every_event:
             return False
+        replays_to_end = at is None
         if self.explain is not None:
-            return at is None  # A history includes findings, which are stored only for the end of the log.
-        return at is not None or self.why is not None
+            return replays_to_end  # `--explain` shows findings, and the stored ones hold only for the end of the log.
+        # Otherwise only `--at` and `--why` start from a checkpoint. A plain replay reads the whole log.
+        return not replays_to_end or self.why is not None
 
     def needs_final_state_only(self, at: int | str | None) -> bool:
         """Return whether the query needs only the state at the end of the log."""
@@ -244,19 +250,22 @@ class ReplayQuery:
             )
 
     def _answer_why(self, subject: str, report: Replay, path: str) -> None:
-        """Add the `--why` answer to `report`: the causes for matching instances or hosts, or else a task's report."""
-        causes, verdicts = explain_causes(self._fold, subject, self.node or "", report["incidents"])
-        report["causes"] = causes
-        report["why"] = verdicts
+        """Add the `--why` answer to `report`. `subject` is first looked up as an instance or host, then as a task."""
+        causes, runner_verdicts = explain_causes(self._fold, subject, self.node or "", report["incidents"])
+        report["causes"] = causes  # One for each matching instance or host.
+        report["why"] = runner_verdicts  # What each matching runner does next, or why it cannot proceed.
         if causes:
             return
-        if self._requests is None:  # Requests are analyzed only if `subject` looks like a task ID.
+
+        task_analyzer = self._requests  # None unless `subject` looks like a task ID.
+        if task_analyzer is None:
             location = f" on node {self.node!a}" if self.node else ""
             message = f"no placed or recently deleted instance matches {subject!a}{location}"
             raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", subject))
-        if self.node and self._requests.matches:
+        is_known_task = bool(task_analyzer.matches)
+        if is_known_task and self.node:
             raise UsageError("--node cannot be used with --why TASK", "exo replay LOG --why TASK")
-        report["request"] = _build_request_report(self._requests, self.names, path)
+        report["request"] = _build_request_report(task_analyzer, self.names, path)
 
     def build_timeline(self, report: Replay, path: str) -> Timeline:
         """Return the timeline of a finished replay, with the incidents in its range."""
@@ -350,13 +359,15 @@ def _select_entities(history: EntityHistory, names: Names, path: str) -> list[En
     Raises:
         NotFoundError, UsageError: no ID matches, or several do.
     """
-    query = history.id_prefix
-    id_or_name_matches = [entity for entity in history.entities if names.matches(query, entity)]
+    query = history.id_prefix  # What the user typed: an ID, an ID prefix or a name.
+    all_matches = list(history.entities)  # The history has collected only the entities that match in one of these ways.
+    id_or_name_matches = [entity for entity in all_matches if names.matches(query, entity)]
     id_matches = [(entity_type, entity_id) for entity_type, entity_id in id_or_name_matches if entity_id == query]
-    entities = id_matches or id_or_name_matches or list(history.entities)
+    entities = id_matches or id_or_name_matches or all_matches
     entity_ids = list(dict.fromkeys(entity_id for _, entity_id in entities))
     if not entity_ids:
         message = f"no ID in the log matches {query!a}, nor any host or model name"
+        # The error's hints suggest `--stats` on this log, and the same `--explain` on the node's abandoned logs.
         raise make_lookup_error(message, path, "--stats", query=("--explain", query))
     if len(entity_ids) > 1:
         lines = "".join(f"\n  {entity_id}" for entity_id in entity_ids[:20])
@@ -365,19 +376,21 @@ def _select_entities(history: EntityHistory, names: Names, path: str) -> list[En
 
 
 def _build_history(history: EntityHistory, fold: LogFold, report: Replay, paths: Sequence[str], first: int) -> History:
-    """Build the answer to `--explain`: an entity's events from record `first` on, its findings and its incidents.
+    """Build the answer to `--explain`: an entity's events, findings and incidents, and what its nodes noted locally.
 
-    `paths` has the replayed log first, then those of other nodes. Journals and runner output are read beside each.
+    `paths` has the replayed log first, then those of other nodes. Beside each log are the output of the node's runners
+    and the node's journal, a diagnostic file. `first` is the record index from which `history` was collected.
     """
     names = Names.of_fold(fold)
     entities = _select_entities(history, names, paths[0])
     _, entity_id = entities[0]  # They all have the same ID.
     findings = [finding for finding in report["findings"] if finding_mentions(finding, entity_id)]
     event_rows = history.get_rows(entity_id)
+    had_shutdown = _has_runner_shutdown(event_rows, entity_id)
+
+    # Search the journals for the rejections and failures that `event_rows` lacks.
     related_ids = _expand_with_runner_ids(fold.state, entity_id)
     complete_from_index = max(first, history.resume_index or 0)  # A long history omits rows before `resume_index`.
-    own_changes = (row["what"] for row in event_rows if row["what"].startswith(f"{entity_id}: "))
-    had_shutdown = any("-> RunnerShutdown" in change for change in own_changes)
     journals = (iter_unlogged_entries(path, related_ids, event_rows, complete_from_index) for path in paths)
     runner_outputs = (tail_runner_log(path, entity_id) for path in paths)  # Empty except on the runner's own node.
     return {
@@ -393,6 +406,15 @@ def _build_history(history: EntityHistory, fold: LogFold, report: Replay, paths:
         "journal": list(chain.from_iterable(journals)),
         "output": next((lines for lines in runner_outputs if lines), list[str]()),
     }
+
+
+def _has_runner_shutdown(event_rows: Sequence[EventRow], runner_id: str) -> bool:
+    """Return whether a row records the shutdown of a runner.
+
+    A row keeps only a description of its event, such as "RUNNER_ID: RunnerReady -> RunnerShutdown".
+    """
+    descriptions = (row["what"] for row in event_rows)
+    return any(text.startswith(f"{runner_id}: ") and "-> RunnerShutdown" in text for text in descriptions)
 
 
 def finding_mentions(finding: FindingJson, entity_id: str) -> bool:

@@ -3,6 +3,7 @@
 An incident is a fault and its outages, the periods in which a model did not serve. Its `condition`, if any, is a logged
 impairment of a node or link. `cleared` is when the fault ended, and `end` when the outages had too. It `is_retired` if
 its machine left the cluster permanently. A remedy is a command, or a `Hint`: a command with advice.
+A fold is a replayed log, with its final `state`.
 """
 
 from exo_cli.engine.core.events import PendingReason
@@ -36,38 +37,38 @@ def _list_candidate_remedies(
     incident: Incident, outages: list[Outage], fold: LogFold, names: Names, *, is_recurring: bool
 ) -> list[str | None]:
     """List the remedies for an incident and its open outages, best first. Those that do not apply are None or empty."""
-    has_stopped_retrying = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
-    # First place deleted models again, and fix failures of known cause.
+    has_given_up_on_any = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
+    # The best remedies bring a model back: placing a deleted model again, or fixing a failure whose cause is known.
     remedies = [_suggest_placement(outage, fold) for outage in outages]
     failed_outages = _list_outages_due_to_failure(incident, outages, fold)
     remedies += [_suggest_failure_fix(outage, fold, allows_generic=False) for outage in failed_outages]
-    # Then address the fault itself. Preventing its return would not revive an instance that is no longer retried.
-    if is_recurring and not has_stopped_retrying:
+    # Next, address the fault itself. Preventing its return would not revive an instance that the cluster gave up on.
+    if is_recurring and not has_given_up_on_any:
         remedies.append(_suggest_prevention(incident, fold, names))
     remedies += [fault.remedy for fault in incident.faults if fault.cleared is None]
-    # Finally, give generic advice.
+    # Last comes generic advice, such as a restart. A restart is needless while the cluster still retries by itself.
     remedies += [_suggest_failure_fix(outage, fold, allows_generic=has_given_up(outage, fold)) for outage in outages]
     remedies += [_suggest_last_resort(incident, outage, fold) for outage in outages]
     return remedies
 
 
 def _list_outages_due_to_failure(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
-    """Return the outages that would end if their instance's last failure were fixed.
-
-    While the incident's condition is active, it is the real blocker of every instance that is still being retried, so
-    only the instances that the cluster has given up on are returned.
-    """
-    if incident.condition is None or incident.cleared is not None:
-        return outages
-    return [outage for outage in outages if has_given_up(outage, fold)]
+    """Return the outages that a failed runner or download is to blame for, rather than an impaired node or link."""
+    has_active_impairment = incident.condition is not None and incident.cleared is None
+    if has_active_impairment:
+        # An instance that is still being retried is only waiting for the impairment to end.
+        return [outage for outage in outages if has_given_up(outage, fold)]
+    return outages
 
 
 def has_given_up(outage: Outage, fold: LogFold) -> bool:
     """Return whether the cluster has stopped retrying an outage's instance: a runner or download failed permanently."""
     failures = fold.state.failures.get(outage.latest_instance_id)
     downloads = (fold.state.downloads.get(node_id, {}).get(outage.model_id) for node_id in outage.node_ids)
-    is_native_log = fold.timed  # Only the logs of upstream exo lack timestamps.
-    has_terminal_failure = is_native_log and failures is not None and failures.terminal
+    # The replay derives `terminal` from this program's retry rules, so it says nothing about a log that the original
+    # exo project wrote. Such a log is recognized by its lack of timestamps.
+    is_own_log = fold.timed
+    has_terminal_failure = is_own_log and failures is not None and failures.terminal
     return has_terminal_failure or any(progress is not None and progress.permanent for progress in downloads)
 
 
@@ -80,26 +81,44 @@ def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
 
 
 def _suggest_failure_fix(outage: Outage, fold: LogFold, *, allows_generic: bool) -> str | None:
-    """Return the first hint of `exo status` for an outage's instance, or None if it is deleted or there is no hint.
+    """Return the best hint for the failure of an outage's instance, or None if there is no hint or no such instance.
 
-    A failure of unknown cause has a hint only with `allows_generic`: to read its logs or to restart it.
+    A failure of unknown cause gets a hint only with `allows_generic`: to read the logs, or to restart the instance.
     """
     instance = fold.state.instances.get(outage.latest_instance_id)
     if instance is None:
         return None
+    # The only effect of `is_retried` is to leave out the generic hints.
     hints = list_failure_hints(fold.state, instance, is_retried=not allows_generic)
     return next(iter(hints), None)
 
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
-    """Return the remedy, if any, for the root cause of a recurring fault, which waiting or restarting will not end."""
-    host = incident.node_id
-    peer = incident.peer_id or "its peers"
-    runner_logs = f"exo runners logs {quote(incident.runner_id)}"
+    """Return a remedy that keeps a recurring fault from returning, or None if there is none."""
+    # An impairment (`condition`) comes with its own remedy. The exception is a runner's impairment that has cleared:
+    # its remedy, such as restarting the stalled runner, no longer applies.
     is_cleared_runner_fault = bool(incident.runner_id) and incident.cleared is not None
-    if incident.condition is not None and not is_cleared_runner_fault:  # A condition has its own remedy.
+    if incident.condition is not None and not is_cleared_runner_fault:
         command, advice = split_hint(incident.remedy)
         return Hint(command, f"it keeps returning: {advice}")
+    if (remedy := _suggest_root_cause_fix(incident, fold, names)) is not None:
+        return remedy
+    host = incident.node_id
+    if incident.kind == "files_damaged":
+        verify_command = f"exo models verify {quote(incident.model_id)}"
+        return Hint(verify_command, f"check the disk of {host}, and what else writes to it")
+    is_over = incident.end is not None
+    if incident.kind in RUNNER_KINDS or is_over:
+        return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
+    return None  # The caller goes on to the remedies of the ongoing faults and outages.
+
+
+def _suggest_root_cause_fix(incident: Incident, fold: LogFold, names: Names) -> str | None:
+    """Return the remedy for the root cause of a recurring fault, or None if that cause has no specific remedy."""
+    host = incident.node_id
+    peer = incident.peer_id or "its peers"
+    has_fault_ended = incident.cleared is not None
+    is_incident_ongoing = incident.end is None  # A model can stay down after the fault has ended.
     match incident.root_cause:
         case "partition" | "link":
             advice = (
@@ -111,20 +130,15 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
         case "host":
             preface = f"check the power and memory of {host}; "
             return _suggest_node_logs(host, fold, names, shows="why its node keeps ending", preface=preface)
-        case "memory" if incident.cleared is not None:
+        case "memory" if has_fault_ended:
             return Hint("exo status", f"{host} keeps running out of memory: close other programs, or place less on it")
         case "runner" if incident.failure_cause is FailureCause.SIGNAL:
             return Hint("exo status", f"another program on {host} keeps killing the runner, such as earlyoom")
         case "runner" if incident.runner_id in fold.state.runners:
-            outcome = "restarts have not helped" if incident.end is None else "it recovers, but keeps failing"
-            return Hint(runner_logs, f"{outcome}; this shows what the runner did before each failure")
-        case _ if incident.kind == "files_damaged":
-            return Hint(
-                f"exo models verify {quote(incident.model_id)}", f"check the disk of {host}, and what else writes to it"
-            )
-        case _ if incident.kind in RUNNER_KINDS or incident.end is not None:
-            return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
-        case _:  # Another kind of incident that is still ongoing is left to the remedies of its faults and outages.
+            outcome = "restarts have not helped" if is_incident_ongoing else "it recovers, but keeps failing"
+            logs_command = f"exo runners logs {quote(incident.runner_id)}"
+            return Hint(logs_command, f"{outcome}; this shows what the runner did before each failure")
+        case _:
             return None
 
 

@@ -314,7 +314,8 @@ def is_pipe(path: str) -> bool:
 def read_last_index(path: str) -> int | None:
     """Return the index of a log's last record, reading only the tail where possible.
 
-    Return -1 for a log without records, and None for a pipe or when no log is found.
+    If a log has only a header, the scan returns the index of the header's snapshot, which is -1 for a new log.
+    Return None for a pipe, or if no line is readable.
     """
     if is_pipe(path):
         return None

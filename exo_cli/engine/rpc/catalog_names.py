@@ -1,4 +1,8 @@
-"""Resolve a catalog name to one of its formats, the MLX conversion or the GGUF file. The planner makes the choice."""
+"""Resolve a catalog name to one of its formats, the MLX conversion or the GGUF file. The planner makes the choice.
+
+A catalog entry has the model ID of its MLX conversion in `repository`, and that of its GGUF file in `gguf`. Other code
+takes a catalog name to mean the MLX conversion, so choosing the GGUF file means replacing the name with the file's ID.
+"""
 
 import logging
 import re
@@ -72,23 +76,26 @@ def build_entry_request(entry: CatalogEntry, command: PlaceInstance, stored_ids:
 def choose_entry_format(
     state: State, entry: CatalogEntry, command: PlaceInstance, stored_ids: Collection[str]
 ) -> FormatChoice:
-    """Choose between an entry's MLX conversion and GGUF file: the one already placed, else that of the best plan."""
+    """Choose between an entry's MLX conversion and its GGUF file.
+
+    A format that is already placed wins. Otherwise both formats are planned, the better plan wins, and the loser may
+    become the fallback. Users expect the MLX conversion, so only the choice of the GGUF file comes with a reason.
+    """
+    mlx_id = entry.repository
     request = build_entry_request(entry, command, stored_ids)
     if placed := find_placed_variant(state, list_variants(state, request)):
         model_id = placed.format.card.model_id
-        return FormatChoice(model_id, "it is already placed" if model_id == entry.gguf else None)
+        return FormatChoice(model_id, reason="it is already placed" if model_id == entry.gguf else None)
     winner, *losers = plan_variants(state, request)
     model_id = winner.variant.format.card.model_id
     if not losers:  # Only one format was a candidate.
-        return FormatChoice(model_id, "llama.cpp runs only GGUF files" if model_id == entry.gguf else None)
+        return FormatChoice(model_id, reason="llama.cpp runs only GGUF files" if model_id == entry.gguf else None)
     [loser] = losers
-    if model_id == entry.repository:  # MLX won. The GGUF file is the fallback only if it is already stored.
-        fallback_id = entry.gguf if loser.variant.format.is_stored else None
-        return FormatChoice(model_id, fallback_id=fallback_id)
+    if model_id == mlx_id:  # The GGUF file is the fallback only if it is already stored.
+        return FormatChoice(model_id, fallback_id=entry.gguf if loser.variant.format.is_stored else None)
     # GGUF won. The MLX conversion is the fallback only if it fits.
     reason = f"the MLX conversion {loser.explain_loss(winner)}"
-    fallback_id = entry.repository if loser.fitting_plan else None
-    return FormatChoice(model_id, reason, fallback_id)
+    return FormatChoice(model_id, reason=reason, fallback_id=mlx_id if loser.fitting_plan else None)
 
 
 def _choose_default_format(state: State, entry: CatalogEntry, engine: str, stored_ids: Collection[str]) -> FormatChoice:
@@ -104,10 +111,10 @@ def without_other_models(state: State, model_ids: Collection[str]) -> State:
 
 
 async def add_related_formats(node: ModelHost, name: str, request: PlacementRequest) -> PlacementRequest:
-    """Add the catalog's related formats to a request that has a single format.
+    """Add the model's other format and its smaller quantizations to a request that has a single format.
 
-    If `name` is a catalog name for both formats, the other format becomes a candidate. Otherwise it becomes a
-    substitute, a file that might fit instead. The smaller quantizations follow as substitutes, largest first.
+    The planner chooses among a request's `formats`. Its `substitutes` are only suggested if the model does not fit.
+    `name` is what the user typed: a catalog name, which allows either format, or the ID or path of one format.
     """
     [own_format] = request.formats
     model_id = own_format.card.model_id
@@ -118,8 +125,8 @@ async def add_related_formats(node: ModelHost, name: str, request: PlacementRequ
     own_format = replace(own_format, is_stored=model_id in available_ids)
     other_formats = [model for model in list_entry_formats(entry, available_ids) if model.card.model_id != model_id]
     smaller = [model for relative in _list_smaller_entries(entry) for model in list_entry_formats(relative)]
-    names_both_formats = await find_entry(node, name) is not None
-    if names_both_formats:
+    user_gave_catalog_name = await find_entry(node, name) is not None
+    if user_gave_catalog_name:  # A request's `name` field is only for a catalog name.
         return replace(request, formats=[own_format, *other_formats], name=name, substitutes=smaller)
     return replace(request, formats=[own_format], substitutes=[*other_formats, *smaller])
 
@@ -149,20 +156,23 @@ async def resolve_catalog_name(
     *,
     can_wait: bool = False,
 ) -> ResolvedName:
-    """Return the full name of a catalog model's GGUF file if that is to be used, and otherwise `name`.
+    """Choose the format for a catalog name. Return the name to use for it, and an optional note for the user.
 
-    If the chosen format cannot be obtained and the other would do, the note says so.
+    The returned name is the GGUF file's ID if that format is chosen, and otherwise `name`. The note says why the GGUF
+    file was chosen, or that the better format could not be obtained.
 
     Args:
-        build_command: Returns the request for a card. By default it has no options.
-        can_wait: Whether the request would wait for other models to become idle and be evicted.
+        build_command: Builds the user's placement command for a model card. Without it, the choice assumes default
+            options and a cluster that runs no other models.
+        can_wait: Whether that command would wait for other models to be evicted. It needs `build_command`.
     """
     if (entry := await find_entry(node, name)) is None:
         return ResolvedName(name)
     state = node.state.copy()
     stored_ids = await list_available(node, entry)
     if build_command is None:
-        choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, node.engine_name(None), stored_ids)
+        default_engine = node.engine_name(None)  # None means that the user requested no engine.
+        choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, default_engine, stored_ids)
     else:
         command = await build_command(entry.card)
         if can_wait:
@@ -211,18 +221,25 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
     if (entry := await find_entry(node, name)) is None:
         return name
     stored_ids = await _list_stored(node, entry, with_partial=True)
-    chosen_ids = stored_ids  # With at most one stored format, there is nothing to choose.
-    if len(stored_ids) > 1:
+    if not stored_ids:
+        return name
+    if len(stored_ids) == 1:
+        chosen_id = stored_ids[0]
+    else:
         state = node.state.copy()
-        engine = node.engine_name(None)
-        choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, engine, stored_ids)
-        chosen_ids = [choice.model_id]
-    gguf_ids = (model_id for model_id in chosen_ids if model_id != entry.repository)
-    return next(gguf_ids, name)
+        default_engine = node.engine_name(None)  # None means that the user requested no engine.
+        choice = await trio.to_thread.run_sync(_choose_default_format, state, entry, default_engine, stored_ids)
+        chosen_id = choice.model_id
+    is_mlx = chosen_id == entry.repository
+    return name if is_mlx else chosen_id
 
 
 async def resolve_removed_name(node: ModelHost, name: str) -> str:
-    """Return the name to delete: the GGUF ID if exo downloaded it, else `name`. Raises UsageError if exo has both."""
+    """Resolve the name given to `exo models rm`: to the GGUF file's ID if exo downloaded that file, else to `name`.
+
+    Raises:
+        UsageError: exo has downloaded both the MLX conversion and the GGUF file.
+    """
     if (entry := await find_entry(node, name)) is None:
         return name
 
@@ -235,8 +252,10 @@ async def resolve_removed_name(node: ModelHost, name: str) -> str:
         raise UsageError(
             f"{name} is stored in two formats", *hints, code="ambiguous", details={"candidates": downloaded_ids}
         )
-    gguf_ids = (model_id for model_id in downloaded_ids if model_id != entry.repository)
-    return next(gguf_ids, name)
+    mlx_id = entry.repository
+    if downloaded_ids and downloaded_ids[0] != mlx_id:
+        return downloaded_ids[0]
+    return name
 
 
 async def _list_stored(node: ModelHost, entry: CatalogEntry, *, with_partial: bool = False) -> list[str]:

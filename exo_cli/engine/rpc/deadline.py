@@ -24,7 +24,7 @@ class WaitDeadline:
         seconds = params["timeout_seconds"] if self.is_total else params.get("idle_seconds")
         self.seconds = IDLE_TIMEOUT_SECONDS if seconds is None else seconds
         self.expires_at = trio.current_time() + self.seconds
-        self._high_water_marks = dict[tuple[str, str, str], int]()
+        self._baselines = dict[tuple[str, str, str], int]()  # The values to exceed in order to count as progress.
         self._scope: trio.CancelScope | None = None
 
     def cancel_scope(self) -> trio.CancelScope:
@@ -39,9 +39,10 @@ class WaitDeadline:
         for instance in instances:
             for download in state.downloads_of(instance):
                 key = (download.node_id, download.model_id, download.kind)
-                self._advance(key, download.downloaded_bytes)
-                # Also lower the mark: the count restarts after hashing, and when a rescheduled rank needs other files.
-                self._high_water_marks[key] = download.downloaded_bytes
+                self._advance(key, download.downloaded_bytes)  # Extends the deadline if the count exceeds its baseline.
+                # The count restarts after hashing, and when a rescheduled rank needs other files. So always compare the
+                # next count with this one, even if this one is lower than the baseline.
+                self._baselines[key] = download.downloaded_bytes
             self._observe_runners(state, instance)
 
     def _observe_runners(self, state: State, instance: Instance) -> None:
@@ -58,9 +59,9 @@ class WaitDeadline:
             self._advance(("", "", progress), 0)
 
     def _advance(self, key: tuple[str, str, str], value: int) -> None:
-        """Extend the deadline if `value` exceeds the high-water mark of `key`, or if `key` is new."""
-        if value > self._high_water_marks.get(key, -1):
-            self._high_water_marks[key] = value
+        """Extend the deadline if `value` exceeds the baseline of `key`, or if `key` is new. Raise the baseline too."""
+        if value > self._baselines.get(key, -1):
+            self._baselines[key] = value
             self.expires_at = trio.current_time() + self.seconds
             if self._scope is not None:
                 self._scope.deadline = self.expires_at

@@ -284,12 +284,18 @@ class BenchmarkSession:
         return timings
 
     def _needs_erratic_sampling(self, test: _Test) -> bool:
-        """Return whether a test must avoid repeats, which starves a prompt lookup that cannot be turned off."""
+        """Return whether a test must sample at a very high temperature, so that its output never repeats itself.
+
+        Prompt lookup drafts tokens from repeated text. On an engine that cannot turn drafts off for one request, output
+        without repeats is the way to measure the speed without prompt lookup.
+        """
         has_unwanted_drafts = self._always_speculates and not test.allows_drafts
         if not has_unwanted_drafts:
             return False
-        # Tuning compares prose with and without lookup, so both must sample alike.
-        return self._instance.effective_draft == "lookup" or test.phase == "prose"
+        if self._instance.effective_draft == "lookup":
+            return True
+        # `exo bench --tune` compares the prose test on instances with and without lookup, so both must sample alike.
+        return test.phase == "prose"
 
     async def _time_request(self, test: _Test, start: float) -> RequestTiming:
         """Send one request. Return its usage, and the seconds from `start` to its first output and to its end."""

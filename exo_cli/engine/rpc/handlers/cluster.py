@@ -266,8 +266,9 @@ class LeadershipHandlers:
         timeout = params.get("timeout_seconds", 15.0)
         target = resolve_node(query, node_items(self._node))
         node_id = target["node_id"]
-        changed = "unchanged" if target["master"] else "changed"  # It may be the master already.
+        was_already_master = target["master"]
         result = await self._commands.submit(PromoteNode(node_id=node_id), params)
+        # Progress items are mostly about models, so the key for their subject is "model", even for a node.
         await emit({"type": "progress", "item": {"model": target["name"], "status": "takes over"}})
         with trio.move_on_after(timeout):
             while self._node.state.master != node_id:
@@ -275,17 +276,21 @@ class LeadershipHandlers:
                     raise UnavailableError(f"node {node_id} was lost before it became the master", "exo node list")
                 await self._node.wait_changed(0.5)
             [new_master] = [member for member in node_items(self._node) if member["node_id"] == node_id]
-            return {"revision": self._node.state.index, "item": {**new_master, "changed": changed}}
+            outcome = "unchanged" if was_already_master else "changed"
+            return {"revision": self._node.state.index, "item": {**new_master, "changed": outcome}}
+        raise self._make_timeout_error(node_id, result.index, timeout)
 
-        # The wait timed out.
+    def _make_timeout_error(self, node_id: str, command_index: int | None, timeout: float) -> WaitTimeoutError:
+        """Build the error for a promotion that timed out. `command_index` is the command's log index, if known."""
         state = self._node.state
         master = state.master
-        is_command_applied = state.index >= (result.index or 0)
-        has_master_given_up = is_command_applied and state.successor != node_id  # The command made it the successor.
-        if has_master_given_up:
+        is_command_applied = state.index >= (command_index or 0)
+        # Applying the command sets `state.successor` to the node. If that has changed since, the transfer was dropped.
+        was_transfer_dropped = is_command_applied and state.successor != node_id
+        if was_transfer_dropped:
             message = f"node {node_id} did not take over within {timeout:g} s; the master is {master}"
-            raise WaitTimeoutError(message, Hint(f"exo cluster promote {node_id}", "try again"))
-        raise WaitTimeoutError(
+            return WaitTimeoutError(message, Hint(f"exo cluster promote {node_id}", "try again"))
+        return WaitTimeoutError(
             f"node {master} is still the master after {timeout:g} s; the transfer to {node_id} remains pending",
             Hint(f"exo cluster promote {master}", "cancel the transfer"),
         )

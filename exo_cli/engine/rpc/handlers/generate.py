@@ -5,7 +5,7 @@ import hmac
 import itertools
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing
 from functools import partial
 from typing import cast
@@ -13,7 +13,16 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.cache_misses import PreviousTurn
-from exo_cli.engine.core.chunks import CallChunk, Chunk, Finish, ImageChunk, ProgressChunk, PromptChunk, TokenLogprob
+from exo_cli.engine.core.chunks import (
+    CallChunk,
+    Chunk,
+    Finish,
+    Frame,
+    ImageChunk,
+    ProgressChunk,
+    PromptChunk,
+    TokenLogprob,
+)
 from exo_cli.engine.core.conversations import Turn
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, ClientId
@@ -106,11 +115,13 @@ class GenerationHandlers:
     async def generate_on(
         self, instance: Instance, request: ChatParams, client: str, emit: rpc.Emit[rpc.GenerationEvent]
     ) -> rpc.ItemResult[rpc.Generation]:
-        """Like `chat`, but on the given instance and without migration."""
+        """Generate a chat completion on the given instance, and emit its output. An interruption is not retried."""
         progress = RequestProgress(self._node, emit)
-        generation = _Generation(self._node, self._router, request, {"client": client}, None, progress)
+        generation = _Generation(
+            self._node, self._router, request, params={"client": client}, preset=None, progress=progress
+        )
         response = ResponseTracker(request, trio.current_time())
-        return await generation.stream_task(random_id("t"), self._router.route_to(instance), response)
+        return await generation.stream_task(_new_task_id(), self._router.route_to(instance), response)
 
     async def _generate(
         self, request: GenerationParams, params: rpc.RoutingParams, emit: rpc.Emit[rpc.GenerationEvent]
@@ -204,13 +215,15 @@ class _Generation:
             route = await self._route()
 
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
-        """Return the length of a prompt: infinite if it is too long to count, and 0 after any other error."""
+        """Ask a runner for a prompt's token count. Return infinity if it overflows, and 0 after any other error."""
         request = request.model_copy(update={"count_only": True, "report_prompt": None, "prompt_logprobs": None})
         progress = RequestProgress(self._node, _discard_event)
-        counter = _Generation(self._node, self._router, request, {"client": self._client}, None, progress)
+        generation = _Generation(
+            self._node, self._router, request, params={"client": self._client}, preset=None, progress=progress
+        )
         try:
-            result = await counter.stream_task(random_id("t"), route, ResponseTracker(request, trio.current_time()))
-        except ExoError as error:  # The real request will meet any other error again, and handle it.
+            result = await generation.stream_task(_new_task_id(), route, ResponseTracker(request, trio.current_time()))
+        except ExoError as error:  # Other errors can be ignored here, because the real request will meet them again.
             return math.inf if error.code == "context_overflow" else 0
         return result["item"]["usage"]["prompt_tokens"]
 
@@ -220,16 +233,17 @@ class _Generation:
         policy = MigrationPolicy(self._node.state, route.instance, timeout_seconds)
         response = ResponseTracker(self._request, trio.current_time())
         while True:
-            task_id = random_id("t")
+            task_id = _new_task_id()
             try:
                 with self._router.track_request(task_id, route):
                     return await self.stream_task(task_id, route, response)
             except ExoError as error:
-                is_this_node_stopping = error.code == "node_stopping" and route.address is None
+                ran_on_this_node = route.address is None
+                is_this_node_stopping = error.code == "node_stopping" and ran_on_this_node
                 if not response.can_resume or is_this_node_stopping:
                     raise
                 route = await self._recover(error, policy, response)
-            # Only an interrupted attempt has a cause, not a refused one. The next task's log entry records it.
+            # `_recover` sets `policy.cause` if a running task was interrupted. The next task logs that as a migration.
             if policy.cause is not None:
                 self._migration = Migration(
                     task_id=task_id,
@@ -255,20 +269,24 @@ class _Generation:
         raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
 
     async def _recover(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
-        """Return the route for the next attempt after `error`, or raise the error that ends the request.
-
-        Two kinds of errors are recoverable: an interruption, such as a lost node, and a context overflow.
-        """
-        if error.code in CAUSE_BY_ERROR_CODE:
-            policy.interrupt(error.code, trio.current_time(), response.progress)
-            was_admitted = policy.cause is not None
-            if was_admitted:
-                self._interruption = error
-            # If a retry was merely refused, report the earlier interruption.
-            return await self._migrate(self._interruption or error, policy, response)
-        if error.code != "context_overflow":
+        """Return the route for the next attempt after `error`, or raise the error that ends the request."""
+        if error.code == "context_overflow":
+            return await self._route_to_larger_context(error, policy, response)
+        if error.code not in CAUSE_BY_ERROR_CODE:  # The table has every other error that a request can survive.
             raise error
-        if response.n_tokens:  # The context overflowed after some output, so resume in a larger one.
+        policy.interrupt(error.code, trio.current_time(), response.progress)
+        # The cause says what interrupted the task, such as a lost node. It is None if the instance was not ready.
+        had_task_started = CAUSE_BY_ERROR_CODE[error.code] is not None
+        if had_task_started:
+            self._interruption = error
+        # If the request cannot resume, the last real interruption tells the client more than "not ready" does.
+        return await self._migrate(self._interruption or error, policy, response)
+
+    async def _route_to_larger_context(
+        self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker
+    ) -> Route:
+        """Return a route to an instance with a larger context after an overflow. Raise `error` if there is none."""
+        if response.n_tokens:  # The output overflowed, so it can resume in any context that is larger.
             self._min_context = policy.instance.context_tokens + 1
             return await self._migrate(error, policy, response)
         # The prompt alone overflowed. Only a runner knows its token count, so try the next larger context.
@@ -279,15 +297,19 @@ class _Generation:
         return await self._route()
 
     async def _migrate(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
-        """Wait for an instance on which the request can resume. If there is none, raise `error` with the reason."""
-        outcome = await self._router.reroute(policy, self._request, self._emit, self._min_context or 1)
+        """Wait for an instance on which the request can resume after `error`, and return the route to it.
+
+        If there is none, a request without output may start over. Otherwise raise an error that says why it failed.
+        """
+        min_context = self._min_context or 1  # Without a minimum, any context length will do.
+        outcome = await self._router.reroute(policy, self._request, self._emit, min_context)
         if isinstance(outcome, Route):
             return outcome
-        if outcome.is_deleted:
+        if outcome.is_deleted:  # A user deleted the instance, so report that, whatever the first symptom was.
             if error.code == "instance_deleted":
                 raise error
             raise instance_deleted_error(policy.instance.instance_id)
-        if outcome.is_unplaced and not response.n_tokens:
+        if outcome.is_unplaced and not response.n_tokens:  # `is_unplaced` means that no equivalent instance is left.
             return await self._route()  # With no output yet, start over: on any engine, placed on demand if need be.
         message = f"{error.message}\nnot resumed: {outcome.reason}"
         raise type(error)(message, *error.hints, code=error.code, details=error.details)
@@ -346,44 +368,54 @@ class _Generation:
     async def stream_task(
         self, task_id: str, route: Route, response: ResponseTracker
     ) -> rpc.ItemResult[rpc.Generation]:
-        """Run one attempt as a task, emit its output and return its result. Abandon a task left unfinished."""
+        """Run one attempt as a task, emit its output and return its result. Cancel the task if this ends early."""
         requests = self._node.requests
         instance = route.instance
         self._progress.start_task(task_id, instance)
-        warning = await warning_field(self._node, instance.model_card)
+        model_warning = await warning_field(self._node, instance.model_card)  # {"warning": TEXT}, or empty.
         request = self._omit_unreadable_images(response.start_attempt(instance.engine), instance)
-        has_task_ended = False
+        must_cancel_task = True
         turn = self._start_turn(request, instance)
         try:
-            # The previous turn serves to explain a prefix cache miss. An attempt that resumes output goes without.
+            # The conversation's previous turn is sent to explain a prefix cache miss, but not when resuming output.
             previous_turn = turn.previous if turn and response.n_tokens == 0 else None
             await self._admit(task_id, route, request, previous_turn)
             started = _started_event(task_id, instance, request)
-            await self._emit({**started, **warning})
+            await self._emit({**started, **model_warning})
+            # Image frames are large. Polling them on a dedicated stream keeps them from delaying other requests.
             streams_images = isinstance(request, ImageParams)
             async with aclosing(requests.read_frames(task_id, route.address, dedicated=streams_images)) as frames:
-                async for frame in frames:
-                    if isinstance(frame, Finish):
-                        has_task_ended = True
-                        finish = response.finish(frame, trio.current_time())
-                        if turn is not None:
-                            self._router.conversations.record(turn, finish, response.reply)
-                        return await _result_or_raise(self._node, finish, task_id, instance)
-                    self._progress.add_frame(frame)
-                    chunk = response.add_chunk(frame, trio.current_time())
-                    if chunk is None:
-                        continue
-                    if self._reports_progress or not isinstance(chunk, ProgressChunk):
-                        await self._emit(_chunk_event(chunk, next(self._sequence)))
+                last_frame = await self._emit_chunks(frames, response)
+                must_cancel_task = False
+                finish = response.finish(last_frame, trio.current_time())
+                if turn is not None:
+                    self._router.conversations.record(turn, finish, response.reply)
+                return await _result_or_raise(self._node, finish, task_id, instance)
         except ExoError as error:
-            # An unreachable node ends the task by itself, and must not log it as cancelled by the client.
+            # A node that loses contact ends the task by itself. Cancelling would wrongly blame the client in the log.
             if error.code == "node_lost":
-                has_task_ended = True
+                must_cancel_task = False
             raise
         finally:
-            if not has_task_ended:
+            if must_cancel_task:
                 self._node.requests.abandon(task_id, route.address)
+
+    async def _emit_chunks(self, frames: AsyncIterator[Frame], response: ResponseTracker) -> Finish:
+        """Add a task's output to `response` and emit it to the client. Return the task's terminal frame."""
+        async for frame in frames:
+            if isinstance(frame, Finish):
+                return frame
+            self._progress.add_frame(frame)
+            chunk = response.add_chunk(frame, trio.current_time())
+            if chunk is None:  # The frame adds nothing for the client.
+                continue
+            if self._reports_progress or not isinstance(chunk, ProgressChunk):
+                await self._emit(_chunk_event(chunk, next(self._sequence)))
         raise AssertionError("a stream ends with its terminal frame")
+
+
+def _new_task_id() -> str:
+    return random_id(prefix="t")
 
 
 async def _discard_event(_event: rpc.GenerationEvent) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from exo_cli.engine.core.hints import Hint, quote
-from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.protocol import rpc
@@ -14,30 +14,38 @@ from exo_cli.engine.system.machine.host import read_host_id
 
 def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarning]:
     """Yield warnings about GPUs that an instance leaves unused, and about an `--expert-cache` without effect."""
-    uses_mlx_backend = bool(engine_profile(instance.engine).backends)
-    engine = "mlx" if uses_mlx_backend else instance.engine  # For example, `mlx-embedding` counts as `mlx`.
+    uses_mlx = bool(engine_profile(instance.engine).backends)  # Only the engines built on MLX require a backend.
+    engine = "mlx" if uses_mlx else instance.engine  # For example, `mlx-embedding` counts as `mlx`.
     if engine not in ("mlx", "llamacpp"):
         return
     for shard in instance.shards:
-        node = state.nodes.get(shard.node_id)
-        if node is None or not node.facts.devices:
-            continue
-        facts = node.facts
-        is_local = facts.host is not None and facts.host.host_id == read_host_id()
-        prefix = f"on {facts.name}, " if len(state.nodes) > 1 else ""
-        for message, commands in advise(facts.devices, engine).values():
-            # The install commands are valid only for this machine.
-            hints: list[str] = [*commands] if is_local else [Hint("exo doctor", f"on {facts.name}")]
-            yield {"message": prefix + message, "hints": hints}
-        is_llamacpp_on_cpu = shard.offload and not shard.devices
-        if is_llamacpp_on_cpu and instance.processor != "cpu":  # The user did not ask for the CPU.
-            for message, hint in _explain_cpu_shard(state, instance, shard.node_id):
-                yield {"message": prefix + message, "hints": [hint]}
-    offload = instance.shards[0].offload
-    has_expert_cache = offload and offload.expert_cache_bytes
-    if instance.expert_cache and not has_expert_cache:
+        yield from _list_shard_warnings(state, instance, shard, engine)
+    offload_plan = instance.shards[0].offload
+    is_expert_cache_requested = instance.expert_cache
+    is_expert_cache_planned = offload_plan and offload_plan.expert_cache_bytes
+    if is_expert_cache_requested and not is_expert_cache_planned:
         message = "--expert-cache has no effect: it needs one node whose only card holds some experts, but not all"
         yield {"message": message, "hints": [Hint("exo runners -o wide", "shows where the experts are")]}
+
+
+def _list_shard_warnings(state: State, instance: Instance, shard: Shard, engine: str) -> Iterator[rpc.GpuWarning]:
+    """Yield warnings about the GPUs that a shard leaves unused on its node. `engine` is "mlx" or "llamacpp"."""
+    node = state.nodes.get(shard.node_id)
+    if node is None or not node.facts.devices:
+        return
+    facts = node.facts
+    is_local = facts.host is not None and facts.host.host_id == read_host_id()
+    prefix = f"on {facts.name}, " if len(state.nodes) > 1 else ""
+    advice_by_idle_gpu = advise(facts.devices, engine)
+    for message, install_commands in advice_by_idle_gpu.values():
+        # The install commands are valid only for this machine.
+        hints: list[str] = [*install_commands] if is_local else [Hint("exo doctor", f"on {facts.name}")]
+        yield {"message": prefix + message, "hints": hints}
+    # Only a llama.cpp shard has an `offload` plan. A shard's `devices` are the GPUs that it uses.
+    is_llamacpp_on_cpu = shard.offload and not shard.devices
+    if is_llamacpp_on_cpu and instance.processor != "cpu":  # The user did not ask for the CPU.
+        for message, hint in _explain_cpu_shard(state, instance, shard.node_id):
+            yield {"message": prefix + message, "hints": [hint]}
 
 
 def _explain_cpu_shard(state: State, instance: Instance, node_id: str) -> Iterator[tuple[str, Hint]]:

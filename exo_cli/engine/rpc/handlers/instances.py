@@ -91,7 +91,10 @@ _ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
 
 
 def _cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
-    """Return the command's local models that have no digest yet, by field name."""
+    """Return the command's local models (those not from the hub) that have no digest yet, by field name.
+
+    Only a local model's card has an `origin`, the node that has its files. Its `revision` is the digest of those files.
+    """
     cards = {"model_card": command.model_card, "draft": command.draft, "adapter": command.adapter}
     return {
         key: card for key, card in cards.items() if isinstance(card, ModelCard) and card.origin and not card.revision
@@ -144,21 +147,24 @@ def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
 
 
 def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance) -> rpc.Instance:
-    """Describe a dry run: the planned instance, its memory figures, and the params that apply it.
+    """Describe a dry run: the instance that would be created or reused, and how it fits in memory.
+
+    `resolved.request` allows several engines and formats, and `command` is for the chosen pair. The result's "request"
+    key has the `place` params that reproduce the plan.
 
     Raises:
-        InfeasibleError: the model does not fit; the details carry the same figures.
+        InfeasibleError: the model does not fit; the details have the memory figures.
     """
     evicted: tuple[Instance, ...] = ()
     if existing := find_existing_instance(state, command):
         instance = existing
-        fit = explain_instance(state, existing)
+        memory_fit = explain_instance(state, existing)
     else:
         evicted, plan = plan_with_evictions(state, command)
         if isinstance(plan, Rejection):
             raise _explain_refusal(state, resolved.request, rejection_to_error(plan))
         instance = plan.to_instance("dry-run")
-        fit = explain_plan(plan)
+        memory_fit = explain_plan(plan)
     variants = list_variants(state, resolved.request)  # One for each engine and format that the request allows.
     item: rpc.Instance = {
         **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
@@ -176,7 +182,8 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
             }
             for shard in instance.shards
         ],
-        **cast("rpc.Empty", fit.json_fields),  # The cast lets untyped fields into a TypedDict.
+        # Type checkers let only a TypedDict be unpacked here, so present these fields as one that declares no keys.
+        **cast("rpc.Empty", memory_fit.json_fields),
         "request": _build_exact_params(instance, command, resolved.name),
     }
     if not existing:
@@ -327,24 +334,30 @@ class InstanceHandlers:
         return {"revision": revision, "items": items}
 
     async def _create(self, resolved: ResolvedPlacement) -> rpc.Instance:
-        """Submit a placement, and describe the instance that it creates or reuses."""
+        """Submit a placement, and describe the instance that it creates or reuses.
+
+        A reused instance gets the requested keep-alive time. A new instance is recorded under its preset, if any.
+        """
         node = self._node
         params = resolved.params
         preset = resolved.preset
-        requested = await self._add_digests_if_needed(resolved.command, params)
-        command = await plan_in_thread(node, select_context, requested)  # This fills in the default context length.
+        # Complete the command: add the hashes of local model files, and then choose a context length if it has none.
+        hashed_command = await self._add_digests_if_needed(resolved.command, params)
+        command = await plan_in_thread(node, select_context, hashed_command)
         # The response needs these three as they are before the placement changes the state.
         missing_bytes = await plan_in_thread(node, _predict_shortfall, command)
         instance_ids_before = list(node.state.instances)
         storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
 
-        result = await self._submit_placement(requested, command, params)
+        # If the chosen context length no longer fits, `hashed_command` is submitted instead, and the master chooses.
+        result = await self._submit_placement(hashed_command, command, params)
         instance = self._get_placed_instance(result)
         item = _describe_instance(node.state, instance, has_secret=node.secret is not None)
         item |= {"changed": result.changed, "replicated": result.replicated}
         if preset:
             item["preset"] = preset.name
-        if result.changed != "created":  # An existing instance is reused.
+        is_reused = result.changed != "created"
+        if is_reused:
             if "keep_alive_seconds" in params:
                 return await self._update_keep_alive(item, command, params)
             return item
@@ -370,22 +383,28 @@ class InstanceHandlers:
         return {**item, "keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
 
     async def _add_digests_if_needed(self, command: PlaceInstance, params: rpc.PlaceParams) -> PlaceInstance:
-        """Return the command with the digests of its local models, by which peers fetch their files."""
+        """Hash the files of the command's local models, and return the command with their digests.
+
+        Peers need a digest to fetch a model. If hashing is slow, return the command without digests, unless the client
+        sets `retry_hashing`: then raise UnavailableError, so that the client waits and asks again.
+        """
         unhashed_cards = _cards_without_digest(command)
         if not unhashed_cards:
             return command
+        # Other nodes can join at any time if this node has a cluster secret.
         may_have_peers = len(self._node.state.nodes) > 1 or self._node.secret is not None
         if not may_have_peers:
             return command
         if find_existing_instance(self._node.state, command):  # Nothing new will be placed.
             return command
         try:
+            # `pin` hashes a model's files, and returns its card with the digest.
             hashed_cards = {key: await self._node.store.pin(card) for key, card in unhashed_cards.items()}
             return command.model_copy(update=hashed_cards)
         except UnavailableError:  # Hashing is still under way.
             if not params.get("retry_hashing"):
-                return command  # This client would not ask again, so go on without digests.
-            # The error makes the client wait and ask again, which is pointless if the model does not fit.
+                return command
+            # Do not make the client wait for the hashes of a model that does not fit anyway.
             _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
             if isinstance(plan, Rejection):
                 raise rejection_to_error(plan) from None
@@ -468,8 +487,10 @@ class InstanceHandlers:
 
     async def forget_runner(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Runner]:
         """Remove `runner_id` from the state and return its last known item."""
+        # The user may also select the runner by its instance, node or model, so expand model aliases and presets.
         query = await resolve_model_name(self._node, params.get("runner_id") or "")
         items = runner_items(self._node.state)
+        # With this `identity`, `match_runners` raises an error unless exactly one runner matches.
         [item] = match_runners(query, self._node.state, items, identity="runner_id")
         result = await self.submit(ForgetRunner(runner_id=item["runner_id"]), params)
         return self._respond(item, result)
