@@ -19,6 +19,7 @@ def load_model_json(folder: Path, name: str) -> dict[str, Any]:
     except OSError as error:
         raise EngineError(f"cannot read {name} in {folder}", "bad_model") from error
     except ValueError as error:
+        # The error's message starts with the file name, as in "config.json: expected a JSON object".
         raise EngineError(f"{folder}/{error}", "bad_model") from error
 
 

@@ -27,7 +27,8 @@ def replace_function(owner: object, name: str, replacement: object) -> None:
     get_original(owner, name)  # Records the original before its first replacement.
     current = getattr(owner, name)
     setattr(owner, name, replacement)
-    for module in _list_model_modules(len(sys.modules), next(reversed(sys.modules))):
+    cache_key = (len(sys.modules), next(reversed(sys.modules)))  # The list below is cached until the next import.
+    for module in _list_model_modules(*cache_key):
         if vars(module).get(name) is current:
             setattr(module, name, replacement)
 
@@ -90,13 +91,17 @@ def _create_subclass(base: type, name: str, override: Override) -> type:
 
 
 def _insert_innermost(current: type, name: str, override: Override) -> type:
-    """Return a class with the overrides of `current`, and `override` beneath them, next to the library's method."""
-    outermost = vars(current).get("_exo_override")
-    if outermost is None:
+    """Return a class like `current`, in which `override` runs after all existing overrides.
+
+    Each override is one subclass, which records its method name and function in `_exo_override`. The chain of
+    subclasses is rebuilt: `Library <- A <- B` becomes `Library <- override <- A <- B`.
+    """
+    own_override = vars(current).get("_exo_override")
+    if own_override is None:  # `current` is the library's class.
         return _create_subclass(current, name, override)
-    outer_name, outer_override = outermost
+    own_name, own_function = own_override
     new_base = _insert_innermost(current.__bases__[0], name, override)
-    return _create_subclass(new_base, outer_name, outer_override)
+    return _create_subclass(new_base, own_name, own_function)
 
 
 def defer_package_init(name: str) -> bool:

@@ -38,26 +38,32 @@ class PrefixEntry:
 
     def supersedes(self, old: "PrefixEntry") -> bool:
         """Return whether this entry makes `old` redundant, as a later turn or another response to the same prompt."""
+        # An entry that cannot be rewound serves only prompts that contain all of its tokens, so `old` stays useful.
         can_rewind = self.is_trimmable or bool(self.checkpoints)
         if not can_rewind or len(self.tokens) < len(old.tokens):
             return False
-        # It must share the old entry's prompt, most of its tokens, and all of its checkpoints.
+        # This entry must share the old prompt, except for its end, which a template may render differently next turn.
         stable_prompt_length = old.prompt_length - MAX_GENERATION_SUFFIX_TOKENS
+        # It must also share most of the old tokens, and reach the last old checkpoint, which would otherwise be lost.
         most_tokens = math.ceil(SUPERSEDED_FRACTION * len(old.tokens))
-        last_checkpoint = max(old.checkpoints, default=0)  # Another conversation may differ only in its last words.
+        last_checkpoint = max(old.checkpoints, default=0)
         return shares_prefix(self.tokens, old.tokens, max(stable_prompt_length, most_tokens, last_checkpoint))
 
 
 def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:
     """Return evenly spaced checkpoint positions between `start` and the end of the system prompt, possibly none.
 
-    The spacing doubles until `is_affordable` accepts the positions. They serve a subagent with other tools, whose
-    prompt diverges from its parent's in that range. The first of several turn `boundaries` ends the system prompt.
+    These checkpoints help a later prompt that shares only part of the system prompt, such as one with other tools. The
+    spacing doubles until `is_affordable` accepts the positions.
+
+    `boundaries` are the ascending positions at which the prompt's turns end. The first is the end of the system prompt.
     """
-    system_end = boundaries[0] if len(boundaries) > 1 else 0
+    has_system_prompt = len(boundaries) > 1  # A lone boundary marks only the end of the prompt, as in a raw prompt.
+    system_end = boundaries[0] if has_system_prompt else 0
     interval = _MIN_INTERVAL_TOKENS
     while True:
-        end = system_end - interval // 2  # Keep half an interval away from the end of the system prompt.
+        # The end of the system prompt gets a checkpoint anyway, so another checkpoint close to it would save little.
+        end = system_end - interval // 2
         positions = range(start + interval, end, interval)
         if not positions or is_affordable(positions):
             return positions

@@ -109,6 +109,8 @@ def rendezvous(ring: Sequence[str], rank: int) -> None:
 
 PHASES = ("connect", "load", "warmup", "follow", "check", "stop")
 FINISH_REASONS = ("stop", "length")
+_DEFAULT_SECTION = 0
+"""The key of the default section in `Script.requests`. Real requests count from 1."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +142,7 @@ class Script:
         """
         if number in self.requests:
             return self.requests[number]
-        default = self.requests.get(0, [])
+        default = self.requests.get(_DEFAULT_SECTION, [])
         if not isinstance(params, ChatParams) or not params.enabled_tools or params.json_schema:
             return default  # `after` and `turn` apply only to chats with tools and no schema.
         text = "\n".join(message.content for message in params.messages)
@@ -151,23 +153,27 @@ class Script:
 
 
 def parse_script(lines: Iterable[str], rank: int) -> Script:
-    """Parse the directives that apply to `rank`. Raises EngineError with the number of an invalid line."""
+    """Parse a script, in the syntax of the module docstring, for one `rank`. Raises EngineError for an invalid line.
+
+    Directives in another rank's section are validated and then dropped. `record` and `seats` are settings of the whole
+    script, so they apply in any section.
+    """
     script = Script()
-    # The current section. One for another rank is still parsed, but its directives are dropped.
-    directives = script.requests.setdefault(0, [])
+    # `current_section` is always one of the lists inside `script`, so appending to it adds to the script.
+    current_section = script.requests.setdefault(_DEFAULT_SECTION, [])
     applies_to_rank = True
     for line_number, raw in enumerate(lines, 1):
         line = raw.strip()
         if not line or line.startswith("#"):
             continue
         try:
-            if section := re.fullmatch(r"(request|turn|rank|always)(?:\s+(\d+))?\s*:", line):
-                kind, argument = section.groups()
+            if header := re.fullmatch(r"(request|turn|rank|always)(?:\s+(\d+))?\s*:", line):
+                kind, argument = header.groups()
                 section_number, applies_to_rank = _parse_section(kind, argument, rank)
                 sections = script.turns if kind == "turn" else script.requests
-                directives = sections.setdefault(section_number, [])
-            elif section := re.fullmatch(r"after\s+(.+):", line):
-                directives = script.cues.setdefault(section[1], [])
+                current_section = sections.setdefault(section_number, [])
+            elif after_header := re.fullmatch(r"after\s+(?P<cue>.+):", line):  # A cue is text to find in a request.
+                current_section = script.cues.setdefault(after_header["cue"], [])
                 applies_to_rank = True
             elif line.startswith("record "):
                 script.recording = Path(line.removeprefix("record ").strip())
@@ -181,7 +187,7 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
             else:
                 directive = _parse_directive(line)
                 if applies_to_rank:
-                    directives.append(directive)
+                    current_section.append(directive)
         except ValueError as error:
             raise EngineError(f"script line {line_number}: {error}", "bad_script") from error
     return script
@@ -194,7 +200,7 @@ def _parse_section(kind: str, number: str | None, rank: int) -> tuple[int, bool]
     if has_number != needs_number:
         raise ValueError("expected `request N:`, `turn N:`, `rank N:` or `always:`")
     if kind == "rank":
-        return 0, int(number or 0) == rank
+        return _DEFAULT_SECTION, int(number or 0) == rank
     return int(number or 0), True
 
 

@@ -20,8 +20,8 @@ def find_moe_blocks(model: Any) -> list[Any]:
 
 
 def use_mlx_lm_experts(model: Any) -> None:
-    """Give experts that mlx-vlm built the classes of mlx-lm, which are the only ones that the CPU kernels know."""
-    patches.defer_package_init("mlx_lm")
+    """Convert mlx-vlm's expert layers to mlx-lm's classes of the same name, which the CPU kernels require."""
+    patches.defer_package_init("mlx_lm")  # Keep the import below from running mlx-lm's `__init__`, which is slow.
     for module in model.modules():
         name = type(module).__name__
         is_from_mlx_vlm = type(module).__module__.startswith("mlx_vlm.")

@@ -36,17 +36,21 @@ def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
         module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
 
 
-def _read_layout(attention: Any, fields: Config, parameters: Config, quirks: RopeQuirks) -> tuple[int, bool]:
-    """Return how many dimensions an attention module rotates, and whether it pairs adjacent ones (`traditional`)."""
+def _read_layout(attention: Any, fields: Config, rope_parameters: Config, quirks: RopeQuirks) -> tuple[int, bool]:
+    """Return how many dimensions an attention module rotates, and whether it pairs adjacent ones (`traditional`).
+
+    `fields` is the language model's whole config, and `rope_parameters` are the RoPE settings of this layer.
+    """
     old_rope = attention.get("rope")
-    # Depending on its class, a RoPE module has `dims`, `dim` or neither.
+    # RoPE classes store their size as `dims` or `dim`. DeepSeek V2's class stores neither, so the config supplies it.
     dims = getattr(old_rope, "dims", None) or getattr(old_rope, "dim", None) or fields["qk_rope_head_dim"]
+    # A family has a default factor only if it rotates part of each head and mlx-lm ignores the config's factor.
     if quirks.default_partial_factor is not None:
-        rotated_fraction = parameters.get("partial_rotary_factor", quirks.default_partial_factor)
+        rotated_fraction = rope_parameters.get("partial_rotary_factor", quirks.default_partial_factor)
         dims = int(attention.head_dim * rotated_fraction)
     traditional = getattr(old_rope, "traditional", quirks.is_traditional)
     is_latent_attention = "kv_a_layernorm" in attention
-    if is_latent_attention:  # No other kind has this setting.
+    if is_latent_attention:  # Only latent attention has the setting `rope_interleave`.
         traditional = fields.get("rope_interleave", traditional)
     return dims, traditional
 

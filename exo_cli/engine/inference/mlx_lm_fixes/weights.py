@@ -10,11 +10,14 @@ from exo_cli.engine.inference.mlx_lm_fixes.family_fixes import FamilyFixes, Weig
 
 
 def convert_weights(model: Any, config: Config, fixes: FamilyFixes, stored: Weights) -> Weights:
-    """Return the parameters of a model that has the normalized `config`, given the tensors of its checkpoint."""
+    """Return the parameters of a model that has the normalized `config`, given the tensors of its checkpoint.
+
+    `apply_fixes` installs this function as `model.sanitize`. mlx-lm's own `sanitize` remains on the model's class.
+    """
     weights = rename_weights(stored, fixes.renames)
     if fixes.before_sanitize:
         fixes.before_sanitize(model, config, weights)
-    if hasattr(type(model), "sanitize"):  # mlx-lm's own method. This function replaces it on the instance.
+    if hasattr(type(model), "sanitize"):
         weights = type(model).sanitize(model, weights)
     modules = dict(model.named_modules())
     stack_experts(weights, modules)

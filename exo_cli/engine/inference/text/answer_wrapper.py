@@ -31,21 +31,24 @@ def add_answer_wrapper(
 def _uses_tags(opener: str, closer: str, params: ChatParams, render: Callable[[ChatParams], str]) -> bool:
     """Whether the chat template makes the model wrap its answer in the tags `opener` and `closer`.
 
-    The tags are ordinary text, so they stay content otherwise. Granite asks for them only if it is to reason.
+    The result can depend on the request. For example, Granite's template asks for the tags only if reasoning is on.
     """
-    first = params.messages[0]
-    system = [PROBE_SYSTEM] if first.role in ("system", "developer") else []
+    # A system message can replace the template's default instructions, which may ask for the tags. So the probe has a
+    # system message exactly if the request has one.
+    has_system_message = params.messages[0].role in ("system", "developer")
+    system = [PROBE_SYSTEM] if has_system_message else []
 
-    def prompt_has_opener(answer: str) -> bool:
-        messages = (*system, PROBE_QUESTION, ChatMessage(role="assistant", content=answer), PROBE_QUESTION)
+    def prompt_has_opener(earlier_answer: str) -> bool:
+        messages = (*system, PROBE_QUESTION, ChatMessage(role="assistant", content=earlier_answer), PROBE_QUESTION)
         return opener in render(params.model_copy(update={"messages": messages}))
 
     with suppress(EngineError):
         if prompt_has_opener(_PROBE_ANSWER.content):  # The template asks for the tags, or adds them to earlier answers.
             return True
         # A template that strips the tags from an earlier answer also expects the model to write them.
-        keeps_tags = prompt_has_opener(f"{opener}{_PROBE_ANSWER.content}{closer}")
-        return not keeps_tags
+        strips_tags = not prompt_has_opener(f"{opener}{_PROBE_ANSWER.content}{closer}")
+        if strips_tags:
+            return True
     return False
 
 

@@ -32,15 +32,20 @@ def _select_patterns(template: str) -> dict[str, str]:
 
 
 def to_regex(template: str, names: Iterable[str] = ()) -> str:
-    """Translate a template to a regex that captures `name`, `key` and `type`. `names` match even if unusual."""
-    unusual_names = [re.escape(name) for name in names if not re.fullmatch(NAME_PATTERN, name)]
-    patterns = _select_patterns(template) | {NAME: "|".join([*unusual_names, _PATTERNS[NAME]])}
+    """Translate a template to a regex, with a named group for each of `$name`, `$key` and `$type`.
+
+    For example, the regex for `<function=$name>` matches `<function=f>` and captures `f` as `name`. `$name` matches any
+    ordinary tool name. It also matches each tool name in `names`, even one with other characters, such as a space.
+    """
+    names_with_other_characters = [re.escape(name) for name in names if not re.fullmatch(NAME_PATTERN, name)]
+    patterns = dict(_select_patterns(template))  # The regex of each atom that is not a literal character.
+    patterns[NAME] = "|".join([*names_with_other_characters, patterns[NAME]])
     pieces = []
     for atom in _ATOM.findall(template):
         if atom in (NAME, KEY, TYPE):
             group_name = atom.removeprefix("$")
             pieces.append(f"(?P<{group_name}>{patterns[atom]})")
-        elif atom in _OPTIONAL_BRACKETS:
+        elif atom in _OPTIONAL_BRACKETS:  # `$(...$)` becomes `(?:...)?`.
             pieces.append(_OPTIONAL_BRACKETS[atom])
         else:
             pieces.append(patterns.get(atom) or re.escape(atom))

@@ -200,12 +200,16 @@ def _compile(source: str) -> RenderFunction:
 
 
 def _truncate_after_prefill(text: str) -> str:
-    """Cut a rendered prompt at the `_PREFILL_END` marker, which was appended to the prefill with a space."""
+    """Cut a rendered prompt where the assistant's prefill ends, so that the model continues the prefill.
+
+    Before rendering, the prefill was extended with the `_PREFILL_END` marker and then one space.
+    """
     prompt, marker, rest = text.rpartition(_PREFILL_END)
     if not marker:
         raise EngineError("the chat template cannot continue an assistant message", "bad_request")
-    # If the template trimmed the space after the marker, it would also have trimmed the prefill.
-    return prompt if rest.startswith(" ") else prompt.rstrip()
+    # If the space is gone, the template trims messages. The marker kept it from trimming the prefill, so do that here.
+    template_trims_messages = not rest.startswith(" ")
+    return prompt.rstrip() if template_trims_messages else prompt
 
 
 class _Sandbox(ImmutableSandboxedEnvironment):

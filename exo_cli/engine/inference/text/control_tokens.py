@@ -73,9 +73,16 @@ class ControlTokens:
         )
 
     def _escape_message(self, message: ChatMessage, is_output_marker: Callable[[str], bool]) -> ChatMessage:
+        """Return the message with the control tokens in its content, reasoning and tool calls escaped.
+
+        Assistant content may contain markers that the model wrote itself, such as `<think>`. Those tokens, for which
+        `is_output_marker` is true, stay unescaped there. The `reasoning` field is plain text, without such markers.
+        """
         update = self._escape_values({"reasoning": message.reasoning, "call_id": message.call_id})
-        is_assistant = message.role == "assistant"
-        content = self.escape(message.content, is_output_marker) if is_assistant else self.escape(message.content)
+        if message.role == "assistant":
+            content = self.escape(message.content, is_allowed=is_output_marker)
+        else:
+            content = self.escape(message.content)
         return message.model_copy(
             update={**update, "content": content, "calls": tuple(map(self._escape_call, message.calls))}
         )

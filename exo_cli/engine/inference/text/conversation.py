@@ -113,17 +113,22 @@ def _allows_system_after_result(render: Renderer) -> bool:
 
     The probe is fixed, so that the answer, and with it the prompt's prefix, does not change as a conversation grows.
     """
-    call = ToolCall(id="probe", name="probe", arguments="{}")
+    # Every text in the probe is a marker of the form `exo<N>marker`, which `_MARKER` finds in the rendered prompt.
+    reasoning_marker = "exo1marker"
     result_marker = "exo2marker"
+    system_marker = PROBE_SYSTEM.content
+    call = ToolCall(id="probe", name="probe", arguments="{}")
     step = [
-        ChatMessage(role="assistant", content="", reasoning="exo1marker", calls=(call,)),
+        ChatMessage(role="assistant", content="", reasoning=reasoning_marker, calls=(call,)),
         ChatMessage(role="tool", content=result_marker, call_id=call.id),
     ]
     with suppress(EngineError):
+        # Two steps test a system message both in the middle of the conversation and at its end.
         without_system = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, *step])))
         with_system = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, PROBE_SYSTEM, *step, PROBE_SYSTEM])))
-        # The only difference must be the system message's marker after each result's marker.
-        return with_system == without_system.replace(result_marker, f"{result_marker} {PROBE_SYSTEM.content}")
+        # Each result must gain a system marker after it. All other markers, including the reasoning's, must remain.
+        expected = without_system.replace(result_marker, f"{result_marker} {system_marker}")
+        return with_system == expected
     return False
 
 

@@ -15,8 +15,9 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
     It is found by comparing prompts with and without a system message, and can depend on the date and the request's
     options.
     """
-    if params.think and _ignores_switch_with_tools(template, params):
-        # Granite 3.3 was not trained to reason with tools, and invents their results if both are enabled.
+    if params.think and _ignores_think_with_tools(template, params):
+        # This template leaves out its reasoning instructions if a request has tools. The probes below have no tools,
+        # so turn reasoning off explicitly. Given both the instructions and tools, Granite 3.3 invents tool results.
         params = params.model_copy(update={"think": False})
 
     def render_before_question(*messages: ChatMessage) -> str:
@@ -42,7 +43,7 @@ def _common_suffix(first: str, second: str) -> str:
     return commonprefix((first[::-1], second[::-1]))[::-1]  # noqa: RUF071  # text, not paths
 
 
-def _ignores_switch_with_tools(template: ChatTemplate, params: ChatParams) -> bool:
+def _ignores_think_with_tools(template: ChatTemplate, params: ChatParams) -> bool:
     """Whether the template renders the same prompt with reasoning on and off, given the request's tools."""
     try:
         on, off = (template.render([PROBE_QUESTION], params.listed_tools, think) for think in (True, False))

@@ -23,7 +23,11 @@ def with_image_parts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _to_parts(content: str) -> str | list[dict[str, str]]:
-    """Split content at its image markers into text and image parts. Content without markers stays a string."""
+    """Split content at its image markers into text and image parts. Content without markers stays a string.
+
+    An image part does not say which image it is, so a marker with the image's index follows it as a text part. That
+    marker ends in "part", to show that the chat template has already written the image's placeholder token.
+    """
     parts = list[dict[str, str]]()
     start = 0
     for marker in IMAGE_MARKER.finditer(content):

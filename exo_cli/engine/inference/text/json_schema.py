@@ -61,7 +61,7 @@ def build_argument_schema(tool: Tool) -> str:
     schema = {**(tool.parameters or {"properties": {}}), "type": "object"}
     rewrites = (_narrow,) if tool.strict else (_narrow, _relax, _keep_structure)
     try:
-        return _make_enforceable(json.dumps(schema, ensure_ascii=False), rewrites, bounds_arrays=not tool.strict)
+        return _make_enforceable(json.dumps(schema, ensure_ascii=False), rewrites, may_shrink=not tool.strict)
     except EngineError as error:
         if tool.strict:
             raise EngineError(f"strict tool {tool.name!a}: {error}", "bad_request") from error
@@ -111,19 +111,20 @@ def split_properties(text: str) -> Properties | None:
 
 
 @lru_cache(_CACHE_SIZE)
-def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...], *, bounds_arrays: bool = False) -> str:
-    """Apply `rewrites` in turn to every subschema until `text` compiles, then forbid undeclared keys in objects.
+def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...], *, may_shrink: bool = False) -> str:
+    """Rewrite the JSON schema `text` until it compiles, and then forbid undeclared keys if the result still compiles.
 
-    With `bounds_arrays`, the array sizes must also fit llama.cpp's limit for rewriting to stop. Raises EngineError if
-    the result does not compile.
+    The `rewrites` are applied in turn, each to every subschema, stopping once the schema compiles. With `may_shrink`,
+    a schema that is too large is rewritten rather than rejected, and so is one whose arrays exceed llama.cpp's limit.
+    Raises EngineError if the schema does not compile after all rewrites.
     """
     try:
         root = json.loads(text)
-        if not bounds_arrays:  # A tool's schema may still shrink to fit the limits.
+        if not may_shrink:
             check_schema_limits(text)
     except (ValueError, RecursionError):
-        validate_schema(text)  # Reports the error.
-        return text
+        validate_schema(text)  # This raises an EngineError that explains what is wrong.
+        return text  # This is reached only if llguidance accepts a text that Python cannot parse.
 
     _inline_property_names(root)
     for rewrite in rewrites:
@@ -131,7 +132,7 @@ def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...],
             rewrite(schema)
         if not _is_enforceable(root):
             continue
-        has_oversized_arrays = bounds_arrays and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS
+        has_oversized_arrays = may_shrink and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS
         if not has_oversized_arrays:
             break
 
@@ -176,9 +177,11 @@ def _narrow(schema: Schema) -> None:
     """Restate unsupported keywords without allowing any new value."""
     if schema.get("uniqueItems") is False:
         del schema["uniqueItems"]
-    if isinstance(branches := schema.get("anyOf"), list):  # zod 3 writes `undefined` this way.
-        schema["anyOf"] = [branch for branch in branches if branch != {"not": {}}]
+    if isinstance(branches := schema.get("anyOf"), list):
+        matches_nothing: Schema = {"not": {}}  # zod 3 writes this schema for `undefined`.
+        schema["anyOf"] = [branch for branch in branches if branch != matches_nothing]
     _narrow_patterns(schema)
+    # `propertyNames` is restated as `properties` or `patternProperties`, which must not overwrite existing ones.
     if isinstance(schema.get("propertyNames"), dict) and not schema.keys() & {"properties", "patternProperties"}:
         _narrow_property_names(schema)
 
@@ -210,7 +213,10 @@ def _split_lookahead(pattern: str) -> list[str]:
 
 
 def _narrow_property_names(schema: Schema) -> None:
-    """Restate `propertyNames` with `properties` or `patternProperties`, if its constraints allow that."""
+    """Restate `propertyNames` with `properties` or `patternProperties`, if its constraints allow that.
+
+    The caller ensures that `schema` has neither `properties` nor `patternProperties` yet.
+    """
     annotations = {"title", "description"}
     key_constraints = {key: value for key, value in schema["propertyNames"].items() if key not in annotations}
     if key_constraints.pop("type", "string") != "string":
@@ -239,7 +245,7 @@ def _narrow_property_names(schema: Schema) -> None:
 
 
 def _relax(schema: Schema) -> None:
-    """Drop only the constraints that cannot be enforced."""
+    """Drop the constraints that cannot be enforced, or replace them with an approximation that can."""
     for keyword in _UNSUPPORTED_KEYWORDS:
         schema.pop(keyword, None)
     for keyword in ("pattern", "format"):
@@ -247,24 +253,27 @@ def _relax(schema: Schema) -> None:
             del schema[keyword]
     key_patterns = schema.get("patternProperties")
     if isinstance(key_patterns, dict) and not _is_enforceable({"patternProperties": dict.fromkeys(key_patterns, True)}):
-        # The patterns themselves do not compile, so allow any key, with the value schema of any pattern.
+        # The key patterns do not compile. As an approximation, allow any undeclared key, and require its value to match
+        # the value schema of some pattern. This replaces any existing `additionalProperties`, even a looser one.
         del schema["patternProperties"]
         schema["additionalProperties"] = {"anyOf": list(key_patterns.values())}
-    if "oneOf" in schema:
-        schema.setdefault("anyOf", schema.pop("oneOf"))
+    if "oneOf" in schema:  # llguidance cannot always enforce that exactly one branch matches, so allow any branch.
+        branches = schema.pop("oneOf")
+        schema.setdefault("anyOf", branches)  # If the schema already has an `anyOf`, the `oneOf` is simply dropped.
 
 
 def _keep_structure(schema: Schema) -> None:
     """As the last resort, delete all but the well-formed keywords that describe the structure of a value."""
-    # These two are deleted, so `items` or `additionalProperties` would wrongly cover their values too.
-    has_partial_schemas = bool(schema.keys() & {"prefixItems", "patternProperties"})
+    # `items` and `additionalProperties` apply only to the values that `prefixItems` and `patternProperties` leave over.
+    # The loop deletes `prefixItems` and `patternProperties`, so the rules for the leftover values must go as well.
+    must_delete_leftover_rules = bool(schema.keys() & {"prefixItems", "patternProperties"})
     for keyword, value in list(schema.items()):
         match keyword, value:
             case "properties" | "$defs" | "definitions", dict():
                 schema[keyword] = {name: _as_schema(item) for name, item in value.items()}
             case "anyOf" | "allOf", list():
                 schema[keyword] = list(map(_as_schema, value))
-            case "items" | "additionalProperties", _ if not has_partial_schemas:
+            case "items" | "additionalProperties", _ if not must_delete_leftover_rules:
                 schema[keyword] = _as_schema(value)
             case "type", "array" | "boolean" | "integer" | "null" | "number" | "object" | "string" | list():
                 pass

@@ -7,6 +7,8 @@ where the model's format allows it, and is text everywhere else.
 import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
 from typing import Any, Literal
 
 from exo_cli.engine.core.chunks import CallIssue, SampledTokenLogprob
@@ -178,24 +180,42 @@ def detect_reasoning_markers(has_token: Callable[[str], bool], template: str) ->
 ParsedOutput = TextDelta | ToolCall
 ParserState = Literal["text", "reasoning", "call"]
 
+
+class _Outcome(Enum):
+    """What a handler has decided about the start of the unparsed text."""
+
+    CONSUMED = auto()
+    PLAIN_TEXT = auto()
+    NEEDS_MORE_TEXT = auto()
+
+
 _Step = Generator[ParsedOutput, None, bool]
 """Yields output, and returns False if the parser needs more text."""
-_MarkerStep = Generator[ParsedOutput, None, bool | Partial]
-"""Yields output. Returns True if it consumed the text, False if that is plain text, or `Partial.MATCH` to wait."""
+_MarkerStep = Generator[ParsedOutput, None, _Outcome]
 _BLANK_LINES = re.compile(r"(?:[ \t]*\r?\n)*")
-_MAX_CHARACTERS_TO_QUOTE = 4
-"""How much may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
+_UP_TO_FOUR_NON_SPACES = r"\S{0,4}"
+"""What may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
+_NO_TOKENS = 0
+"""The token count of a new delta. `annotate_last_delta` adds the real count later."""
 
 
 class OutputParser:
     """Incremental parser for one response. Input is ignored once `is_finished` is set.
 
-    A response consists of sections (content, reasoning or tool calls), which markers such as `<think>` delimit. Blank
-    lines after a marker are dropped. Stop strings apply only to content. A truncated or malformed tool call is emitted
-    as content, unless part of it has been streamed.
+    A response consists of *sections*, which markers such as `<think>` delimit. `_state` is the kind of the current
+    section: "text" (content), "reasoning" or "call" (a tool call). Blank lines after a marker are dropped. Stop strings
+    apply only to content. A truncated or malformed call is emitted as content, unless part of it has been streamed.
 
-    Text that looks like a call but lacks its markers, or is inside reasoning or a quotation, is held back. It is a
-    call only if the response ends with it, without closing the reasoning or the quotation.
+    - The *pending* text has arrived, but is not parsed yet.
+    - A *wrapper* is a marker that is dropped from the content: `<answer>`, `</answer>`, or the start of another message
+      in the same response. A *closer* is a wrapper that follows the content.
+    - A *misplaced* call lacks its start marker, or is inside reasoning or a quotation. It is held back, and counts as a
+      call only if the response ends with it, without closing the reasoning or the quotation.
+    - A *guide* exists while a grammar constrains tool calls. It collects their text, and supplies the next grammar.
+    - `_calls` is the parser for tool calls. Its matchers return `Partial.MATCH` if more text could complete a match.
+
+    The parsing methods are generators that yield the parsed output. A `_Step` also returns whether parsing can continue
+    without more text. A `_MarkerStep` returns an `_Outcome`, which says what became of the pending text.
     """
 
     def __init__(
@@ -211,49 +231,56 @@ class OutputParser:
         json_schema: str | None = None,
         streams_calls: bool = False,
     ) -> None:
-        """Start in `initial_state`, the section that the prompt left open, which may already hold `prefill`."""
-        self.reasoning_tokens = 0
-        self._reasoning_budget: int | None = None
-        self._end_of_reasoning: Choice | None = None
-        self._is_over_budget = False
-        self._explain_missing_reasoning: Callable[[], str | None] = lambda: None
+        """Start in `initial_state`, the section that the prompt left open.
 
+        `prefill` is content that the response continues. `has_reasoned` means that the prompt ends after the reasoning.
+        """
+        # Settings.
         self._markers = reasoning_markers
-        self._streamer = CallStreamer(tool_parser) if tool_parser and streams_calls else None
+        self._call_streamer = CallStreamer(tool_parser) if tool_parser and streams_calls else None
         self._tool_parser = tool_parser
         self._parallel_tool_calls = parallel_tool_calls
         self._stop_filter = StopFilter(stops)
-
-        self.is_finished = False
-        self._pending = ""  # Text that has arrived but is not parsed yet.
-        self._call_text = ""  # The open tool call, unless `_guide` holds it.
-        self._at_eof = False  # No more text will arrive.
-        self._is_complete = False  # Generation has ended without being truncated.
-        self._ends_after_calls = False  # Any further content ends the response instead of being emitted.
-        self._may_reason = initial_state == "text" and not has_reasoned
-        self._has_content = bool(prefill)
-
         self._json_schema = json_schema
         self._content_constraint: Constraint | None = json_schema
-        if tool_parser and json_schema is not None:  # The response may be a tool call instead of the JSON value.
-            self._content_constraint = Choice(tool_parser.start_markers, json_schema)
+        if tool_parser and json_schema is not None:  # The response may start a tool call instead of the JSON value.
+            self._content_constraint = Choice(literals=tool_parser.start_markers, schema=json_schema)
         self._finders = _create_marker_finders(reasoning_markers, tool_parser)
-        self._guide: GuidedCalls | None = None  # Follows the open call if a grammar constrains it.
 
-        self._enter_section(initial_state)
-        # Unlike later sections, the first one may have begun in the prompt, and need not follow a marker.
-        self._quotes.feed(prefill)
+        # Reasoning. `limit_reasoning` and `expect_reasoning` may change these defaults.
+        self.reasoning_tokens = 0
+        self._reasoning_budget: int | None = None
+        self._end_of_reasoning: Choice | None = None
+        self._is_over_reasoning_budget = False
+        self._explain_missing_reasoning: Callable[[], str | None] = lambda: None
+
+        # The progress of the response.
+        self.is_finished = False
+        self._pending = ""
+        self._at_eof = False  # No more text will arrive.
+        self._is_complete = False  # Generation has ended without being truncated.
+        self._ends_at_next_content = False  # Set after tool calls that no content may follow.
+        self._may_start_reasoning = initial_state == "text" and not has_reasoned
+        self._has_content = bool(prefill)
+
+        # The current section.
+        self._state: ParserState = initial_state
+        self._quote_tracker = QuoteTracker()  # Tells whether a marker is inside quotes or a code block.
+        self._quote_tracker.feed(prefill)
         self._is_at_section_start = not prefill and bool(reasoning_markers or tool_parser)
-        self._is_after_marker = initial_state == "reasoning"
+        self._drops_leading_blank_lines = initial_state == "reasoning"  # The prompt then ends with a marker.
+        self._guide: GuidedCalls | None = None
+        self._call_text = ""  # The text of the open tool call, if there is no guide.
         if tool_parser and initial_state == "call":
             self._open_call(tool_parser.call_prefix)
-            list(self._parse(""))  # Let the guide set the constraint for the first token.
+            # Run the parser once without text, so that the guide sets the grammar for the first token.
+            list(self._parse(""))
 
     def limit_reasoning(self, tokens: int, end_marker: str) -> None:
         """Force the model to emit `end_marker` once it has reasoned for `tokens` tokens."""
         self._reasoning_budget = tokens
         self._end_of_reasoning = Choice((end_marker,))
-        self._is_over_budget = not tokens
+        self._is_over_reasoning_budget = not tokens
 
     def expect_reasoning(self, explain: Callable[[], str | None]) -> None:
         """Note that the request asked for reasoning. If none comes, `explain` supplies the `warning`."""
@@ -267,7 +294,7 @@ class OutputParser:
     @property
     def constraint(self) -> Constraint | None:
         """The constraint on the output. Whenever this becomes another object, the engine starts a new grammar."""
-        if self._is_over_budget and self._is_reasoning:
+        if self._is_over_reasoning_budget and self._is_reasoning:
             return self._end_of_reasoning
         return self._guide.constraint if self._guide else self._content_constraint
 
@@ -313,17 +340,19 @@ class OutputParser:
         return self._tool_parser
 
     def feed(self, text: str, tokens: int = 0) -> Iterator[ParsedOutput]:
-        """Parse the text of the next `tokens` tokens and yield its outputs, including part of a streamed call."""
+        """Parse the `text` of the next `tokens` tokens, and yield its outputs, including any tool call deltas."""
         if self._is_reasoning:
             self.reasoning_tokens += tokens
-            if text and self._reasoning_budget is not None:  # A token without text is part of a character.
-                self._is_over_budget = self.reasoning_tokens >= self._reasoning_budget
+            # Empty text means that a multi-byte character is incomplete. The budget must not end the reasoning there.
+            if text and self._reasoning_budget is not None:
+                self._is_over_reasoning_budget = self.reasoning_tokens >= self._reasoning_budget
         yield from self._parse(text)
         is_in_call = self._state == "call" and not self.is_finished
-        if self._streamer and is_in_call:
-            partial_call = self._guide.preview if self._guide else self._call_text
-            if partial_call:
-                yield from self._stop_after_single_call(self._streamer.update(partial_call))
+        if self._call_streamer and is_in_call:
+            # A guide's `preview` is the text of the open call, or None if that text cannot be streamed yet.
+            open_call_text = self._guide.preview if self._guide else self._call_text
+            if open_call_text:
+                yield from self._emit_up_to_call_limit(self._call_streamer.update(open_call_text))
 
     def feed_token(self, text: str) -> list[ParsedOutput]:
         """Consume one token's text and count the token on the last delta."""
@@ -341,6 +370,7 @@ class OutputParser:
     def _parse(self, text: str) -> Iterator[ParsedOutput]:
         """Append `text` to the pending text, and parse until the response is finished or more text is needed."""
         self._pending += text
+        # A guide must run even without pending text, to set its first grammar or to handle the end of the stream.
         while not self.is_finished and (self._pending or self._guide):
             can_continue = yield from self._advance()
             if not can_continue:
@@ -349,8 +379,8 @@ class OutputParser:
     def _enter_section(self, state: ParserState) -> None:
         """Start a section after a marker."""
         self._state = state
-        self._quotes = QuoteTracker()
-        self._is_at_section_start = self._is_after_marker = True
+        self._quote_tracker = QuoteTracker()
+        self._is_at_section_start = self._drops_leading_blank_lines = True
 
     def _take(self, length: int) -> str:
         text = self._pending[:length]
@@ -359,229 +389,237 @@ class OutputParser:
 
     def _advance(self) -> _Step:
         """Emit the pending text up to the next marker, then handle that marker. Return False if more text is needed."""
-        if self._guide:
+        if self._guide:  # A grammar constrains the open tool call, so the guide finds the call's end.
             return (yield from self._advance_guide(self._guide))
-        if self._is_at_section_start and self._state != "call":
-            return (yield from self._advance_start())
-
+        if self._is_at_section_start and self._state != "call":  # A call has no blank lines or wrappers to skip.
+            return (yield from self._advance_section_start())
         is_json_content = self._json_schema is not None and self._state == "text"
-        if is_json_content:  # A marker inside a JSON string is data.
-            index, marker = len(self._pending), ""
-        else:
-            index, marker = self._finders[self._state].find(self._pending)
+        if is_json_content:  # A marker inside a JSON string is data, so do not look for markers.
+            yield from self._emit(self._take(len(self._pending)))
+            return False
+
+        # Without a whole marker, `marker` is "", and `text_length` excludes any incomplete marker at the end.
+        text_length, marker = self._finders[self._state].find(self._pending)
         if self._at_eof and not marker:  # An incomplete marker at the end of the stream is text.
-            index = len(self._pending)
-        yield from self._emit(self._take(index))
+            text_length = len(self._pending)
+        yield from self._emit(self._take(text_length))
         if not marker or self.is_finished:
             return False
 
-        consumed = yield from self._on_marker(marker)
-        if consumed is Partial.MATCH:
+        outcome = yield from self._on_marker(marker)
+        if outcome is _Outcome.NEEDS_MORE_TEXT:
             return False
-        if not consumed:  # Here the marker is ordinary text.
+        if outcome is _Outcome.PLAIN_TEXT:
             yield from self._emit(self._take(len(marker)))
         return True
 
     def _on_marker(self, marker: str) -> _MarkerStep:
-        """Handle the marker that starts the pending text, by ending the current section or opening a call.
-
-        Return True if it was consumed, False if it is ordinary text here, or `Partial.MATCH` if more text must decide.
-        """
+        """Handle the `marker` that starts the pending text, by ending the current section or opening a tool call."""
         if self._state == "call":
-            if self._calls.ends_in_value(self._call_text):  # The marker is inside an argument's value.
-                return False
-            if marker == self._calls.end:  # A start marker also ends the call, but stays pending to open the next.
-                self._call_text += self._take(len(marker))
-            yield from self._finish_call(is_complete=True)
-            return True
+            return (yield from self._on_marker_in_call(marker))
         if self._tool_parser and marker in self._tool_parser.start_markers:
-            return (yield from self._on_call_marker(index=0, marker=marker))
-        if self._state == "text":
+            return (yield from self._on_call_marker(marker, marker_index=0))
+        if self._state == "text":  # The only other markers in content are closers, such as `</answer>`.
             return (yield from self._on_closer())
-        # The marker ends the reasoning, unless the model is only quoting it.
-        is_quoted = self._is_quoted(marker)
-        if is_quoted is Partial.MATCH:
-            return Partial.MATCH
-        if is_quoted:
-            return False
+        return self._on_end_of_reasoning(marker)
+
+    def _on_marker_in_call(self, marker: str) -> _MarkerStep:
+        """Finish the open tool call at `marker`, which is either its end marker or the next call's start marker."""
+        if self._calls.ends_in_value(self._call_text):  # The marker is inside an argument's value.
+            return _Outcome.PLAIN_TEXT
+        # An end marker belongs to this call. A start marker stays pending, so that it can open the next call.
+        if marker == self._calls.end:
+            self._call_text += self._take(len(marker))
+        yield from self._finish_call(is_complete=True)
+        return _Outcome.CONSUMED
+
+    def _on_end_of_reasoning(self, marker: str) -> _Outcome:
+        """End the reasoning at `marker`, unless the model is only quoting the marker, as in `the "</think>" tag`."""
+        # Once the reasoning budget is spent, a grammar forces the model to write the marker, so it is no quotation.
+        open_quote = None if self._is_over_reasoning_budget else self._quote_tracker.inline_quote
+        if open_quote is not None:
+            quote_character = open_quote.delimiter[0]
+            after_marker = self._pending[len(marker) :]
+            if _closes_quotation(after_marker, quote_character, at_eof=self._at_eof):
+                return _Outcome.PLAIN_TEXT
+            # The text after the marker may still be too short to tell: a few characters, and perhaps the quote.
+            is_too_short = re.fullmatch(f"{_UP_TO_FOUR_NON_SPACES}{quote_character}?", after_marker)
+            if is_too_short and not self._at_eof:
+                return _Outcome.NEEDS_MORE_TEXT
         self._take(len(marker))
         self._enter_section("text")
-        return True
+        return _Outcome.CONSUMED
 
-    def _is_quoted(self, marker: str) -> bool | Partial:
-        """Whether the end-of-reasoning `marker` is quoted: an open quotation on this line closes right after it.
+    def _advance_section_start(self) -> _Step:
+        """Parse what may precede the body of a section: blank lines, a wrapper, a reasoning marker or a tool call.
 
-        Return `Partial.MATCH` if more text must decide. A marker that the reasoning budget forced is never quoted.
+        Return True if parsing can continue, or False if more text is needed.
         """
-        quote = None if self._is_over_budget else self._quotes.inline_quote
-        if quote is None:
+        stripped_pending = self._pending.lstrip()
+        if not stripped_pending and not self._at_eof:  # There is only whitespace so far.
             return False
-        quote_character = quote.delimiter[0]
-        rest = self._pending[len(marker) :]
-        gap = rf"\S{{0,{_MAX_CHARACTERS_TO_QUOTE}}}"
-        # A quote character before a letter does not close the quotation, as in "I'll". So the next character must be
-        # known, unless the stream has ended.
-        no_letter = r"(?!\w)" if self._at_eof else r"\W"
-        closing_quote = gap + quote_character + no_letter
-        if re.match(closing_quote, rest):
-            return True
-        incomplete_closing_quote = f"{gap}{quote_character}?"
-        if re.fullmatch(incomplete_closing_quote, rest) and not self._at_eof:
-            return Partial.MATCH
-        return False
-
-    def _advance_start(self) -> _Step:
-        """Parse the start of a section, where blank lines, opening markers and calls without markers can occur.
-
-        Return False if more text is needed.
-        """
-        text = self._pending.lstrip()
-        if not text and not self._at_eof:  # There is only whitespace so far.
-            return False
-        if self._state == "text" and text:
-            consumed = self._skip_opener(text)
-            if consumed is False and self._tool_parser:  # There is no opener, so try a call.
-                consumed = yield from self._on_leading_call(text)
-            if consumed is Partial.MATCH:
+        is_in_content = self._state == "text"
+        if is_in_content and stripped_pending:
+            outcome = self._skip_leading_marker(stripped_pending)
+            if outcome is _Outcome.PLAIN_TEXT and self._tool_parser:  # No marker was skipped, so look for a call.
+                outcome = yield from self._on_leading_call(stripped_pending)
+            if outcome is _Outcome.NEEDS_MORE_TEXT:
                 return False
-            if consumed:
+            if outcome is _Outcome.CONSUMED:
                 return True
 
         # The section's body starts here.
-        if self._is_after_marker and not text:  # Drop a body that is only whitespace.
-            self._pending = ""
-        elif self._is_after_marker and (blank_lines := _BLANK_LINES.match(self._pending)):
-            self._take(blank_lines.end())
-        self._is_at_section_start = self._may_reason = False
+        if self._drops_leading_blank_lines:
+            if not stripped_pending:  # The whole body is whitespace.
+                self._pending = ""
+            elif blank_lines := _BLANK_LINES.match(self._pending):
+                self._take(blank_lines.end())
+        self._is_at_section_start = False
+        self._may_start_reasoning = False  # Reasoning can start only at the beginning of a message.
         return True
 
-    def _skip_opener(self, text: str) -> bool | Partial:
-        """Consume the marker that `text` begins with, if it opens reasoning or wraps the content.
+    def _skip_leading_marker(self, stripped_pending: str) -> _Outcome:
+        """Consume a wrapper, or the marker that starts reasoning, if the pending text begins with one.
 
-        Return whether a marker was consumed, or `Partial.MATCH` if more text could complete one.
+        `stripped_pending` is the pending text without leading whitespace, so the markers are stripped to match.
         """
         if (markers := self._markers) is None:
-            return False
-        candidates = (*markers.wrappers, markers.start) if self._may_reason else markers.wrappers
+            return _Outcome.PLAIN_TEXT
+        reasoning_start = markers.start
+        candidates = (*markers.wrappers, reasoning_start) if self._may_start_reasoning else markers.wrappers
         for marker in candidates:
-            if text.startswith(marker.lstrip()):
-                self._pending = text.removeprefix(marker.lstrip())
-                self._may_reason = marker == markers.message_start  # Reasoning can only begin a message.
-                self._enter_section("reasoning" if marker == markers.start else "text")
-                return True
-        is_partial = not self._at_eof and any(marker.lstrip().startswith(text) for marker in candidates)
-        return Partial.MATCH if is_partial else False
+            if stripped_pending.startswith(marker.lstrip()):
+                self._pending = stripped_pending.removeprefix(marker.lstrip())
+                # Reasoning can only begin a message, so it may follow only the wrapper that starts a new message.
+                self._may_start_reasoning = marker == markers.message_start
+                self._enter_section("reasoning" if marker == reasoning_start else "text")
+                return _Outcome.CONSUMED
+        if not self._at_eof and any(marker.lstrip().startswith(stripped_pending) for marker in candidates):
+            return _Outcome.NEEDS_MORE_TEXT
+        return _Outcome.PLAIN_TEXT
 
-    def _on_leading_call(self, text: str) -> _MarkerStep:
-        """Handle a tool call, with or without its start marker, at the beginning of the content `text`.
-
-        Return True if the text was consumed, False if it is plain text, or `Partial.MATCH` to wait for more.
-        """
-        index, marker = self._finders["text"].find(self._pending)
-        starts_with_marker = self._pending[:index].strip() == ""
-        if starts_with_marker:
+    def _on_leading_call(self, stripped_pending: str) -> _MarkerStep:
+        """Handle a tool call, with or without its start marker, at the beginning of a content section."""
+        content_marker_finder = self._finders["text"]
+        # The finder also locates an incomplete marker, in which case `marker` is "".
+        marker_index, marker = content_marker_finder.find(self._pending)
+        has_text_before_marker = bool(self._pending[:marker_index].strip())  # Also true if there is no marker at all.
+        if not has_text_before_marker:
             if marker in self._calls.start_markers:
-                return (yield from self._on_call_marker(index, marker))
-            if not self._at_eof:  # The marker is incomplete, or it is a closer.
-                return Partial.MATCH
+                return (yield from self._on_call_marker(marker, marker_index))
+            if not self._at_eof:  # The marker is still incomplete.
+                return _Outcome.NEEDS_MORE_TEXT
         if self._json_schema is not None:  # Without a marker, the text is the requested JSON value.
-            return False
-        return (yield from self._on_unmarked_call(text))
+            return _Outcome.PLAIN_TEXT
+        return (yield from self._on_call_without_marker(stripped_pending))
 
-    def _on_unmarked_call(self, text: str) -> _MarkerStep:
-        """Handle content that may begin with a tool call, although it has no start marker."""
+    def _on_call_without_marker(self, stripped_pending: str) -> _MarkerStep:
+        """Handle content that may begin with a tool call, although it has no start marker such as `<tool_call>`.
+
+        Some tool formats have no start marker, so this can be an ordinary call. Otherwise it can be a misplaced call.
+        """
         format_has_marker = bool(self._calls.start)
         if format_has_marker and self._has_content:  # A call may omit its marker only before any content.
-            return False
-        native_match = self._calls.match_unmarked_call(text)
-        bare_opener = self._calls.bare_opener.match(text)
-        if native_match is True:  # The format has no start marker, so this is an ordinary call.
-            self._pending = text
-            self._open_call(marker="")
-            return True
-        is_undecided = native_match is Partial.MATCH or bare_opener is Partial.MATCH
-        if is_undecided and not self._at_eof:
-            return Partial.MATCH
-        if not isinstance(bare_opener, re.Match):  # The text does not look like a call.
-            return False
-        name = bare_opener.groupdict().get("name")
+            return _Outcome.PLAIN_TEXT
+        if not format_has_marker:
+            ordinary_call_match = self._calls.match_unmarked_call(stripped_pending)
+            if ordinary_call_match is True:
+                self._pending = stripped_pending
+                self._open_call(marker="")
+                return _Outcome.CONSUMED
+            if ordinary_call_match is Partial.MATCH and not self._at_eof:
+                return _Outcome.NEEDS_MORE_TEXT
+
+        # `bare_opener` matches anything that looks like the start of a call, such as `{"name"` or `<function=f>`.
+        call_start = self._calls.bare_opener.match(stripped_pending)
+        if call_start is Partial.MATCH and not self._at_eof:
+            return _Outcome.NEEDS_MORE_TEXT
+        if not isinstance(call_start, re.Match):
+            return _Outcome.PLAIN_TEXT
+        name = call_start.groupdict().get("name")
         names_unknown_tool = name and name not in self._calls.tools
         if format_has_marker and names_unknown_tool:  # A missing marker is forgiven only for an offered tool.
-            return False
-        return (yield from self._on_misplaced_call(text))
+            return _Outcome.PLAIN_TEXT
+        return (yield from self._on_misplaced_call(stripped_pending))
 
-    def _on_call_marker(self, index: int, marker: str) -> _MarkerStep:
-        """Open a tool call if one follows the start `marker` at `index` of the pending text.
+    def _on_call_marker(self, marker: str, marker_index: int) -> _MarkerStep:
+        """Open a tool call at the start `marker` in the pending text, unless the model only mentions the marker."""
+        after_marker = self._pending[marker_index + len(marker) :]
+        open_quote = self._quote_tracker.quote
+        if open_quote is not None:
+            marker_begins_quotation = open_quote.is_empty
+            if marker_begins_quotation or self._state == "reasoning":  # Such a quoted marker is only a mention.
+                return _Outcome.PLAIN_TEXT
+        is_misplaced = open_quote is not None or self._state == "reasoning"
 
-        Return True if the text was consumed, False if it is plain text, or `Partial.MATCH` to wait for more.
-        """
-        rest = self._pending[index + len(marker) :]
-        quote = self._quotes.quote
-        # A marker that begins a quotation, or is quoted within reasoning, is only a mention.
-        if quote and (quote.is_empty or self._state == "reasoning"):
-            return False
+        is_alone_on_line = self._quote_tracker.line.strip() == "" and after_marker.startswith("\n")
+        allows_prose = self._json_schema is None  # With a schema, the grammar allows only a JSON value or a call.
+        may_be_mention = allows_prose and (is_misplaced or not is_alone_on_line)
+        if may_be_mention:  # The marker counts only if the start of a call, such as `{`, follows it.
+            call_start = self._calls.opener.match(after_marker)
+            if call_start is None:
+                return _Outcome.PLAIN_TEXT
+            if call_start is Partial.MATCH:
+                return _Outcome.PLAIN_TEXT if self._at_eof else _Outcome.NEEDS_MORE_TEXT
 
-        is_in_unquoted_content = quote is None and self._state == "text"
-        is_on_own_line = is_in_unquoted_content and self._quotes.line.strip() == "" and rest.startswith("\n")
-        is_certainly_call = is_on_own_line or self._json_schema is not None
-        if not is_certainly_call:  # The marker may be prose, so it counts only if the start of a call follows it.
-            opener = self._calls.opener.match(rest)
-            if opener is None:
-                return False
-            if opener is Partial.MATCH:
-                return False if self._at_eof else Partial.MATCH
-
-        if not is_in_unquoted_content:  # The call is inside reasoning or a quotation.
-            return (yield from self._on_misplaced_call(self._pending[index:]))
-        yield from self._flush_stop_filter()
-        self._pending = rest
+        if is_misplaced:
+            return (yield from self._on_misplaced_call(self._pending[marker_index:]))
+        yield from self._flush_stop_filter()  # Emit the content that precedes the call.
+        self._pending = after_marker
         self._open_call(marker)
-        return True
+        return _Outcome.CONSUMED
 
     def _on_misplaced_call(self, text: str) -> _MarkerStep:
-        """Handle what looks like a call but lacks its marker, or is inside reasoning or a quotation.
+        """Handle what looks like a tool call but lacks its marker, or is inside reasoning or a quotation.
 
-        `text` is the end of the pending text. It is held back as long as it could consist only of calls, and is emitted
-        as calls only if the response ends with it.
+        `text` runs from that call to the end of the pending text. It is held back as long as it could consist only of
+        calls. The calls are yielded only if the response ends with them.
         """
-        if self._markers and self._state == "reasoning" and self._markers.end in text:  # The call was only a draft.
-            return False
+        if self._markers and self._state == "reasoning" and self._markers.end in text:
+            return _Outcome.PLAIN_TEXT  # The reasoning ends after the call, so the call was only a draft.
         wrappers = self._markers.wrappers if self._markers else ()
-        sections = self._calls.split_sections(text, wrappers, is_complete=self._at_eof)
-        if sections is None:  # The text has something besides calls.
-            return False
+        # Split the text into one piece per call. At EOF, the last piece can no longer grow.
+        call_texts = self._calls.split_sections(text, fillers=wrappers, is_complete=self._at_eof)
+        if call_texts is None:  # The text has something besides calls and wrappers.
+            return _Outcome.PLAIN_TEXT
         if not self._at_eof:
-            return Partial.MATCH
-        calls = self._calls.parse_misplaced(sections) if self._is_complete else []
-        if not calls:  # The response was truncated, or the calls are invalid.
-            return False
+            return _Outcome.NEEDS_MORE_TEXT
+        was_response_truncated = not self._is_complete
+        tool_calls = [] if was_response_truncated else self._calls.parse_misplaced(call_texts)
+        if not tool_calls:  # The calls are truncated or invalid.
+            return _Outcome.PLAIN_TEXT
         self._pending = ""
         yield from self._flush_stop_filter()
-        yield from self._stop_after_single_call(calls)
-        return True
+        yield from self._emit_up_to_call_limit(tool_calls)
+        return _Outcome.CONSUMED
 
     def _on_closer(self) -> _MarkerStep:
-        """Drop markers that close the content, like `</answer>`, if a message, a call or the stream's end follows."""
+        """Drop the closers, such as `</answer>`, at the start of the pending text, if they really end the content.
+
+        The content ends if the closers are followed by another message, by a tool call or by the end of the stream.
+        """
         assert self._markers is not None, "a closer was found"
         closers = self._markers.closers
         rest = _strip_leading_markers(self._pending, closers)
         call_starts = self._tool_parser.start_markers if self._tool_parser else ()
         next_starts = tuple(start for start in (self._markers.message_start, *call_starts) if start)
         may_become_marker = any(marker.startswith(rest) and marker != rest for marker in closers + next_starts)
-        if may_become_marker and not self._at_eof:
-            return Partial.MATCH
-        if rest and not rest.startswith(next_starts):  # More content follows the closer.
-            return False
+        if may_become_marker and not self._at_eof:  # This includes an empty `rest`.
+            return _Outcome.NEEDS_MORE_TEXT
+        is_end_of_stream = not rest
+        has_content_ended = is_end_of_stream or rest.startswith(next_starts)
+        if not has_content_ended:
+            return _Outcome.PLAIN_TEXT
         yield from self._flush_stop_filter()
         self._pending = rest
         self._enter_section("text")
-        return True
+        return _Outcome.CONSUMED
 
     def _open_call(self, marker: str, tool: Tool | None = None, *, is_constrained: bool = True) -> None:
         """Start a tool call after `marker`, under a grammar if possible. `tool` is given if `marker` names it."""
         self._state = "call"
         self._content_constraint = None
-        self._may_reason = False
+        self._may_start_reasoning = False
         if is_constrained and self._calls.is_constrained:
             quotable_markers = (self._markers.start, self._markers.end) if self._markers else ()
             self._guide = GuidedCalls(self._calls, marker, tool, quotable_markers)
@@ -590,43 +628,59 @@ class OutputParser:
             self._calls.issues["unconstrained"] += 1
 
     def _advance_guide(self, guide: GuidedCalls) -> _Step:
-        """Feed the pending text to the `guide` of a constrained call, and emit the calls that it completes.
+        """Feed the pending text to the `guide`, and yield the tool calls that the text completes.
 
-        Once the guide is done, take back the text that it did not consume. Return False if more text is needed.
+        Return True if the guide is done and ordinary parsing can continue. Return False if more text is needed, or if
+        the response is finished.
         """
         text = self._take(len(self._pending))
         for call in guide.feed(text):
             yield from self._emit_calls([call])
             if self.is_finished:
                 return False
-        if guide.state in ("open", "between") and not self._at_eof:  # It is within a call, or between two calls.
+        guide_expects_text = guide.state in ("open", "between")  # The guide is within a call, or between two calls.
+        if guide_expects_text and not self._at_eof:
             return False
-
-        self._guide = None
-        self._pending = "" if guide.state == "between" else guide.text  # Text between calls is dropped.
-        if guide.state in ("open", "abandoned"):  # Parse the unfinished call again, without a grammar.
-            self._call_text = guide.marker
-            return True
-        # Allow no content after these calls: a model that has not learned the format would invent their results.
-        lacks_end_marker = guide.state == "left"
-        self._ends_after_calls = lacks_end_marker or self._calls.requires_grammar or self._calls.format.is_generic
-        self._enter_section("text")
+        self._remove_guide(guide)
         return True
 
+    def _remove_guide(self, guide: GuidedCalls) -> None:
+        """Return to ordinary parsing. The text that `guide` has not turned into calls becomes pending again."""
+        self._guide = None
+        is_call_unfinished = guide.state in ("open", "abandoned")  # The stream ended, or the grammar was given up.
+        if is_call_unfinished:
+            # Stay in the "call" section, and collect the call again from its start marker, now without a grammar.
+            self._call_text = guide.marker
+            self._pending = guide.text
+            return
+        stream_ended_between_calls = guide.state == "between"
+        self._pending = "" if stream_ended_between_calls else guide.text
+        omitted_end_marker = guide.state == "left"  # The model left the call without writing its end marker.
+        # A model that has not learned the tool format would go on to invent the results of its calls. The generic
+        # format is our own, so no model has learned it.
+        is_format_unfamiliar = omitted_end_marker or self._calls.format.is_generic
+        # Content after the calls has no grammar, so a request that requires a grammar must also end here.
+        self._ends_at_next_content = is_format_unfamiliar or self._calls.requires_grammar
+        self._enter_section("text")
+
     def _emit(self, text: str) -> Iterator[ParsedOutput]:
-        """Route text to the current tool call, reasoning or content."""
+        """Add `text` to the open tool call, or yield it as reasoning or content, depending on the current section.
+
+        Content finishes the response if it has a stop string, or if it follows tool calls that no content may follow.
+        The quote tracker sees all reasoning and content, so that it can tell whether a later marker is quoted.
+        """
         if self._state == "call":
             self._call_text += text
         elif text and self._state == "reasoning":
-            self._quotes.feed(text)
-            yield TextDelta(text, 0, "reasoning")
-        elif text and self._ends_after_calls:
+            self._quote_tracker.feed(text)
+            yield TextDelta(text, _NO_TOKENS, "reasoning")
+        elif text and self._ends_at_next_content:
             self.is_finished = True
         elif text:
-            self._quotes.feed(text)
+            self._quote_tracker.feed(text)
             self._has_content = True
             if content := self._stop_filter.feed(text):
-                yield TextDelta(content, 0)
+                yield TextDelta(content, _NO_TOKENS)
             self.is_finished = self._stop_filter.stopped
 
     def _flush_stop_filter(self) -> Iterator[ParsedOutput]:
@@ -635,27 +689,34 @@ class OutputParser:
             yield TextDelta(buffered, 0)
 
     def _finish_call(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
-        """Emit the open call. A malformed or truncated one becomes content, unless part of it has been streamed."""
-        text = self._call_text
+        """Parse and yield the open tool call, and return to content. `is_complete` is false for a truncated call."""
+        call_text = self._call_text
         self._call_text = ""
         self._enter_section("text")
-        calls = self._calls.parse(text) if is_complete else []
-        if calls:
-            yield from self._emit_calls(calls)
+        tool_calls = self._calls.parse(call_text) if is_complete else []
+        if tool_calls:
+            yield from self._emit_calls(tool_calls)
             return
         self._calls.issues["malformed" if is_complete else "truncated"] += 1
-        self._is_at_section_start = self._ends_after_calls = False  # The response continues as ordinary content.
-        was_streamed = self._streamer is not None and self._streamer.has_started
+        yield from self._emit_broken_call(call_text)
+
+    def _emit_broken_call(self, call_text: str) -> Iterator[ParsedOutput]:
+        """Yield a malformed or truncated tool call as content, unless part of the call has already been streamed."""
+        # The response continues as ordinary content, so no new section starts and further content is allowed.
+        self._is_at_section_start = False
+        self._ends_at_next_content = False
+        was_streamed = self._call_streamer and self._call_streamer.has_started
         if not was_streamed:
-            yield from self._emit(text)
-            self._quotes = QuoteTracker()  # Forget any quotation that the broken call has left open.
-        if self._streamer:
-            self._streamer.finish(calls=[])  # Reset it for the next call.
+            yield from self._emit(call_text)
+            self._quote_tracker = QuoteTracker()  # Forget any quotation that the broken call has left open.
+        if self._call_streamer:
+            self._call_streamer.finish(calls=[])  # Reset the streamer for the next call.
 
     def _emit_calls(self, tool_calls: Sequence[ToolCall]) -> Iterator[ParsedOutput]:
-        return self._stop_after_single_call(self._streamer.finish(tool_calls) if self._streamer else tool_calls)
+        outputs = self._call_streamer.finish(tool_calls) if self._call_streamer else tool_calls
+        return self._emit_up_to_call_limit(outputs)
 
-    def _stop_after_single_call(self, outputs: Iterable[ParsedOutput]) -> Iterator[ParsedOutput]:
+    def _emit_up_to_call_limit(self, outputs: Iterable[ParsedOutput]) -> Iterator[ParsedOutput]:
         """Pass outputs through, and finish the response after one complete call unless parallel calls are allowed."""
         for output in outputs:
             yield output
@@ -663,6 +724,14 @@ class OutputParser:
             if is_whole_call and not self._parallel_tool_calls:
                 self.is_finished = True
                 return
+
+
+def _closes_quotation(text: str, quote_character: str, *, at_eof: bool) -> bool:
+    """Whether a closing `quote_character` comes within the first few characters of `text`."""
+    # A quote character before a letter closes nothing, as in "I'll". So the next character must be known, unless the
+    # stream has ended.
+    no_letter_follows = r"(?!\w)" if at_eof else r"\W"
+    return bool(re.match(_UP_TO_FOUR_NON_SPACES + quote_character + no_letter_follows, text))
 
 
 def _strip_leading_markers(text: str, markers: Sequence[str]) -> str:
@@ -704,8 +773,11 @@ class HarmonyParser(OutputParser):
 
         <|channel|>analysis<|message|>reasoning<|end|><|start|>assistant<|channel|>final<|message|>content
 
-    A message to `functions.NAME` is a tool call, and any channel other than analysis is content. A header is emitted
-    only if it turns out to be plain text or a truncated tool call.
+    A message whose header has `to=functions.NAME` is a tool call, and any channel other than analysis is content. A
+    header is emitted only if it turns out to be plain text or a truncated tool call.
+
+    As in `OutputParser`, the *pending* text is not parsed yet, and `_calls` is the parser for tool calls. A
+    `_MarkerStep` yields parsed output, and returns an `_Outcome`, which says what became of the pending text.
     """
 
     def __init__(
@@ -716,11 +788,16 @@ class HarmonyParser(OutputParser):
         header: str | None = "",
         **options: Any,
     ) -> None:
-        """Continue the partial `header` that ends the prompt. None means that content comes next."""
-        super().__init__(stops, None, tool_parser, **options)
+        """Start inside a message's header, or directly in the content if `header` is None.
+
+        `header` is the part of the header that the prompt already has. By default, the model writes the whole header.
+        """
+        # Harmony marks reasoning with a channel, so there are no reasoning markers.
+        super().__init__(stops, reasoning_markers=None, tool_parser=tool_parser, **options)
         self._is_in_header = header is not None
         self._pending = header or ""
-        self._content_constraint = None
+        self._content_constraint = None  # A JSON schema is enforced only after a header has chosen a content channel.
+        # The base class has a marker finder per kind of section. In Harmony, all kinds end at the same markers.
         self._finders = dict.fromkeys(self._finders, _MESSAGE_ENDS)
 
     @property
@@ -749,39 +826,44 @@ class HarmonyParser(OutputParser):
         self._enter_section("text")
         return True
 
-    def _on_leading_call(self, text: str) -> _MarkerStep:
-        """Handle a tool call that the model wrote at the start of its content, without addressing it to a tool.
-
-        Return True if the text was consumed, False if it is plain text, or `Partial.MATCH` to wait for more.
-        """
-        if self._json_schema is not None:
-            return False
-        bare_opener = self._calls.bare_opener.match(text)
-        if bare_opener is None:
-            return False
-        if bare_opener is Partial.MATCH:
-            return False if self._at_eof else Partial.MATCH
-        return (yield from self._on_misplaced_call(text))
+    def _on_leading_call(self, stripped_pending: str) -> _MarkerStep:
+        """Handle a tool call that the model wrote at the start of a content message, without `to=functions.NAME`."""
+        if self._json_schema is not None:  # The text is the requested JSON value, even if it looks like a call.
+            return _Outcome.PLAIN_TEXT
+        # `bare_opener` matches anything that looks like the start of a call, such as `{"name"`.
+        call_start = self._calls.bare_opener.match(stripped_pending)
+        if call_start is None:
+            return _Outcome.PLAIN_TEXT
+        if call_start is Partial.MATCH:  # The text is still too short to tell.
+            return _Outcome.PLAIN_TEXT if self._at_eof else _Outcome.NEEDS_MORE_TEXT
+        # Hold the text back. It counts as a call only if the response ends with it.
+        return (yield from self._on_misplaced_call(stripped_pending))
 
     def _on_marker(self, marker: str) -> _MarkerStep:
-        """End the message at `marker` if another message's header or the end of the response follows."""
+        """End the current message at `marker`, such as `<|end|>`, unless the marker is part of the message's text.
+
+        The marker ends the message if another header or the end of the response follows. It also ends reasoning whose
+        budget is spent, because a grammar has then forced the model to write the marker.
+        """
         rest = self._pending[len(marker) :]
-        is_forced_by_budget = self._is_over_budget and self._is_reasoning
-        is_certain_end = is_forced_by_budget or rest.startswith(_NEXT_HEADERS)
+        was_marker_forced = self._is_over_reasoning_budget and self._is_reasoning
+        is_certain_end = was_marker_forced or rest.startswith(_NEXT_HEADERS)
         if not is_certain_end:
-            may_become_header = any(header.startswith(rest) for header in _NEXT_HEADERS)
-            if not may_become_header:  # The message continues, so the marker is part of its text.
-                return False
+            may_become_header = any(header.startswith(rest) for header in _NEXT_HEADERS)  # True if `rest` is empty.
+            if not may_become_header:
+                return _Outcome.PLAIN_TEXT
             if not self._at_eof:
-                return Partial.MATCH
+                return _Outcome.NEEDS_MORE_TEXT
         if self._state == "call":
-            if rest and self._calls.ends_in_value(self._call_text):  # The marker is inside an argument's value.
-                return False
+            # A marker inside an argument's value is text, except at the very end of the response.
+            is_end_of_response = not rest
+            if not is_end_of_response and self._calls.ends_in_value(self._call_text):
+                return _Outcome.PLAIN_TEXT
             yield from self._finish_call(is_complete=True)
         yield from self._flush_stop_filter()
         self._pending = rest
         self._is_in_header = True
-        return True
+        return _Outcome.CONSUMED
 
     def _start_message(self, header: str) -> None:
         """Enter the section that a message's `header` names: a tool call, reasoning or content."""
@@ -885,29 +967,46 @@ def _create_tool_parser(
 def _create_harmony_parser(
     params: ChatParams, prompt_end: str, tool_parser: ToolCallParser | None
 ) -> tuple[str, OutputParser]:
-    """Return the prompt suffix and the parser for gpt-oss. Output that has no channel headers gets the plain parser."""
-    is_in_final_channel = prompt_end.rstrip().endswith(HARMONY_MARKERS.content_start)
-    open_final_channel = "" if is_in_final_channel else HARMONY_MARKERS.content_start
-    has_native_tools = tool_parser is not None and tool_parser.format is TOOL_FORMATS["harmony"]
-    options = _get_parser_options(params)
+    """Return the text to append to a gpt-oss prompt, and the parser for the response.
 
-    if tool_parser is not None and params.must_call:
-        prompt_suffix = ("" if has_native_tools else open_final_channel) + tool_parser.call_prefix
-        return prompt_suffix, OutputParser(params.stop, None, tool_parser, initial_state="call", **options)
+    Each gpt-oss message starts with a header that names its channel, and content belongs in the `final` channel. If the
+    prompt determines the channel of the whole response, the model writes no headers, so the plain parser suffices.
+    """
+    final_header = HARMONY_MARKERS.content_start
+    is_in_final_channel = prompt_end.rstrip().endswith(final_header)
+    final_header_if_missing = "" if is_in_final_channel else final_header
+    uses_harmony_calls = tool_parser is not None and tool_parser.format is TOOL_FORMATS["harmony"]
+    options = _get_parser_options(params)
+    create_plain_parser = partial(OutputParser, params.stop, reasoning_markers=None, tool_parser=tool_parser, **options)
+
+    if tool_parser is not None and params.must_call:  # Begin the call for the model.
+        call_header = "" if uses_harmony_calls else final_header_if_missing  # Other formats write calls as content.
+        return call_header + tool_parser.call_prefix, create_plain_parser(initial_state="call")
 
     has_schema = params.json_schema is not None
-    has_only_content = is_in_final_channel and has_schema
-    # Without Harmony's own calls, JSON or a generic call must go in the final channel.
-    needs_final_channel = not has_native_tools and (has_schema or tool_parser is not None)
-    if has_only_content or needs_final_channel:
-        return open_final_channel, OutputParser(params.stop, None, tool_parser, **options)
+    if is_in_final_channel and has_schema:  # The JSON value comes next.
+        return "", create_plain_parser()
+    if not uses_harmony_calls and (has_schema or tool_parser is not None):
+        # A JSON value or a call in another format is content, so put the whole response in the final channel.
+        return final_header_if_missing, create_plain_parser()
 
-    if is_in_final_channel:  # The prompt has chosen the channel, so content comes next.
+    if is_in_final_channel:  # No header is open, because content comes next.
         return "", HarmonyParser(params.stop, tool_parser, header=None, **options)
+    prompt_suffix, open_header = _choose_harmony_start(params, uses_harmony_calls=uses_harmony_calls)
+    return prompt_suffix, HarmonyParser(params.stop, tool_parser, header=open_header, **options)
+
+
+def _choose_harmony_start(params: ChatParams, *, uses_harmony_calls: bool) -> tuple[str, str | None]:
+    """Return the text to append to a gpt-oss prompt, and the unfinished message header with which that text ends.
+
+    The text skips the reasoning if the request disables it. The header is None if content comes next.
+    """
     may_reason = resolve_enable_thinking(params) is not False
-    if may_reason:  # The model chooses its channel.
-        return "", HarmonyParser(params.stop, tool_parser, **options)
-    if has_native_tools:  # Skip reasoning, but let the model choose between the channels for calls and content.
-        prompt_suffix = f"{HARMONY_MARKERS.start}{HARMONY_MARKERS.end}<|start|>assistant<|channel|>"
-        return prompt_suffix, HarmonyParser(params.stop, tool_parser, header="<|channel|>", **options)
-    return open_final_channel, HarmonyParser(params.stop, tool_parser, header=None, **options)
+    if may_reason:  # The model writes the whole header, and so chooses its channel.
+        return "", ""
+    if uses_harmony_calls:  # Write an empty reasoning message, and let the model choose between a call and content.
+        empty_reasoning = HARMONY_MARKERS.start + HARMONY_MARKERS.end
+        open_header = "<|channel|>"
+        return f"{empty_reasoning}<|start|>assistant{open_header}", open_header
+    final_header = HARMONY_MARKERS.content_start
+    return final_header, None

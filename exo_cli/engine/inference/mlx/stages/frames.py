@@ -10,10 +10,15 @@ from dataclasses import dataclass
 
 import mlx.core as mx
 
+_AXES_OF_HIDDEN_STATES = (0, 1, 2)
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Activation:
     """An array with a fixed number of elements per token, identified by its place in the model.
+
+    In a frame, the array is stored as *rows* [B, L, width], where `width` is the number of elements per token. For
+    example, keys [B, n_heads, L, D] have `axes` (0, 2, 1, 3), `token_shape` (n_heads, D) and `width` n_heads * D.
 
     Attributes:
         axes: The permutation that puts its batch and position axes first.
@@ -32,18 +37,18 @@ class Activation:
         return math.prod(self.token_shape)
 
     def to_rows(self, array: mx.array) -> mx.array:
-        """Reshape the array to [B, L, width]."""
-        if self.axes == (0, 1, 2):
+        """Move the array's batch and position axes to the front, and flatten the other axes: [B, L, width]."""
+        if self.axes == _AXES_OF_HIDDEN_STATES:  # The array is already [B, L, width].
             return array
         rows = array.transpose(self.axes)
         return rows.reshape(*rows.shape[:2], -1)
 
     def from_rows(self, rows: mx.array) -> mx.array:
-        """Invert `to_rows`."""
-        if self.axes == (0, 1, 2):
+        """Restore the array's original shape and order of axes from `rows` [B, L, width]."""
+        if self.axes == _AXES_OF_HIDDEN_STATES:  # The original shape is also [B, L, width].
             return rows
-        inverse = sorted(range(len(self.axes)), key=self.axes.__getitem__)
-        return rows.reshape(*rows.shape[:2], *self.token_shape).transpose(inverse)
+        inverse_permutation = [self.axes.index(axis) for axis in range(len(self.axes))]
+        return rows.reshape(*rows.shape[:2], *self.token_shape).transpose(inverse_permutation)
 
 
 def pack_frame(activations: Sequence[Activation], arrays: Mapping[Activation, mx.array]) -> mx.array:

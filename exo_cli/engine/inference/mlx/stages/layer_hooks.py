@@ -19,19 +19,24 @@ def find_layer_slots(model: Any) -> list[Slot]:
 
 @contextmanager
 def hook_layers(slots: Sequence[Slot], indexes: Iterable[int], hook: Hook) -> Iterator[None]:
-    """Route the calls of some layers to `hook` within a block."""
-    # Read all layers before replacing any, because the uses of a repeated layer share one slot.
-    originals = []
+    """Within a block, make the model call `hook` instead of each layer in `indexes`.
+
+    `slots[index]` says where the model stores a layer: a Python list, and a position in that list. If the model runs
+    one stored layer at several of the `indexes`, `hook` receives the last of those indexes for every such call.
+    """
+    # Read all layers before replacing any, so that a slot that occurs twice is still restored to the real layer.
+    original_layers = []
     for index in indexes:
         layer_list, position = slots[index]
-        layer = layer_list[position]
-        originals.append((index, layer, layer_list, position))
-    for index, layer, layer_list, position in originals:
+        original_layers.append((index, layer_list[position]))
+    for index, layer in original_layers:
+        layer_list, position = slots[index]
         layer_list[position] = _HookedLayer(index, layer, hook)
     try:
         yield
     finally:
-        for _, layer, layer_list, position in originals:
+        for index, layer in original_layers:
+            layer_list, position = slots[index]
             layer_list[position] = layer
 
 

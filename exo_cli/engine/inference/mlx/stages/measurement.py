@@ -1,4 +1,8 @@
-"""Measure the weights and caches of each layer of a full-size model, without evaluating either."""
+"""Measure the weights and caches of each layer of a full-size model, without evaluating either.
+
+A *leaf* cache is one layer's cache, or a member of a compound cache. A *custom* cache has a class that the model
+defines itself. The layout of a custom cache is unknown, so it is measured by how much it grows between two passes.
+"""
 
 from collections import Counter, defaultdict
 from typing import Any
@@ -13,7 +17,10 @@ from exo_cli.engine.inference.mlx.caches.rank_cache import can_advance
 from exo_cli.engine.inference.mlx.stages.dataflow import PROBE_DTYPE, get_dataflow, probing
 
 _GROWTH_TOKENS = 256
-"""A cache of an unknown class is measured after one and two such chunks. The first fills its window."""
+"""A custom cache is measured after one and two such chunks. The first fills its window."""
+_SHORT_CHUNK_TOKENS = 2
+_Owner = int | None
+"""The index of the layer that uses a cache, or None if no layer does."""
 
 
 def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int]:
@@ -34,38 +41,54 @@ def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int
     return layers, max(0, outer_bytes)
 
 
-def _measure_caches(
-    model: Any,
-) -> tuple[defaultdict[int | None, Counter[str]], defaultdict[int | None, set[int | None]]]:
-    """Return by layer index the size fields of its `MeasuredLayer`, and its KV caches' windows (None if unlimited)."""
-    owners = get_dataflow(model).cache_owners
-    # Fill the caches with two lazy passes. One of an unknown class (not `can_advance`) is measured by its growth.
-    with probing(model) as cache:
-        leaves = list(iter_leaf_caches(cache))
-        n_tokens = 2 if all(map(can_advance, leaves)) else _GROWTH_TOKENS
-        tokens = mx.zeros((1, n_tokens), mx.int32)
-        model(tokens, cache=cache)
-        first_sizes = [0 if can_advance(leaf) else _count_elements(leaf.state) for leaf in leaves]
-        model(tokens, cache=cache)
+def _measure_caches(model: Any) -> tuple[defaultdict[_Owner, Counter[str]], defaultdict[_Owner, set[int | None]]]:
+    """Return the cache sizes and the attention windows of each layer, both keyed by the layer's index.
 
-    sizes = defaultdict[int | None, Counter[str]](Counter)
-    windows = defaultdict[int | None, set[int | None]](set)
-    for owner, leaf, first_size in zip(owners, leaves, first_sizes, strict=True):
+    The sizes are element counts, named like the fields of `MeasuredLayer`. A window of None is unlimited.
+    """
+    layer_of_each_leaf = get_dataflow(model).cache_owners
+    leaves, first_pass_sizes = _fill_caches(model)
+    sizes = defaultdict[_Owner, Counter[str]](Counter)
+    windows = defaultdict[_Owner, set[int | None]](set)
+    for layer_index, leaf, first_pass_size in zip(layer_of_each_leaf, leaves, first_pass_sizes, strict=True):
         if is_recurrent(leaf):
             for state in _list_arrays(leaf.cache):
-                # A convolution's state has the model's dtype, and a recurrent state has its own.
+                # A convolution's state has the model's dtype, whereas a recurrent state has a dtype of its own.
                 size_field = "conv_size" if state.dtype == PROBE_DTYPE else "state_size"
-                sizes[owner][size_field] += state.size
-        elif not can_advance(leaf):  # An unknown class: what grows counts as KV cache, and the rest as fixed state.
-            growth = max(0, _count_elements(leaf.state) - first_size)
-            growth_per_token = -(-growth // _GROWTH_TOKENS)  # Rounded up.
-            sizes[owner].update(kv_size=growth_per_token, conv_size=max(0, first_size - growth))
-            windows[owner].add(None)
-        elif leaf.keys is not None:
+                sizes[layer_index][size_field] += state.size
+        elif _is_custom(leaf):
+            sizes[layer_index].update(_measure_custom_cache(leaf, first_pass_size))
+            windows[layer_index].add(None)
+        elif leaf.keys is not None:  # An ordinary KV cache, whose keys are [B, n_heads, n_positions, D].
             n_positions = leaf.keys.shape[2]
-            sizes[owner]["kv_size"] += _count_elements([leaf.keys, leaf.values]) // n_positions
-            windows[owner].add(getattr(leaf, "max_size", None))
+            sizes[layer_index]["kv_size"] += _count_elements([leaf.keys, leaf.values]) // n_positions
+            windows[layer_index].add(getattr(leaf, "max_size", None))
     return sizes, windows
+
+
+def _fill_caches(model: Any) -> tuple[list[Any], list[int]]:
+    """Run two lazy passes. Return the leaf caches, and each one's size after the first pass (0 unless custom)."""
+    with probing(model) as cache:
+        leaves = list(iter_leaf_caches(cache))
+        n_tokens = _GROWTH_TOKENS if any(map(_is_custom, leaves)) else _SHORT_CHUNK_TOKENS
+        tokens = mx.zeros((1, n_tokens), mx.int32)
+        model(tokens, cache=cache)
+        first_pass_sizes = [_count_elements(leaf.state) if _is_custom(leaf) else 0 for leaf in leaves]
+        model(tokens, cache=cache)
+    return leaves, first_pass_sizes
+
+
+def _is_custom(leaf: Any) -> bool:
+    return not can_advance(leaf)  # `can_advance` recognizes the standard cache classes.
+
+
+def _measure_custom_cache(leaf: Any, first_pass_size: int) -> dict[str, int]:
+    """Split a cache's size into elements per token and fixed elements, after two passes of `_GROWTH_TOKENS` tokens."""
+    growth_per_pass = max(0, _count_elements(leaf.state) - first_pass_size)
+    growth_per_token = -(-growth_per_pass // _GROWTH_TOKENS)  # Rounded up.
+    fixed_size = max(0, first_pass_size - growth_per_pass)
+    # Of the two fields for fixed state, `conv_size` is the one that counts elements of the model's dtype.
+    return {"kv_size": growth_per_token, "conv_size": fixed_size}
 
 
 def _list_arrays(tree: Any) -> list[mx.array]:

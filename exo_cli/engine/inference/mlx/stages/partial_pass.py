@@ -1,7 +1,14 @@
-"""Run some of a model's layers inside its own forward pass, which supplies their masks, caches and positions."""
+"""Run some of a model's layers inside its own forward pass, which supplies their masks, caches and positions.
+
+An `Activation` is a key that identifies an array which passes between layers, and `Arrays` maps such keys to arrays.
+A layer's *call* is the list [args, kwargs, result]. A *path* addresses a value in a call, for `get_node` and
+`set_node`: (0, 1) is `args[1]`, (1, "mask") is `kwargs["mask"]`, and (2,) is the result. The model's *dataflow* records
+the paths at which each layer reads and writes activations.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -25,10 +32,24 @@ def _select_activations(by_path: dict[Path, Activation], wanted: set[Activation]
     return [(path, activation) for path, activation in by_path.items() if activation in wanted]
 
 
-class PartialPass:
-    """A forward pass that skips all but `layers`, replacing the activations `incoming` and collecting `outgoing`.
+@dataclass(slots=True)
+class _PassState:
+    """The state of one forward pass over tokens [B, L]. The pass adds its outgoing arrays to `arrays`."""
 
-    A skipped layer returns zeros and only advances its caches, from which the model may derive masks and offsets.
+    tokens_shape: tuple[int, ...]
+    arrays: Arrays
+    stops_before_head: bool
+    zeros_by_layout: dict[object, mx.array] = field(default_factory=dict)
+
+
+class PartialPass:
+    """A forward pass that runs only `layers`, as one stage of a pipeline does.
+
+    The `incoming` activations come from earlier stages, and are injected into the arguments of the layers. The
+    `outgoing` activations are collected for later stages.
+
+    A skipped layer returns zeros. Its caches are *advanced*: their offsets grow as if the layer had run, because the
+    model may derive masks and positions from them. Some models have cache classes that cannot be advanced.
     """
 
     def __init__(
@@ -40,118 +61,123 @@ class PartialPass:
         self.incoming = incoming
         self.outgoing = outgoing
         flows = self._dataflow.layers
-        received = set(incoming)
-        sent = set(outgoing) - received
+        to_inject = set(incoming)
+        to_collect = set(outgoing) - to_inject  # An incoming array that is also outgoing is passed on unchanged.
         # Producer -1 is the code outside the layers, such as the embedding. Its arrays appear only as layers' inputs.
-        sent_from_outside = {activation for activation in sent if activation.producer < 0}
-        # For each layer: the inputs into which received arrays are injected, and the inputs and outputs to send on.
-        self._injected = [_select_activations(flow.inputs, received) for flow in flows]
-        self._collected_inputs = [_select_activations(flow.inputs, sent_from_outside) for flow in flows]
-        self._collected_outputs = [_select_activations(flow.outputs, sent) for flow in flows]
+        to_collect_from_inputs = {activation for activation in to_collect if activation.producer < 0}
+        # Each of these lists has one entry per layer, which holds (path, activation) pairs.
+        self._injected_inputs = [_select_activations(flow.inputs, to_inject) for flow in flows]
+        self._collected_inputs = [_select_activations(flow.inputs, to_collect_from_inputs) for flow in flows]
+        self._collected_outputs = [_select_activations(flow.outputs, to_collect) for flow in flows]
         self._last_layer = len(flows) - 1
-        self._hooked_layers = []  # All other layers run without interception.
-        for index in range(len(flows)):
-            is_boundary = self._injected[index] or self._collected_inputs[index] or self._collected_outputs[index]
-            if index not in layers or index == self._last_layer or is_boundary:
-                self._hooked_layers.append(index)
-        self._cache_sources: list[int] | None = None
+        self._hooked_layers = [index for index in range(len(flows)) if self._needs_hook(index)]
+        self._cache_sources: list[int] | None = None  # Memoizes the result of `_choose_cache_sources`.
+
+    def _needs_hook(self, index: int) -> bool:
+        """Whether the model's call to the layer at `index` must be intercepted."""
+        is_skipped = index not in self._layers
+        is_last = index == self._last_layer  # The hook of the last layer can stop the pass before the LM head.
+        exchanged = self._injected_inputs[index] or self._collected_inputs[index] or self._collected_outputs[index]
+        return is_skipped or is_last or bool(exchanged)
 
     def run_layers(self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, **options: Any) -> Arrays:
-        """Return the incoming `arrays` and the outgoing ones. The pass stops after the layers."""
-        arrays = dict(arrays)
+        """Run the layers on the incoming `arrays`, without the LM head. Return both incoming and outgoing arrays."""
+        state = _PassState(tokens.shape, dict(arrays), stops_before_head=True)
         with suppress(_LayersDone):
-            self._run(tokens, self._substitute_caches(cache) if cache else cache, arrays, options, stops=True)
-        return arrays
+            model_cache = self._replace_stale_caches(cache) if cache else cache
+            self._run(tokens, model_cache, state, options)  # This adds the outgoing arrays to `state.arrays`.
+        return state.arrays
 
     def run_head(self, tokens: mx.array, arrays: Arrays) -> mx.array:
         """Return the logits [B, L, V], given the outputs of the last layer."""
-        return self._run(tokens, None, arrays, {}, stops=False)
+        state = _PassState(tokens.shape, arrays, stops_before_head=False)
+        return self._run(tokens, cache=None, state=state, options={})
 
-    def _run(
-        self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, options: dict[str, Any], *, stops: bool
-    ) -> mx.array:
-        zeros: dict[object, mx.array] = {}  # The skipped layers of this pass share their outputs.
-        hook = partial(self._call_layer, tokens.shape, arrays, zeros, stops)
-        with hook_layers(self._dataflow.slots, self._hooked_layers, hook):
+    def _run(self, tokens: mx.array, cache: PromptCache | None, state: _PassState, options: dict[str, Any]) -> mx.array:
+        """Run the model's own forward pass, with its calls to the hooked layers redirected to `_call_layer`.
+
+        Return the logits. If `state.stops_before_head` is set, `_LayersDone` is raised instead.
+        """
+        layer_locations = self._dataflow.slots
+        with hook_layers(layer_locations, self._hooked_layers, hook=partial(self._call_layer, state)):
             logits: mx.array = self._model(tokens, cache=cache, **options)
         return logits
 
-    def _call_layer(
-        self,
-        shape: tuple[int, ...],
-        arrays: Arrays,
-        zeros: dict[object, mx.array],
-        stops: bool,
-        index: int,
-        layer: Any,
-        args: list[Any],
-        kwargs: dict[str, Any],
-    ) -> Any:
-        """Run a layer of this pass or skip any other, reading incoming activations from `arrays` and adding outgoing.
+    def _call_layer(self, state: _PassState, index: int, layer: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        """Run or skip the layer at `index`, and return its result. Add any outgoing arrays to `state.arrays`.
 
-        `shape` is the tokens' (B, L), and `zeros` memoizes the outputs of skipped layers. With `stops`, raise
-        `_LayersDone` after the last layer, so that the LM head does not run.
+        If the pass must stop before the LM head, raise `_LayersDone` once no work remains.
         """
-        call: list[Any] = [args, kwargs, None]  # A path addresses a node in this tree. The last slot is `RESULT`.
+        arrays = state.arrays
+        call: list[Any] = [args, kwargs, None]  # The result goes into `call[RESULT]`, the last item.
         for path, activation in self._collected_inputs[index]:
             arrays.setdefault(activation, get_node(call, path))
         if index in self._layers:
-            for path, activation in self._injected[index]:
-                set_node(call, path, arrays[activation])
+            for path, activation in self._injected_inputs[index]:
+                set_node(call, path, arrays[activation])  # This modifies `args` or `kwargs` in place.
             call[RESULT] = layer(*args, **kwargs)
             for path, activation in self._collected_outputs[index]:
                 arrays[activation] = get_node(call, path)
         else:
-            self._skip_layer(index, call, shape, arrays, zeros)
-        if stops:
-            # A pass without layers is done as soon as it has collected all that it must send.
+            self._skip_layer(state, index, call)
+        if state.stops_before_head:
+            # A pass without layers, such as one that only embeds tokens, is done once it has all outgoing arrays.
             is_done_early = not self._layers and all(activation in arrays for activation in self.outgoing)
             if index == self._last_layer or is_done_early:
                 raise _LayersDone
         return call[RESULT]
 
-    def _skip_layer(
-        self, index: int, call: list[Any], shape: tuple[int, ...], arrays: Arrays, zeros: dict[object, mx.array]
-    ) -> None:
-        """Advance a skipped layer's caches, and put its outputs in `call`: from `arrays` if present, else zeros."""
+    def _skip_layer(self, state: _PassState, index: int, call: list[Any]) -> None:
+        """Advance a skipped layer's caches, and write into `call` a result with the structure of the real result.
+
+        Each output activation gets its array from `state.arrays` if it is there, and zeros otherwise.
+        """
         flow = self._dataflow.layers[index]
-        if flow.owns_cache:
-            args, kwargs, _ = call
+        batch_size, length = state.tokens_shape
+        if flow.owns_cache:  # If several layers share a cache, only the first layer advances it.
+            args, kwargs, _result = call
             layer_caches = filter(is_cache, (*args, *kwargs.values()))
-            advance_placeholders(iter_leaf_caches(layer_caches), *shape)
-        # Imitate the parts of the result that are not activations: each is an argument that is passed through, or None.
-        for path, argument_path in flow.result_nodes.items():
-            passed_through = get_node(call, argument_path) if argument_path else None
-            set_node(call, path, passed_through)
+            advance_placeholders(iter_leaf_caches(layer_caches), rows=batch_size, positions=length)
+        # A layer may also return one of its arguments, such as its cache. Any other extra value is set to None.
+        for result_path, argument_path in flow.result_nodes.items():
+            returned_argument = get_node(call, argument_path) if argument_path else None
+            set_node(call, result_path, returned_argument)
+        zeros = state.zeros_by_layout  # All skipped layers share one array of zeros per layout.
         for path, activation in flow.outputs.items():
             layout = (activation.axes, activation.token_shape)
             if layout not in zeros:
-                zeros[layout] = activation.from_rows(mx.zeros((*shape, activation.width)))
-            set_node(call, path, arrays.get(activation, zeros[layout]))
+                zeros[layout] = activation.from_rows(mx.zeros((batch_size, length, activation.width)))
+            set_node(call, path, state.arrays.get(activation, zeros[layout]))
 
-    def _substitute_caches(self, cache: PromptCache) -> PromptCache:
-        """Return the caches to pass to the model, with local ones in place of remote ones that cannot be advanced."""
+    def _replace_stale_caches(self, cache: PromptCache) -> PromptCache:
+        """Return the caches to pass to the model, with an up-to-date cache in place of any that cannot be advanced."""
         if self._cache_sources is None:
             self._cache_sources = self._choose_cache_sources(cache)
         return [cache[index] for index in self._cache_sources]
 
     def _choose_cache_sources(self, cache: PromptCache) -> list[int]:
-        """Return, for each layer cache, the index of the cache that the model is given in its place.
+        """Return a list `sources`, such that the model gets `cache[sources[i]]` in place of `cache[i]`.
 
-        That is its own index, except for another rank's cache of a class that cannot be advanced. A local cache of the
-        same class then replaces it, so that the model reads correct offsets.
+        Normally `sources[i]` is `i`. But if a skipped layer's cache cannot be advanced, its offset would be stale. The
+        model then gets a cache of the same class from a layer that runs, if there is such a cache.
         """
-        owners = iter(self._dataflow.cache_owners)  # The owning layer of each leaf cache, in order.
-        remote = set[int]()
-        for index, layer_cache in enumerate(cache):
-            leaf_owners = [next(owners) for _ in iter_leaf_caches([layer_cache])]
-            if any(owner is not None and owner not in self._layers for owner in leaf_owners):
-                remote.add(index)
-        local_by_class = {type(layer_cache): index for index, layer_cache in enumerate(cache) if index not in remote}
+        skipped = self._find_skipped_caches(cache)
+        active_by_class = {type(layer_cache): index for index, layer_cache in enumerate(cache) if index not in skipped}
         sources = list(range(len(cache)))
-        for index in remote:
-            remote_cache = cache[index]
-            is_compound = hasattr(remote_cache, "caches")  # Its members are advanced one by one.
-            if not is_compound and not can_advance(remote_cache):
-                sources[index] = local_by_class.get(type(remote_cache), index)
+        for index in skipped:
+            skipped_cache = cache[index]
+            is_compound = hasattr(skipped_cache, "caches")  # The members of a compound cache are advanced one by one.
+            if not is_compound and not can_advance(skipped_cache):
+                sources[index] = active_by_class.get(type(skipped_cache), index)
         return sources
+
+    def _find_skipped_caches(self, cache: PromptCache) -> set[int]:
+        """Return the indexes of the entries of `cache` that belong to skipped layers."""
+        # An entry may be a compound of several leaf caches, and the dataflow records the owning layer of each leaf.
+        entry_of_each_leaf = [index for index, entry in enumerate(cache) for _ in iter_leaf_caches([entry])]
+        skipped = set[int]()
+        for leaf_index, entry_index in enumerate(entry_of_each_leaf):
+            owning_layer = self._dataflow.cache_owners[leaf_index]  # This is None if no layer uses the leaf.
+            if owning_layer is not None and owning_layer not in self._layers:
+                skipped.add(entry_index)
+        return skipped

@@ -1,5 +1,6 @@
 """Remove the weights of other ranks from a model, keeping the structure that its forward pass reads."""
 
+from collections import deque
 from typing import Any
 
 import mlx.core as mx
@@ -38,24 +39,29 @@ def prune_layers(model: Any, kept: range) -> None:
 
 def prune_outer_modules(model: Any) -> None:
     """Replace the weights outside the decoder layers (embeddings, final norm and LM head) with stand-ins."""
-    layer_list_ids = {id(layers) for layers, _ in get_dataflow(model).slots}
-
-    def holds_layers(child: Any) -> bool:
-        modules = child.modules() if isinstance(child, nn.Module) else ()
-        return any(id(value) in layer_list_ids for module in modules for value in module.values())
-
-    parents = [model]
-    for parent in parents:  # The list grows as the search descends toward the layers.
+    # Each slot locates one decoder layer: the Python list that stores the layer, and the position in that list.
+    layer_list_ids = {id(layer_list) for layer_list, _position in get_dataflow(model).slots}
+    to_visit = deque([model])
+    while to_visit:
+        parent = to_visit.popleft()
         for name, parameters in parent.parameters().items():
             child = parent[name]
-            if holds_layers(child):
-                parents.append(child)
+            if _contains_layer_list(child, layer_list_ids):  # Only some parts of this child must be replaced.
+                to_visit.append(child)
                 continue
             if id(child) in layer_list_ids or not tree_flatten(parameters):
                 continue  # The child is the decoder layers themselves, or has no weights.
-            # A module is a dict, so `is_leaf` keeps `tree_map` from descending into it.
+            # Replace each module as a whole. Modules are dicts, but unlike plain dicts and lists they are callable.
             stand_in = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)
-            vars(parent)[name] = stand_in  # As a plain attribute, it is not among the parent's parameters.
+            vars(parent)[name] = stand_in  # As a plain attribute, the stand-in is not among the parent's parameters.
+
+
+def _contains_layer_list(child: Any, layer_list_ids: set[int]) -> bool:
+    """Whether `child` is a module that stores a list of decoder layers, directly or in any submodule."""
+    if not isinstance(child, nn.Module):
+        return False
+    members = (member for module in child.modules() for member in module.values())
+    return any(id(member) in layer_list_ids for member in members)
 
 
 def list_outer_stand_ins(model: Any) -> list[RemoteModule]:

@@ -19,6 +19,7 @@ from exo_cli.engine.inference.mlx_lm_imports import build_model
 _MAX_WEIGHTS = 500_000_000
 _NOISE_OFFSETS = 4096
 """Weights of one shape are views of the same noise at different offsets, so that they take almost no memory."""
+_VECTOR_NOISE_SCALE = 0.2
 
 
 class ShrunkenModel:
@@ -73,8 +74,12 @@ def _describe_dataflow(model: Any) -> list[object]:
 
 
 def _create_noise(shape: tuple[int, ...]) -> mx.array:
-    """Return flat noise for a weight of `shape`, with room for any offset. A matrix's is scaled by its fan-in."""
-    scale = 0.2
+    """Return a flat array of Gaussian noise, from which all weights of `shape` are sliced.
+
+    Each weight's slice starts at an offset below `_NOISE_OFFSETS`, so the array has that many extra elements. The noise
+    for a matrix is scaled by 1 / sqrt(fan-in).
+    """
+    scale = _VECTOR_NOISE_SCALE
     if len(shape) >= 2:
         fan_in = shape[1] if shape[-1] == 1 else shape[-1]  # A depthwise convolution is [channels, kernel size, 1].
         scale = max(fan_in, 1) ** -0.5

@@ -22,7 +22,7 @@ class ImageInputs:
         embeddings: [1, L, D], used instead of the token embeddings where `is_image` [1, L, 1] is set.
         positions: RoPE positions [1, L, 3] by axis, or without `rope_axes`, the first position of each row [B, 1, 1].
         rope_axes: The axis that each RoPE frequency uses, [1, 1, F].
-        is_bidirectional: Set if all L tokens attend to each other.
+        is_bidirectional: A dummy array if all L tokens attend to each other, and otherwise None.
         deepstack: [N, L, D], added to the outputs of the first N layers (Qwen3-VL).
     """
 
@@ -42,7 +42,8 @@ class ImageInputs:
     @contextmanager
     def applied_to(self, layers: list[Any], local_layers: range) -> Iterator[None]:
         """Patch the RoPE positions, masks and DeepStack inputs of this rank's layers until the context exits."""
-        is_bidirectional = self.is_bidirectional is not None  # The array is only a flag.
+        # Ranks send these fields to each other as arrays. This flag is therefore a dummy array if true, or else None.
+        is_bidirectional = self.is_bidirectional is not None
         with ExitStack() as undo:
             for index in local_layers:
                 layer = layers[index]
@@ -50,12 +51,12 @@ class ImageInputs:
                 if self.positions is not None and attention is not None:
                     undo.callback(setattr, attention, "rope", attention.rope)
                     attention.rope = _MultimodalRope(attention.rope, self.positions, self.rope_axes)
-                residual = None
+                image_features = None
                 if self.deepstack is not None and index < len(self.deepstack):
-                    residual = self.deepstack[index]
-                if residual is not None or is_bidirectional:
+                    image_features = self.deepstack[index]
+                if image_features is not None or is_bidirectional:
                     undo.callback(layers.__setitem__, index, layer)
-                    layers[index] = _ImageLayer(layer, residual, is_bidirectional=is_bidirectional)
+                    layers[index] = _ImageLayer(layer, image_features, is_bidirectional=is_bidirectional)
             yield
 
 
@@ -84,20 +85,22 @@ class _MultimodalRope:
 class _ImageLayer:
     """Wraps a decoder layer to lift its causal mask or to add to its output."""
 
-    def __init__(self, layer: Any, residual: mx.array | None, *, is_bidirectional: bool) -> None:
+    def __init__(self, layer: Any, image_features: mx.array | None, *, is_bidirectional: bool) -> None:
         self._layer = layer
-        self._residual = residual
+        self._image_features = image_features
         self._is_bidirectional = is_bidirectional
 
     def __call__(self, hidden: mx.array, mask: Any, *args: Any, **kwargs: Any) -> Any:
-        """Run the layer, letting the chunk's tokens attend to each other if bidirectional, and add the residual."""
+        """Run the layer, without causal masking if it is bidirectional. Add any image features to its output."""
         if self._is_bidirectional and isinstance(mask, mx.array):
             length, kv_len = mask.shape[-2:]
-            mask = mask | (mx.arange(kv_len) > mx.arange(kv_len - length, kv_len)[:, None])  # Unmask later tokens.
-        elif self._is_bidirectional:
+            key_positions = mx.arange(kv_len)
+            query_positions = mx.arange(kv_len - length, kv_len)[:, None]
+            mask = mask | (key_positions > query_positions)  # Let each token also attend to the later tokens.
+        elif self._is_bidirectional:  # The mask is the string "causal", or already None.
             mask = None
         out = self._layer(hidden, mask, *args, **kwargs)
-        return out if self._residual is None else out + self._residual.astype(out.dtype)
+        return out if self._image_features is None else out + self._image_features.astype(out.dtype)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._layer, name)

@@ -41,19 +41,29 @@ class _Tile:
 class PromptImages:
     """A request's images. Each is encoded when prefill reaches it, so those in a cached prefix never are.
 
-    `params` is the request with markers in place of the images, and `tokenizer` expands those markers.
+    An image takes three forms in the text of a prompt:
+
+    1. A *marker* is our own text, which carries the image's number through the chat template. `params` is the request
+       with markers in place of the images, and `tokenizer` expands those markers.
+    2. A *placeholder* is the single token with which the model's chat template denotes an image, such as `<image>`.
+    3. The placeholder expands to many *image tokens*, whose embeddings are replaced by the image's features.
     """
 
     def __init__(
         self, params: ChatParams, encoder: "VisionEncoder", tokenizer: ModelTokenizer, context_tokens: int
     ) -> None:
-        """Validate the images. Raises EngineError if a required one is unusable or they exceed the context."""
+        """Measure the request's images, and store the request as `self.params` with a marker in place of each image.
+
+        Raises EngineError if the images exceed the context, or if an image is unusable and not marked as optional.
+        """
         self._encoder = encoder
         self._text_tokenizer = tokenizer
+        # A request that only counts its tokens is allowed to exceed the context.
         self._context_tokens = None if params.count_only else context_tokens
-        self._images: list[tuple[str, ImageLayout]] = []
-        self._tiles: list[_Tile] = []
-        self.params = replace_images(params, self._add_image)
+        self._images: list[tuple[str, ImageLayout]] = []  # Each image's base64 data and layout.
+        self._tiles: list[_Tile] = []  # `locate` fills this list once the prompt is tokenized.
+        # `_add_image` validates each image, appends it to `_images`, and returns the text to put in its place.
+        self.params = replace_images(params, to_text=self._add_image)
 
     @property
     def tokenizer(self) -> ModelTokenizer:
@@ -106,34 +116,35 @@ class PromptImages:
         inputs = ImageInputs()
         tiles = self._find_tiles(start, end)
         if not tiles:  # Only text, whose RoPE positions earlier images may have shifted.
-            position = self.rope_position(start)
-            if position != start:
-                inputs.positions = mx.full((1, 1, 1), position, mx.float32)
+            first_position = self.rope_position(start)
+            if first_position != start:  # The positions of the other tokens count up from the first.
+                inputs.positions = mx.full((1, 1, 1), first_position, mx.float32)
             return inputs
 
-        # Collect each tile's features within the chunk, and their rows in the chunk.
+        # Collect each tile's features within the chunk, and the offsets of their tokens from the start of the chunk.
         parts = list[mx.array]()
-        rows = list[int]()
+        image_offsets = list[int]()
         for tile in tiles:
             features = tile.features
             if features is None:
                 features = self._encoder.encode(tile.data, tile.layout, tile.index)
-            tile.features = features if tile.end > end else None  # Keep them only if the next chunk needs them.
+            tile.features = features if tile.end > end else None  # Keep the features only if the next chunk needs them.
             in_chunk = slice(bisect_left(tile.token_indexes, start), bisect_left(tile.token_indexes, end))
             parts.append(features[:, in_chunk])  # [level, token, hidden]
-            rows += (index - start for index in tile.token_indexes[in_chunk])
-        if not rows:  # Only a separator between two rows of an image.
+            image_offsets += (index - start for index in tile.token_indexes[in_chunk])
+        if not image_offsets:
+            # The chunk has only a separator token from inside an image. Models with separators never shift positions.
             return inputs
 
-        # Scatter them over the chunk. Level 0 has the embeddings, and the others are DeepStack features.
+        # Scatter the features over the chunk. Level 0 has the embeddings, and the other levels are DeepStack features.
         n_levels, _, hidden_size = parts[0].shape
         levels = mx.zeros((n_levels, end - start, hidden_size), parts[0].dtype)
-        levels[:, mx.array(rows)] = mx.concatenate(parts, axis=1)
+        levels[:, mx.array(image_offsets)] = mx.concatenate(parts, axis=1)
         inputs.embeddings = levels[:1]
         inputs.deepstack = levels[1:] if len(levels) > 1 else None
-        inputs.is_image = mx.array(np.isin(np.arange(end - start), rows))[None, :, None]  # [1, L, 1]
+        inputs.is_image = mx.array(np.isin(np.arange(end - start), image_offsets))[None, :, None]  # [1, L, 1]
         if self._encoder.is_bidirectional:
-            inputs.is_bidirectional = mx.ones((1, 1, 1))
+            inputs.is_bidirectional = mx.ones((1, 1, 1))  # This means True. Only arrays can be sent to other ranks.
         if self._encoder.family.mrope:
             inputs.positions = self._mrope_positions(start, end)
             inputs.rope_axes = self._encoder.rope_axes
@@ -170,9 +181,10 @@ class PromptImages:
         return format_marker(len(self._images) - 1)
 
     def _expand(self, text: str) -> tuple[str, list[tuple[int, int]]]:
-        """Replace the image markers in `text` with the images' tokens. Return the text and one occurrence per marker.
+        """Replace each image's marker and placeholder in `text` with its image tokens.
 
-        An occurrence is the image's number and the count of image tokens before it, including any that the text quotes.
+        Return the new text, and one pair per marker: the image's number, and how many image tokens precede the image.
+        That count includes any image token that a message happens to contain as ordinary text.
         """
         family = self._encoder.family
         expanded = ""
@@ -182,15 +194,17 @@ class PromptImages:
             segment = text[start : marker.start()]
             start = marker.end()
             number = int(marker["index"])
-            if marker["kind"] == "text":  # For other markers, the chat template has written the placeholder.
+            # The chat template has written a placeholder before a "part" marker, but not before a "text" marker.
+            if marker["kind"] == "text":
                 opener, closer = family.delimiters
                 segment += opener + family.placeholder + closer
-            before, placeholder, after = segment.rpartition(family.placeholder)  # The last one is this image's.
+            before, placeholder, after = segment.rpartition(family.placeholder)  # The last placeholder is this image's.
             if not placeholder:
                 raise EngineError("the chat template does not support images", "bad_template")
             expanded += before
             image_token = self._text_tokenizer.decode([self._encoder.image_token_id])
             occurrences.append((number, expanded.count(image_token)))
             _, layout = self._images[number]
-            expanded += layout.text + after
+            image_tokens_as_text = layout.text
+            expanded += image_tokens_as_text + after
         return expanded + text[start:], occurrences

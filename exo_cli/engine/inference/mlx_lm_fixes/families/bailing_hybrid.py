@@ -8,7 +8,11 @@ from exo_cli.engine.inference.mlx_lm_fixes.layers import fix_latent_norms
 
 
 def _rename_output_projections(model: Any, _config: Config, weights: Weights) -> None:
-    """Rename `dense` to `o_proj` where the model has no `dense`. transformers uses it for both kinds of attention."""
+    """Rename the output projections of linear attention from `dense` to `o_proj`, in place.
+
+    transformers saves the projection as `dense` for both latent and linear attention. mlx-lm's Ling 3 has a `dense`
+    module only in latent attention.
+    """
     modules = dict(model.named_modules())
     for name in list(weights):
         if ".dense." in name and name.rpartition(".")[0] not in modules:

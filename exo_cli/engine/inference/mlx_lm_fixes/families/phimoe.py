@@ -19,17 +19,20 @@ def _fix_layers(model: Any, fields: Config) -> None:
 def _route_sparse_mixer(moe: Any, _inner: patches.Method, x: mx.array) -> mx.array:
     """Run an MoE block with the SparseMixer router (arXiv:2409.12136).
 
-    It takes the best remaining expert twice, and weights each by a softmax over only the scores close to its own.
+    The router picks the best expert, and then the second best. Each expert's weight comes from a softmax over only the
+    scores that are close to that expert's score.
     """
     scores = moe.gate(x).astype(mx.float32)
-    remaining = scores
+    remaining = scores  # An expert's score becomes -inf here once the expert is chosen.
     experts = []
     weights = []
     for _ in range(2):
         best = remaining.max(axis=-1, keepdims=True)
+        # SparseMixer counts a score as close if its relative distance from the best score is at most `2 * jitter`.
         tolerance = 2 * moe.jitter * mx.maximum(mx.abs(scores), best)
-        near_scores = mx.where(best - scores <= tolerance, remaining, -mx.inf)
-        weights.append(mx.softmax(near_scores, axis=-1).max(axis=-1))  # The best expert has the largest share.
+        is_close = best - scores <= tolerance
+        close_scores = mx.where(is_close, remaining, -mx.inf)  # Reading `remaining` leaves out a chosen expert.
+        weights.append(mx.softmax(close_scores, axis=-1).max(axis=-1))  # The best expert has the largest share.
         expert = remaining.argmax(axis=-1)
         experts.append(expert)
         is_chosen = mx.arange(scores.shape[-1]) == expert[..., None]
