@@ -93,7 +93,10 @@ def working_set_bytes() -> int:
 
 
 def available_bytes() -> int:
-    """Return the memory left for arrays: free VRAM on CUDA, else free RAM, within the working set on Metal."""
+    """Return how much free device memory this runner may take in addition to the memory reserved for it.
+
+    Device memory is VRAM on CUDA, and RAM elsewhere. On Metal, the recommended working set size also limits the result.
+    """
     import mlx.core as mx
 
     if os.environ.get(MAX_MEMORY_ENV):  # On a node with a memory cap, a runner must stay within its reservation.

@@ -11,20 +11,25 @@ _STATE_INTERVAL_TOKENS = 4096
 class DiskCoordinator:
     """Saves and restores the unbatched KV caches of all ranks. Other ranks get hashes, never tokens.
 
-    Full-attention layers are saved in blocks of tokens. Sliding windows and recurrent layers (`_has_state`) are saved
-    whole, as the state at one position.
+    Full-attention layers are saved in *blocks* of `BLOCK_TOKENS` tokens. *Stateful layers* (sliding-window and
+    recurrent ones) cannot be cut into blocks or rewound, so they are saved whole, as the *state* at one position.
+    A *key* names the file of a block or a state, by its end position and a hash of all tokens up to there.
+    Restoring a prefix takes all of its blocks and, with stateful layers, the state at its end.
     """
 
     def __init__(self, model_runner: ModelRunner) -> None:
         self._model_runner = model_runner
-        self._has_state = model_runner.kv_caches.needs_checkpoints()
+        self._has_stateful_layers = model_runner.kv_caches.needs_checkpoints()
 
     def save_chunk(self, cache_id: int, tokens: list[int], start: int, end: int) -> None:
-        """Save the blocks that prefilling `start:end` completed, and at intervals the state, ahead of decode."""
+        """Save the progress of a prefill that has just processed `tokens[start:end]`.
+
+        Newly completed blocks are always saved. Stateful layers are saved only every `_STATE_INTERVAL_TOKENS` tokens.
+        """
         has_crossed_interval = start // _STATE_INTERVAL_TOKENS < end // _STATE_INTERVAL_TOKENS
         has_completed_block = start // BLOCK_TOKENS < end // BLOCK_TOKENS
-        if self._has_state and has_crossed_interval:
-            self.save(cache_id, tokens[:end])
+        if self._has_stateful_layers and has_crossed_interval:
+            self.save(cache_id, tokens[:end])  # This saves both the blocks and the state.
         elif has_completed_block:
             whole_blocks_end = end - end % BLOCK_TOKENS
             keys = self._keys(tokens[:end]).blocks(whole_blocks_end)
@@ -32,31 +37,42 @@ class DiskCoordinator:
             self._model_runner.broadcast("save", cache_id, keys, n_saved_blocks)
 
     def save(self, cache_id: int, tokens: list[int], prompt_length: int = 0) -> None:
-        """Save a cache that holds `tokens`. A model without state also saves the prompt alone, for when it repeats."""
+        """Make all ranks save the blocks and any state of a cache that holds `tokens`, unless the cache is too short.
+
+        The prompt is also saved as a prefix of its own, in case the same prompt is sent again. That is impossible with
+        stateful layers, because their state has already moved past the prompt.
+        """
         keys = self._keys(tokens)
         lengths = [len(tokens)]
-        if not self._has_state and 0 < prompt_length <= len(tokens):
+        if not self._has_stateful_layers and 0 < prompt_length <= len(tokens):
             lengths.insert(0, prompt_length - 1)  # The last token of a prompt always runs again, for its logits.
-        n_saved_blocks = 0  # No block is assumed to be on disk.
+        n_keys_to_skip = 0  # Each rank checks every key, and writes the files that are missing.
         for length in lengths:
             if length >= MIN_PREFIX_TOKENS:
-                self._model_runner.broadcast("save", cache_id, keys.prefix(length), n_saved_blocks)
+                self._model_runner.broadcast("save", cache_id, keys.prefix(length), n_keys_to_skip)
 
     def find_longest(self, tokens: list[int], min_length: int) -> int:
-        """Return the length of the longest prefix of at least `min_length` tokens that all ranks hold, or 0."""
-        keys = self._keys(tokens)
-        # A length is a candidate if rank 0 has a file that ends there, and whose key matches these tokens.
-        available = set(self._model_runner.rank_cache.find())
-        ends = {key_positions(key).stop for key in available}
-        lengths = [end for end in ends if min_length <= end <= len(tokens) and keys.last(end) in available]
-        if not lengths:
+        """Return the length of the longest prefix of at least `min_length` tokens that all ranks have on disk, or 0."""
+        prefix_keys = self._keys(tokens)
+        local_keys = set(self._model_runner.rank_cache.find())  # Every key that rank 0 has on disk.
+        saved_lengths = {key_positions(key).stop for key in local_keys}
+        # A length is a candidate if rank 0 has the last of the keys that `tokens[:length]` needs.
+        needed_keys_by_length = {
+            length: prefix_keys.prefix(length)
+            for length in saved_lengths
+            if min_length <= length <= len(tokens) and prefix_keys.last(length) in local_keys
+        }
+        if not needed_keys_by_length:
             return 0
-        # Keep the keys that every rank holds. A failed rank answers None.
-        keys_by_length = {length: keys.prefix(length) for length in lengths}
-        needed_keys = {key for prefix_keys in keys_by_length.values() for key in prefix_keys}
-        for rank_keys in self._model_runner.gather("find", sorted(needed_keys)):
-            available.intersection_update(rank_keys or ())
-        return max((length for length in lengths if available.issuperset(keys_by_length[length])), default=0)
+        all_needed_keys = {key for keys in needed_keys_by_length.values() for key in keys}
+        common_keys = local_keys & self._find_on_all_ranks(all_needed_keys)
+        restorable_lengths = [length for length, keys in needed_keys_by_length.items() if common_keys.issuperset(keys)]
+        return max(restorable_lengths, default=0)
+
+    def _find_on_all_ranks(self, keys: set[str]) -> set[str]:
+        """Return those of `keys` that every rank has on disk."""
+        keys_by_rank = self._model_runner.gather("find", sorted(keys))
+        return keys.intersection(*(rank_keys or () for rank_keys in keys_by_rank))  # A failed rank answers None.
 
     def load(self, cache_id: int, tokens: list[int]) -> bool:
         """Load a prefix on all ranks at once. Return False, with its damaged files deleted, if any rank fails."""
@@ -67,4 +83,4 @@ class DiskCoordinator:
         return is_loaded
 
     def _keys(self, tokens: list[int]) -> PrefixKeys:
-        return PrefixKeys(tokens, has_state=self._has_state)
+        return PrefixKeys(tokens, has_state=self._has_stateful_layers)

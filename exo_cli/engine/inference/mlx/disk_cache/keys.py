@@ -18,7 +18,10 @@ _CORRECTIONS_VERSION = 1
 
 
 def identify_files(folder: Path) -> list[tuple[object, ...]]:
-    """Describe the files of a model that have an extension. The real path stands in for the inode."""
+    """Return the real path, size and timestamps of each file in a model folder, for `fingerprint_model` to hash.
+
+    Names without an extension, such as LICENSE, are skipped. Changing this format would expire all saved prefixes.
+    """
     return [
         (str(file.resolve()), identity.size_bytes, identity.mtime_ns, identity.ctime_ns)
         for file, identity in identify_folder(folder).items()
@@ -56,15 +59,15 @@ def fingerprint_model(
 ) -> str:
     """Hash what determines KV values: the model and adapter files, library versions and compute mode."""
     if adapter is not None:
+        # An adapter has no compute mode, so that argument is used to include the adapter's path in its hash.
         adapter_hash = fingerprint_model(adapter, compute_mode=str(adapter), identify=identify)
         compute_mode += f", adapter {adapter_hash}"
-    libraries = [version(name) for name in ("mlx", "mlx-lm")]
-    # Our fixes to mlx-lm change KV values, so their version is part of the key. Version 1 is left out for the models
-    # that it does not affect, which thus keep the prefixes that they saved before it.
-    corrections_affect_all_models = _CORRECTIONS_VERSION > 1
-    if corrections_affect_all_models or may_need_correction(load_optional_model_json(model, "config.json")):
-        libraries.append(f"corrections {_CORRECTIONS_VERSION}")
-    return _hash([identify(model), libraries, compute_mode])
+    versions = [version(name) for name in ("mlx", "mlx-lm")]
+    # exo's corrections to mlx-lm change KV values, so their version is hashed too. Version 1 changed only some models,
+    # and the other models keep their hash. Raising the version above 1 is meant to change the hash of every model.
+    if _CORRECTIONS_VERSION > 1 or may_need_correction(load_optional_model_json(model, "config.json")):
+        versions.append(f"corrections {_CORRECTIONS_VERSION}")
+    return _hash([identify(model), versions, compute_mode])
 
 
 class PrefixKeys:

@@ -1,7 +1,7 @@
 """Save and load the layers of one rank.
 
 A file is named `KEY.MASK`, where the hexadecimal mask has a bit for each layer cache of the full model that it holds.
-After a new split, a rank can therefore use any files that together cover its layers.
+If the layers are later divided differently among the ranks, a rank can use any files that together cover its layers.
 A key names either a block (a range of tokens in the full-attention layers) or a state (all other layers, whole).
 """
 
@@ -30,13 +30,15 @@ _MAX_WAIT_SECONDS = 2.0
 
 
 def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved: int) -> None:
-    """Mark the files of `keys` as used, and queue writes for the missing ones, skipping the first `n_saved` keys.
+    """Queue a file for each key of a prefix that is not on disk yet. The first `n_saved` keys are known to be saved.
 
-    It stops early at the size limit or if the disk is slow. A state key must be at the caches' current position.
+    A state is copied from the layers as they are now, so a state key must name the layers' current position.
+    Saving stops early if this call alone has filled the disk cache's size limit, or if the disk is slow or failing.
     """
     names = [f"{key}.{_layer_mask(layers):x}" for key in keys]
     deadline = time.monotonic() + _MAX_WAIT_SECONDS
     remaining_bytes = files.limit_bytes
+    # `touch` assigns every name a last-use time for LRU eviction. A missing file gets its time when it is written.
     use_times_ns = files.touch(names)
     entries = list(zip(keys, names, use_times_ns, strict=True))
     for key, name, used_at_ns in entries[n_saved:]:
@@ -45,9 +47,9 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
         if remaining_bytes <= 0 or not files.wait_for_room(deadline):
             return
         tree = _select_block(layers, key_positions(key)) if is_block(key) else _select_states(layers)
-        parts = encode_tree(tree)
-        remaining_bytes -= sum(part.nbytes for part in parts)
-        files.write(name, parts, used_at_ns)
+        byte_chunks = encode_tree(tree)
+        remaining_bytes -= sum(chunk.nbytes for chunk in byte_chunks)
+        files.write(name, byte_chunks, used_at_ns)
 
 
 def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:
@@ -79,36 +81,39 @@ def _choose_cover(masks: Sequence[int], own_mask: int) -> list[int] | None:
 
 
 def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
-    """Fill the empty caches `layers` from the files of `keys`. Return False if a file is missing or damaged."""
+    """Fill the empty caches `layers` from the block and state files that `keys` name.
+
+    Return False if a file is missing or damaged. The caches must then be discarded.
+    """
     names_by_key = find_files(files, layers)
     n_tokens = key_positions(keys[-1]).stop
-    is_intact = all(key in names_by_key for key in keys)
-    host_buffers: dict[int, Any] = {}
+    has_failed = any(key not in names_by_key for key in keys)
+    host_kv_by_layer: dict[int, Any] = {}  # Blocks are assembled in host memory first.
     wanted = [(key, name) for key in keys for name in names_by_key.get(key, ())]
     files.touch([name for _, name in wanted])
     for key, name in wanted:
+        # `read` deletes a damaged file. Read every file even after a failure, so that no damaged file is left.
         data = files.read(name)
-        if data is None or not is_intact:
-            is_intact = False
-            continue  # Read on after a failure, so that the next save replaces every damaged file.
+        if data is None or has_failed:
+            has_failed = True
+            continue
         for index, saved in decode_tree(data):
             if index not in layers:
-                continue  # The file is from another split.
-            if not is_block(key):  # A state is complete in one file.
+                continue  # This layer now belongs to another rank.
+            if is_block(key):
+                kv_arrays = _upgrade_block(saved, layers[index])  # Convert the format of older exo versions.
+                if index not in host_kv_by_layer:
+                    host_kv_by_layer[index] = tree_map(partial(_allocate_like, n_tokens), kv_arrays)
+                tree_map(partial(_copy_block, key_positions(key)), host_kv_by_layer[index], kv_arrays)
+            else:
                 layers[index].state = to_device(saved)
-                continue
-            # A block is one range of tokens. Assemble a layer's blocks in a host buffer for all `n_tokens`.
-            tree = _upgrade_block(saved, layers[index])
-            if index not in host_buffers:
-                host_buffers[index] = tree_map(partial(_allocate_like, n_tokens), tree)
-            tree_map(partial(_copy_block, key_positions(key)), host_buffers[index], tree)
-    # Move the assembled keys and values to the device, freeing the host's copy layer by layer.
-    while is_intact and host_buffers:
-        index, tree = host_buffers.popitem()
-        layers[index].keys, layers[index].values = to_device(tree)
+    # Move the assembled KV arrays to the device, freeing the host's copy layer by layer.
+    while host_kv_by_layer and not has_failed:
+        index, kv_arrays = host_kv_by_layer.popitem()
+        layers[index].keys, layers[index].values = to_device(kv_arrays)
         layers[index].offset = n_tokens
     mx.eval(cache_state(list(layers.values())))
-    return is_intact
+    return not has_failed
 
 
 def _layer_mask(layers: Layers) -> int:

@@ -60,7 +60,7 @@ class EmbeddingModel:
         return np.array(vectors.astype(mx.float32))
 
     def _load_network(self, folder: Path, config: dict[str, Any]) -> Any:
-        """Build mlx-vlm's encoder or reranker, and assign its lazy weights. `dense` lists its output projections."""
+        """Build mlx-vlm's encoder or reranker, and assign the checkpoint's weights without evaluating them."""
         module = import_mlx_vlm(f"models.{EMBEDDING_MODULES[self._family]}")
         model_class = module.SequenceClassificationModel if self._is_reranker else module.Model
         network = model_class(module.ModelConfig.from_dict(config))
@@ -72,7 +72,9 @@ class EmbeddingModel:
                 for name, value in stored.items()
             }
         )
-        if "dense.0.weight" not in weights:  # Only MLX conversions have them here; see `_load_modules`.
+        # `network.dense` lists the projections that follow pooling. Only checkpoints converted for MLX include their
+        # weights. Other checkpoints keep any projections in subfolders, from which `_load_modules` adds them later.
+        if "dense.0.weight" not in weights:
             network.dense = []
         if quantization := config.get("quantization"):
             quantize_modules(network, quantization, weights)
@@ -119,12 +121,16 @@ class _WindowedAttention(nn.Module):  # type: ignore[misc]
 
 
 def _apply_sliding_windows(backbone: Any, config: dict[str, Any]) -> None:
-    """Restore EmbeddingGemma's local attention. mlx-vlm attends globally, which changes the vectors of long inputs."""
+    """Restore EmbeddingGemma's local attention. mlx-vlm attends globally, which changes the vectors of long inputs.
+
+    Raises ValueError if the model's attention is not bidirectional.
+    """
     if not config.get("use_bidirectional_attention"):
         raise ValueError(f"a {config['model_type']} embedding model must set use_bidirectional_attention")
     for layer in backbone.layers:
         if layer.self_attn.is_sliding:
-            layer.self_attn = _WindowedAttention(layer.self_attn, backbone.window_size // 2)
+            # The window is centered on the query, so half of the window lies on each side.
+            layer.self_attn = _WindowedAttention(layer.self_attn, radius=backbone.window_size // 2)
 
 
 def _load_dense(folder: Path) -> list[Any]:

@@ -47,16 +47,17 @@ class InputTokenizer(InputEncoder):
         return head.lower() if self._lowercase else head, is_cut
 
     def _prepare_query(self, query: str) -> tuple[str, bool]:
-        """Cut a query to the context, and return it and whether it was cut.
+        """Cut a reranking query to the model's token limit. Return the text and whether it was cut.
 
-        Otherwise `tokenizers` would pair every overflowing part of the query with every part of the document.
+        Given a longer query, `tokenizers` would pair every excess piece of the query with every piece of the document.
         """
-        text, is_cut = self._prepare(query)
+        text, is_cut = self._prepare(query)  # This only caps the number of characters, so too many tokens may remain.
+        # The tokenizer is set to truncate at the token limit, and puts the excess tokens in `overflowing`.
         encoding = self._tokenizer.encode(text, add_special_tokens=False)
         if not encoding.overflowing:
             return text, is_cut
-        _, last_token_end = encoding.offsets[-1]
-        return text[:last_token_end], True
+        _, last_kept_token_end = encoding.offsets[-1]  # Offsets count characters.
+        return text[:last_kept_token_end], True
 
 
 def _find_surrounding_tokens(tokenizer: Tokenizer) -> tuple[list[int], list[int]]:

@@ -1,4 +1,9 @@
-"""What the decode and prefill attention kernels share: their compile-time shape, their arrays and the softmax."""
+"""What the decode and prefill attention kernels share: their compile-time shape, their arrays and the softmax.
+
+Operations on a `Value` or a `Pointer` emit LLVM IR. `a.like(0)` is a constant of a's type. `a.shuffle(indices, b)`
+picks lanes from the concatenation of a and b: with N lanes each, index i is a's lane i, and N + i is b's lane i.
+A *group* is four adjacent lanes (128 bits) of a SIMD vector. Shuffles are fastest if no lane leaves its group.
+"""
 
 import math
 import operator
@@ -9,7 +14,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, LONG
-from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray
+from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, vector_lanes
 
 LOG2_E = 1 / math.log(2)
 MASKED_SCORE = -1e30
@@ -17,8 +22,9 @@ MASKED_SCORE = -1e30
 NO_KEY = 1 << 30
 """The first key of a query that sees none."""
 _MIN_EXPONENT = -60.0
-_SHUFFLE_LANES = 4
-"""Shuffles are fastest within 128 bits."""
+_GROUP_LANES = 4
+_QUERIES, _OUT, _SINKS, _PARTIALS, _BOUNDS, _BIAS, _KEYS, _VALUES, _KEY_SCALES, _VALUE_SCALES = range(10)  # Table rows.
+_ROPE_KEYS = _KEY_SCALES  # No cache has both.
 _FIRST, _END, _CAPACITY, _ORIGIN = range(4)  # The fields of a query's bounds.
 
 
@@ -42,16 +48,24 @@ class AttentionKind(NamedTuple):
         return self.key_width + self.rope_width
 
     def cap(self, scores: Value) -> Value:
-        """Emit `softcap * tanh(scores / softcap)` for scores that are scaled for a base-2 softmax."""
+        """Emit `softcap * tanh(x)` with `x = score / softcap`. Without a soft cap, return the scores unchanged.
+
+        The softmax uses base 2, so both the argument and the result hold scores times log2(e).
+        """
         if not self.softcap:
             return scores
-        growth = (scores * (2 / self.softcap)).exp2()
-        return (growth - 1.0) / (growth + 1.0) * (self.softcap * LOG2_E)
+        exp_2x = (scores * (2 / self.softcap)).exp2()  # 2**(2x * log2(e)) = e**(2x). `exp2` clamps, so this is finite.
+        tanh = (exp_2x - 1.0) / (exp_2x + 1.0)
+        return tanh * (self.softcap * LOG2_E)
 
 
 @dataclass(frozen=True, slots=True)
 class QuantizedRow:
-    """A feature of a quantized key or value, which is read like a `Pointer`."""
+    """A pointer to the feature at index `column` in one quantized key or value.
+
+    `data` points to the row's integers (its *levels*), which are stored in offset binary. With 4 bits, each byte holds
+    an even feature in its low nibble and the next feature in its high nibble.
+    """
 
     kind: AttentionKind
     data: Pointer
@@ -66,16 +80,16 @@ class QuantizedRow:
         return self.load_levels(lanes).convert("sitofp", FLOAT) * scale
 
     def load_levels(self, count: int) -> Value:
-        """Load `count` quantized integers as signed int8 lanes. A 4-bit one is in its lane's high nibble."""
-        levels = (self.data + self.column // (8 // self.kind.bits)).load(count * self.kind.bits // 8)
+        """Load the levels of `count` features as signed int8 lanes. A 4-bit level is in its lane's high nibble."""
+        levels_per_byte = 8 // self.kind.bits
+        n_bytes = count // levels_per_byte
+        stored = (self.data + self.column // levels_per_byte).load(n_bytes)
         if self.kind.bits == 8:
-            return levels ^ 0x80  # The XOR turns offset binary into two's complement.
-        levels = levels ^ 0x88  # The same, for both nibbles of each byte.
-        low_nibbles = levels << 4
-        high_nibbles = levels & 0xF0
-        n_bytes = count // 2
-        interleaved = [lane for byte in range(n_bytes) for lane in (byte, n_bytes + byte)]
-        return low_nibbles.shuffle(interleaved, high_nibbles)
+            return stored ^ 0x80  # Flipping the top bit turns offset binary into two's complement.
+        signed_nibbles = stored ^ 0x88  # Flip the top bit of both nibbles.
+        even_features = signed_nibbles << 4
+        odd_features = signed_nibbles & 0xF0
+        return even_features.shuffle(_list_interleaved_lanes(range(n_bytes), lanes=n_bytes), odd_features)
 
 
 Row = Pointer | QuantizedRow
@@ -86,35 +100,43 @@ RowParts = list[tuple[list[Row], int, int]]
 class AttentionOperands:
     """A kernel's view of the arrays of an `AttentionOperation`, for one batch row and KV head.
 
-    The kernel's table of arrays has these rows: 0 queries, 1 output, 2 sinks, 3 partial results, 4 bounds, 5 bias,
-    6 keys, 7 values, and then either 8 RoPE keys, or 8 and 9 the scales of quantized keys and values.
+    The kernel's first argument is a table with the address and strides of each array, which a `StridedArray` reads.
+    `partials` holds the partial results that the decode kernel computes for subsets of the keys.
 
-    A query's bounds are four cache indices: its first key, the end of its keys, the capacity at which indices wrap
-    around, and the origin, which is the index of its sequence's first position.
+    A *position* counts from the start of a sequence, and its cache index is `position + origin`. The `bounds` array has
+    four cache indices for each query: the first key that the query sees, the end of those keys, the capacity at which
+    indices wrap around, and the origin. A *slot* is a cache index after wrapping around.
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, row: Value, kv_head: Value) -> None:
-        self.queries, self.out, self.sinks, self.partials = (StridedArray(emitter, index) for index in range(4))
-        self._bounds = StridedArray(emitter, 4, "int32")
-        self.bias = StridedArray(emitter, 5)
-        self._keys = [StridedArray(emitter, 6, kind.kv_dtype)]
-        self._values = [StridedArray(emitter, 7, kind.kv_dtype)]
-        self._rope_keys = [StridedArray(emitter, 8, kind.kv_dtype)] if kind.rope_width else []
-        if kind.bits:  # A quantized cache also has scales.
-            self._keys += [StridedArray(emitter, 8, "float16")]
-            self._values += [StridedArray(emitter, 9, "float16")]
+        self.queries, self.out = StridedArray(emitter, _QUERIES), StridedArray(emitter, _OUT)
+        self.sinks, self.partials = StridedArray(emitter, _SINKS), StridedArray(emitter, _PARTIALS)
+        self._bounds = StridedArray(emitter, _BOUNDS, "int32")
+        self.bias = StridedArray(emitter, _BIAS)
+        self._keys = [StridedArray(emitter, _KEYS, kind.kv_dtype)]
+        self._values = [StridedArray(emitter, _VALUES, kind.kv_dtype)]
+        self._rope_keys = [StridedArray(emitter, _ROPE_KEYS, kind.kv_dtype)] if kind.rope_width else []
+        if kind.bits:  # Quantized keys and values each consist of two arrays: the integers and the scales.
+            self._keys.append(StridedArray(emitter, _KEY_SCALES, "float16"))
+            self._values.append(StridedArray(emitter, _VALUE_SCALES, "float16"))
         self._kind = kind
         self._row = row
         self._kv_head = kv_head
+        # All queries of a batch row have the same capacity and origin, so read the bounds of the first query.
         self._capacity = (self._bounds.at(row) + _CAPACITY).load()
         self._origin = (self._bounds.at(row) + _ORIGIN).load()
 
     def key_range(self, position: Value) -> tuple[Value, Value]:
-        """Return the start and end of the sequence positions that a query sees, or (NO_KEY, 0) if it sees none."""
+        """Return the start and end of the key positions that a query sees, or (NO_KEY, 0) if the query sees no key."""
         bounds = self._bounds.at(self._row, position)
-        first, end = (((bounds + field).load() - self._origin).convert("sext", LONG) for field in (_FIRST, _END))
-        sees_any = first.less_than(end)
-        return first.like(NO_KEY).replace(sees_any, first), end.like(0).replace(sees_any, end)
+
+        def load_as_position(field: int) -> Value:
+            cache_index = (bounds + field).load()
+            return (cache_index - self._origin).convert("sext", LONG)
+
+        first, end = load_as_position(_FIRST), load_as_position(_END)
+        sees_keys = first.less_than(end)
+        return where(sees_keys, first, first.like(NO_KEY)), where(sees_keys, end, end.like(0))
 
     def find_slot(self, position: Value) -> Value:
         """Return where the cache stores an int32 position in the sequence, or a vector of them."""
@@ -122,13 +144,17 @@ class AttentionOperands:
         return (index - self._capacity).replace(index.less_than(self._capacity), index)
 
     def key_parts(self, slots: Sequence[Value]) -> RowParts:
-        """Return the addresses of the keys in these cache slots, and a second part for separately stored RoPE keys."""
+        """Locate the keys in these cache slots. Return (addresses, first feature, width) for each array of keys.
+
+        There is usually one array. Latent attention keeps the last `rope_width` features of a key in a second array.
+        """
         kind = self._kind
+        segments = (self._keys, 0, kind.key_width), (self._rope_keys, kind.key_width, kind.rope_width)
         parts: RowParts = []
-        if kind.key_width:
-            parts.append(([self._locate(self._keys, slot) for slot in slots], 0, kind.key_width))
-        if kind.rope_width:
-            parts.append(([self._locate(self._rope_keys, slot) for slot in slots], kind.key_width, kind.rope_width))
+        for arrays, first_feature, width in segments:
+            if width:
+                addresses = [self._locate(arrays, slot) for slot in slots]
+                parts.append((addresses, first_feature, width))
         return parts
 
     def value(self, slot: Value) -> Row:
@@ -137,6 +163,16 @@ class AttentionOperands:
     def _locate(self, arrays: list[StridedArray], slot: Value) -> Row:
         data, *scaling = (array.at(self._row, self._kv_head, slot) for array in arrays)
         return QuantizedRow(self._kind, data, scaling[0], slot.like(0)) if scaling else data
+
+
+def where(condition: Value, if_true: Value | float, if_false: Value) -> Value:
+    """Emit a lane-wise select, like `numpy.where`."""
+    return if_false.replace(condition, if_true)
+
+
+def count_vector_registers() -> int:
+    """Return the number of SIMD registers to plan for: 32 with the 16 lanes of AVX-512, and otherwise 16."""
+    return 32 if vector_lanes() == 16 else 16
 
 
 def softmax_weight(exponent: Value) -> Value:
@@ -150,42 +186,58 @@ def sum_each(vectors: list[Value]) -> Value:
 
 
 def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) -> Value:
-    """Reduce each of N vectors of N lanes with `combine`, and return the N results as one vector.
+    """Reduce each of N vectors of N lanes with `combine`, and return a vector whose lane i is the result for vector i.
 
-    Every vector is reduced in the same order, so a result does not depend on its lane.
+    N is a power of two. Every vector is reduced in the same order, so a result does not depend on its lane.
+    The comments show the addition of 8 vectors a to h, with `|` between two groups of lanes.
     """
     lanes = len(vectors)
-    group_lanes = min(lanes, _SHUFFLE_LANES)
+    group_lanes = min(lanes, _GROUP_LANES)
     even = _list_even_lanes(lanes, group_lanes)
     odd = [lane + 1 for lane in even]
-    distance = 1
-    while len(vectors) > 1:  # Each step halves the number of vectors, first within groups and then across them.
+    # Reduce within groups. The first step turns a and b into `a0+a1 a2+a3 b0+b1 b2+b3 | a4+a5 a6+a7 b4+b5 b6+b7`.
+    # After the second step, two vectors hold each group's subtotals: `a b c d | a b c d` and `e f g h | e f g h`.
+    n_groups = lanes // group_lanes
+    while len(vectors) > n_groups:
         pairs = zip(vectors[::2], vectors[1::2], strict=True)
-        if distance < group_lanes:  # Combine neighboring lanes.
-            vectors = [combine(a.shuffle(even, b), a.shuffle(odd, b)) for a, b in pairs]
-        else:  # Combine neighboring runs of `distance` lanes.
-            vectors = [combine(*_swap_runs(a, b, distance)) for a, b in pairs]
-        distance *= 2
+        vectors = [combine(left.shuffle(even, right), left.shuffle(odd, right)) for left, right in pairs]
+    # Reduce across groups. `_swap_runs` turns both of those vectors into `a b c d | e f g h`, ready to be added.
+    while len(vectors) > 1:
+        run_lanes = lanes // len(vectors)  # The lanes that trade places at once: 4 in the example.
+        pairs = zip(vectors[::2], vectors[1::2], strict=True)
+        vectors = [combine(*_swap_runs(left, right, size=run_lanes)) for left, right in pairs]
     return vectors[0]
 
 
 def _list_even_lanes(lanes: int, group_lanes: int) -> list[int]:
-    """Return the shuffle of vectors a and b that gives `a0 a2 b0 b2`, and likewise in each further group of lanes."""
-    order: list[int] = []
-    for group in range(0, lanes, group_lanes):
-        even = range(group, group + group_lanes, 2)
-        order += [*even, *(lanes + lane for lane in even)]
-    return order
+    """Return the indices with which `a.shuffle(indices, b)` picks the even lanes of a and then b, group by group.
+
+    With 8 lanes in groups of 4, the shuffle gives `a0 a2 b0 b2 a4 a6 b4 b6`.
+    """
+    indices: list[int] = []
+    for group_start in range(0, lanes, group_lanes):
+        from_a = range(group_start, group_start + group_lanes, 2)
+        from_b = [lanes + lane for lane in from_a]
+        indices += [*from_a, *from_b]
+    return indices
+
+
+def _list_interleaved_lanes(selected: Sequence[int], lanes: int) -> list[int]:
+    """Return the indices with which `a.shuffle(indices, b)` alternates between the `selected` lanes of a and b.
+
+    Both vectors have `lanes` lanes. If lanes 0 and 1 are selected, the shuffle gives `a0 b0 a1 b1`.
+    """
+    return [index for lane in selected for index in (lane, lanes + lane)]
 
 
 def transpose(vectors: list[Value]) -> list[Value]:
     """Transpose a square matrix whose size is a power of two, in log2(size) steps of shuffles.
 
-    The first steps interleave lanes within groups of `_SHUFFLE_LANES`. The others exchange whole runs of lanes.
+    The first steps interleave lanes within groups of `_GROUP_LANES`. The others exchange whole runs of lanes.
     """
     vectors = list(vectors)
     lanes = len(vectors)
-    group_lanes = min(lanes, _SHUFFLE_LANES)
+    group_lanes = min(lanes, _GROUP_LANES)
     for level in range(lanes.bit_length() - 1):
         distance = 1 << level
         if distance < group_lanes:
@@ -199,14 +251,20 @@ def transpose(vectors: list[Value]) -> list[Value]:
 
 
 def _interleave_within_groups(rows: list[Value], group_lanes: int) -> list[Value]:
-    """Turn rows a and b, half a group apart, into `a0 b0 a1 b1` and `a2 b2 a3 b3`, and likewise in each group."""
-    lanes = len(rows)
+    """Apply one step of transposing each `group_lanes` x `group_lanes` submatrix of the square matrix `rows`.
+
+    A 4 x 4 submatrix with rows a, b, c, d becomes `a0 c0 a1 c1`, `a2 c2 a3 c3`, `b0 d0 b1 d1`, `b2 d2 b3 d3`.
+    """
+    size = len(rows)
     half = group_lanes // 2
-    lower_halves = [group + i for group in range(0, lanes, group_lanes) for i in range(half)]
-    lower_order = [source for lane in lower_halves for source in (lane, lanes + lane)]
-    upper_order = [source + half for source in lower_order]
-    pairs = [(rows[index], rows[index + half]) for index in lower_halves]
-    return [a.shuffle(order, b) for a, b in pairs for order in (lower_order, upper_order)]
+    lower_lanes = [lane for lane in range(size) if lane % group_lanes < half]  # 0, 1, 4, 5, ...
+    upper_lanes = [lane + half for lane in lower_lanes]  # 2, 3, 6, 7, ...
+    interleaved = []
+    for first_row in range(0, size, group_lanes):
+        for row in range(first_row, first_row + half):
+            interleaved.append(rows[row].shuffle(_list_interleaved_lanes(lower_lanes, size), rows[row + half]))
+            interleaved.append(rows[row].shuffle(_list_interleaved_lanes(upper_lanes, size), rows[row + half]))
+    return interleaved
 
 
 def _swap_runs(left: Value, right: Value, size: int) -> tuple[Value, Value]:

@@ -2,10 +2,15 @@
 
 The caches keep their classes and states, so batching, trimming and saving them are unchanged. A kernel writes only to
 buffers that this module allocated, and that have not been shared with a `copy.deepcopy` of the cache since.
+This module records those buffers in an extra attribute of the cache, `buffers`, which mlx-lm's updates reset to None.
+
+A rotating cache is a ring buffer for a sliding window. A cache's *write index* is where its next position goes.
 """
 
+import math
 import weakref
-from functools import cache
+from collections.abc import Callable
+from functools import cache, partial
 from typing import Any
 
 import mlx.core as mx
@@ -39,12 +44,13 @@ def use_float16_caches(model: Any) -> None:
 
 @cache
 def _wrap_updates() -> None:
-    """Patch mlx-lm's caches, once, so that `update_and_fetch` stores float16 where it is wanted."""
+    """Patch mlx-lm's caches, once, so that `update_and_fetch` resets `buffers` and keeps float16 caches float16."""
 
     def wrap(update: Any) -> Any:
         def update_and_fetch(self: Any, keys: mx.array, values: mx.array) -> Any:
             self.buffers = None  # MLX may now move or share the arrays, so kernels must not write to them.
-            is_float16 = getattr(self, "is_float16", False) if self.keys is None else self.keys.dtype == mx.float16
+            is_empty = self.keys is None  # An empty cache has no dtype, only the flag that `use_float16_caches` sets.
+            is_float16 = getattr(self, "is_float16", False) if is_empty else self.keys.dtype == mx.float16
             if is_float16 and keys.dtype == mx.float32:
                 keys = _to_float16(keys)
                 values = _to_float16(values)
@@ -71,81 +77,105 @@ class Buffers:
     """A cache's keys and values as kernels see them. Indices from `capacity` wrap around to 0.
 
     Attributes:
-        rows: Their table from `describe_arrays`.
-        oldest: The index of the oldest position, from which a row's left padding counts.
-        start: The index of the first position that was last reserved.
+        rows: Two rows for a kernel's table of arrays: the address and strides of the keys, and those of the values.
+        oldest: The index of the oldest position, from which a sequence's left padding counts.
+        start: The index at which a kernel writes the new positions. `reserve_positions` sets `start` and `oldest`.
     """
 
     def __init__(self, keys: mx.array, values: mx.array) -> None:
+        # The references only identify the arrays, and must not keep them alive after the cache has replaced them.
         self._keys = weakref.ref(keys)
         self._values = weakref.ref(values)
         self.rows = describe_arrays(np.asarray(keys), np.asarray(values))
         self.capacity = keys.shape[2]
-        self._is_shared = False
-        self.oldest = self.start = 0
+        self._is_deep_copied = False
+        self.oldest = 0
+        self.start = 0
 
     def __deepcopy__(self, _memo: object) -> None:
         """Mark the buffers as shared, since a copy of the cache has the same arrays. The copy gets None."""
-        self._is_shared = True
+        self._is_deep_copied = True
 
     def are_owned_by(self, layer_cache: Any) -> bool:
-        return not self._is_shared and self._keys() is layer_cache.keys and self._values() is layer_cache.values
+        return not self._is_deep_copied and self._keys() is layer_cache.keys and self._values() is layer_cache.values
 
 
 def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width: int, dtype: mx.Dtype) -> None:
-    """Advance a plain, rotating or chunked cache, as if keys of `key_shape` [B, H, L, D] had been appended.
+    """Make room in a cache for new keys of `key_shape` [B, H, L, D], and advance the cache as if they were appended.
 
-    The buffers are reallocated if they are too small or not the cache's own, which counts as a capacity of 0.
-    `layer_cache.buffers.start` then tells a kernel where to write.
+    Afterwards, `layer_cache.buffers.start` tells a kernel where to write the new keys and values.
     """
     buffers = getattr(layer_cache, "buffers", None)
+    # If kernels must not write to the cache's arrays, a capacity of 0 forces a reallocation.
     capacity = buffers.capacity if buffers and buffers.are_owned_by(layer_cache) else 0
-    length = key_shape[2]
-    window = getattr(layer_cache, "max_size", None)  # Only a rotating cache, which is a ring buffer, has one.
-    has_index = hasattr(layer_cache, "_idx")  # Batch and rotating caches write at an index other than their offset.
-    is_batch = hasattr(layer_cache, "left_padding")
-    write_index = layer_cache._idx if has_index else layer_cache.offset
+    n_new = key_shape[2]
+    window = getattr(layer_cache, "max_size", None)  # Only a rotating cache has a window.
+    write_index = layer_cache._idx if hasattr(layer_cache, "_idx") else layer_cache.offset
     n_cached = layer_cache.size()
+    reallocate = partial(_reallocate, layer_cache, key_shape, value_width, dtype)
 
-    # Make room. By default, the new positions follow the cached ones, and none is dropped.
-    start = write_index
-    oldest = n_dropped = 0
-    if hasattr(layer_cache, "chunk_size"):  # A chunked cache's buffers begin at its `start_position`.
-        start = write_index - layer_cache.start_position
-        if start + length > capacity:  # Keep only the last chunk. Doing so in every step, like mlx-lm, would copy it.
-            n_dropped = max(0, start - layer_cache.chunk_size)
-            last_chunk = n_dropped, start
-            start = start - n_dropped
-            _reallocate(layer_cache, key_shape, value_width, dtype, [last_chunk], _round_up_capacity(start + length))
-            layer_cache.start_position += n_dropped
-    elif window is None or n_cached + length <= window:  # Nothing is dropped, but the buffers may have to grow.
-        if write_index + length > capacity:
-            capacity = _round_up_capacity(write_index + length)
-            if window:
-                capacity = min(capacity, window)
-            _reallocate(layer_cache, key_shape, value_width, dtype, [(0, write_index)], capacity)
-    elif length == 1 and capacity == window:  # The ring buffer is full, so overwrite its oldest position.
-        write_index = write_index % window
-        n_dropped = 1
-        oldest = write_index + 1
-        start = write_index + window  # This is after `oldest`, and kernels wrap it around to `write_index`.
-    else:  # Like mlx-lm, unroll the ring: keep the last `window - 1` positions in order, followed by the new ones.
-        n_stored = max(write_index, n_cached)
-        n_dropped = max(0, n_stored - (window - 1))
-        spans = _list_ring_spans(write_index, n_stored, n_dropped)
-        write_index = start = n_stored - n_dropped
-        _reallocate(layer_cache, key_shape, value_width, dtype, spans, write_index + length)
-
-    # Update the counters that mlx-lm's own `update_and_fetch` would.
-    if has_index:
-        layer_cache._idx = write_index + length
-    if is_batch:
-        layer_cache.offset = mx.array(np.asarray(layer_cache.offset) + length)
+    if hasattr(layer_cache, "chunk_size"):
+        _reserve_in_chunked_cache(layer_cache, write_index, n_new, capacity, reallocate)
+    elif window is None or n_cached + n_new <= window:  # Nothing is dropped, but the buffers may have to grow.
+        if write_index + n_new > capacity:
+            new_capacity = _round_up_capacity(write_index + n_new)
+            reallocate(kept_spans=[(0, write_index)], capacity=min(new_capacity, window) if window else new_capacity)
+        _advance_counters(layer_cache, write_index, n_new, start=write_index)
+    elif n_new == 1 and capacity == window:  # The ring buffer is full, so overwrite its oldest position.
+        slot = write_index % window
+        # Kernels count upward from the oldest remaining position, and take each index modulo the capacity.
+        _advance_counters(layer_cache, slot, n_new, start=slot + window, oldest=slot + 1, n_dropped=1)
     else:
-        layer_cache.offset += length
-    if is_batch and window:
+        _unroll_ring(layer_cache, write_index, n_new, n_cached, reallocate)
+
+
+def _reserve_in_chunked_cache(
+    layer_cache: Any, n_tokens: int, n_new: int, capacity: int, reallocate: Callable[..., None]
+) -> None:
+    """Reserve `n_new` positions after the first `n_tokens` of a sequence, in a cache that needs only its last chunk.
+
+    Dropping older positions copies the buffers, so it is put off until the buffers are full.
+    """
+    n_stored = n_tokens - layer_cache.start_position  # The positions before `start_position` were dropped earlier.
+    if n_stored + n_new > capacity:
+        n_dropped = max(0, n_stored - layer_cache.chunk_size)
+        n_kept = n_stored - n_dropped
+        reallocate(kept_spans=[(n_dropped, n_stored)], capacity=_round_up_capacity(n_kept + n_new))
+        layer_cache.start_position += n_dropped
+        n_stored = n_kept
+    _advance_counters(layer_cache, n_tokens, n_new, start=n_stored)
+
+
+def _unroll_ring(
+    layer_cache: Any, write_index: int, n_new: int, n_cached: int, reallocate: Callable[..., None]
+) -> None:
+    """Copy a rotating cache's last `max_size - 1` positions to new buffers, oldest first, and reserve `n_new` more."""
+    # `n_cached` is capped at `max_size`, but an earlier unroll may have left more positions, up to `write_index`.
+    n_stored = max(write_index, n_cached)
+    n_dropped = max(0, n_stored - (layer_cache.max_size - 1))
+    n_kept = n_stored - n_dropped
+    reallocate(kept_spans=_list_ring_spans(write_index, n_stored, n_dropped), capacity=n_kept + n_new)
+    _advance_counters(layer_cache, write_index=n_kept, n_new=n_new, start=n_kept, n_dropped=n_dropped)
+
+
+def _advance_counters(
+    layer_cache: Any, write_index: int, n_new: int, *, start: int, oldest: int = 0, n_dropped: int = 0
+) -> None:
+    """Update a cache's counters as mlx-lm's `update_and_fetch` would after writing `n_new` positions at `write_index`.
+
+    `n_dropped` positions have left the sliding window. Kernels get two indices: `start` for the first new position,
+    and `oldest` for the oldest position that remains.
+    """
+    is_batch = hasattr(layer_cache, "left_padding")
+    if hasattr(layer_cache, "_idx"):  # Batched and rotating caches keep their write index in `_idx`.
+        layer_cache._idx = write_index + n_new
+    if is_batch:  # `offset` is the sequence length, which a batched cache has for each sequence.
+        layer_cache.offset = mx.array(np.asarray(layer_cache.offset) + n_new)
+    else:
+        layer_cache.offset += n_new
+    if is_batch and getattr(layer_cache, "max_size", None):  # Only a rotating cache has a `max_size`.
         layer_cache.left_padding = mx.array(np.asarray(layer_cache.left_padding) - n_dropped)
-        layer_cache._offset = layer_cache._offset + length
+        layer_cache._offset = layer_cache._offset + n_new  # `_offset` is the sequence length including padding.
         layer_cache.rotated = oldest > 0
     layer_cache.buffers.oldest = oldest
     layer_cache.buffers.start = start
@@ -159,12 +189,13 @@ def _list_ring_spans(write_index: int, n_stored: int, n_dropped: int) -> list[tu
 
 
 def _round_up_capacity(n_positions: int) -> int:
-    """Round up to a power of two, and beyond `CACHE_GROWTH_TOKENS` to a multiple of that.
+    """Round up to a power of two, or above `CACHE_GROWTH_TOKENS` to a multiple of `CACHE_GROWTH_TOKENS`.
 
-    A batch is copied with all its spare room whenever a request joins or leaves it, so short rows get little.
+    Small caches grow in small steps, because unused capacity is copied too whenever a request joins or leaves a batch.
     """
-    step = min(CACHE_GROWTH_TOKENS, 1 << (n_positions - 1).bit_length())
-    return n_positions + -n_positions % step
+    next_power_of_two = 1 << (n_positions - 1).bit_length()
+    step = min(CACHE_GROWTH_TOKENS, next_power_of_two)
+    return math.ceil(n_positions / step) * step
 
 
 def _reallocate(
@@ -172,23 +203,26 @@ def _reallocate(
     key_shape: tuple[int, ...],
     value_width: int,
     dtype: mx.Dtype,
-    spans: list[tuple[int, int]],
+    kept_spans: list[tuple[int, int]],
     capacity: int,
 ) -> None:
-    """Give the cache new buffers of `capacity` positions, which start with its old (start, end) index `spans`."""
-    _wrap_updates()  # From now on, mlx-lm's own updates must invalidate `buffers`.
+    """Replace a cache's key and value arrays with new arrays of `capacity` positions, to which kernels may write.
+
+    Each (start, end) range of `kept_spans` is copied from the old arrays, one after the other. The rest is zeroed.
+    """
+    _wrap_updates()  # Make sure that mlx-lm resets `layer_cache.buffers` if it updates the cache itself later.
     batch_size, n_heads, _, key_width = key_shape
     for name, width in (("keys", key_width), ("values", value_width)):
         old = getattr(layer_cache, name)
         new = mx.empty((batch_size, n_heads, capacity, width), dtype)
         target = _view_as_uint16(new)  # Writing to this NumPy view fills the MLX array in place.
         n_copied = 0
-        for first, end in spans:
-            if first < end:
-                span = old[:, :, first:end]
-                destination = slice(n_copied, n_copied + end - first)
+        for start, end in kept_spans:
+            if start < end:
+                span = old[:, :, start:end]
+                destination = slice(n_copied, n_copied + end - start)
                 target[:, :, destination] = _view_as_uint16(span if span.dtype == dtype else _to_float16(span))
-                n_copied += end - first
+                n_copied += end - start
         target[:, :, n_copied:] = 0
         setattr(layer_cache, name, new)
     layer_cache.buffers = Buffers(layer_cache.keys, layer_cache.values)

@@ -1,4 +1,9 @@
-"""JIT kernels for the rotation and rounding of `caches/quantization.py`. Each row's result depends only on that row."""
+"""JIT kernels for the rotation and rounding of `caches/quantization.py`. Each row's result depends only on that row.
+
+A row is one key or value. Each *group* of `KV_GROUP_SIZE` features is stored as integer *levels* and a float16 scale.
+Operations on a `Value` emit LLVM IR: `a.at_least(b)` is max(a, b), `a.at_most(b)` is min(a, b), `a.like(1.0)` is a
+constant of a's type, and `a.replace(condition, b)` is `b if condition else a`.
+"""
 
 import math
 import operator
@@ -50,27 +55,33 @@ def _compile_rotate(width: int) -> CompiledKernel:
 
 @cache
 def _compile_quantize(width: int, bits: int) -> CompiledKernel:
-    """Compile a kernel that rotates a row, and stores each group's scale and its levels in offset binary."""
+    """Compile a kernel that rotates a row of `width` features, and stores each group's scale and unsigned levels."""
     zero_point = float(1 << (bits - 1))
+    bytes_per_group = KV_GROUP_SIZE * bits // 8
 
-    def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, _width: Value) -> None:
-        x, words, scales = (row.start for row in rows)
-        _emit_rotation(emitter, x.cast("float32"), emitter.scratch, width)
+    def emit_row(emitter: Emitter, rows: Sequence[Row], *_runtime_shape: Value) -> None:
+        source, level_bytes, scales = (row.start for row in rows)
+        rotated = emitter.scratch
+        _emit_rotation(emitter, source.cast("float32"), rotated, width)
         with emitter.loop(width // KV_GROUP_SIZE) as group:
-            features = (emitter.scratch + group * KV_GROUP_SIZE).load(KV_GROUP_SIZE)
-            spare_scratch = (emitter.scratch + width).cast("float16")  # The rotated row ends here.
-            scale = _select_scale(emitter, features, bits, spare_scratch)
+            features = (rotated + group * KV_GROUP_SIZE).load(KV_GROUP_SIZE)
+            unused_scratch = rotated + width
+            scale = _select_scale(emitter, features, bits, unused_scratch)
             (scales.cast("float16") + group).store(scale)
-            levels = _round_to_levels(features, scale, bits) + zero_point
-            # Adding 2**23 leaves the integer in the low bits of the float.
-            levels = (levels + 2.0**23).view(INT, KV_GROUP_SIZE)  # Unlike `fptosi`, this is defined for NaN.
-            if bits == 4:  # Pack two levels into each byte.
-                even, odd = (levels.shuffle(range(first, KV_GROUP_SIZE, 2)) for first in (0, 1))
-                levels = even | odd << 4
-            bytes_per_group = levels.lanes
-            (words + group * bytes_per_group).store(levels.convert("trunc", BYTE))
+            float_levels = _round_to_levels(features, scale, bits) + zero_point
+            # Adding 2**23 puts a level in the low byte of its float. Unlike a conversion, this is defined for NaN.
+            levels = (float_levels + 2.0**23).view(INT, KV_GROUP_SIZE)
+            packed = _pack_nibbles(levels) if bits == 4 else levels
+            (level_bytes + group * bytes_per_group).store(packed.convert("trunc", BYTE))  # Keep each lane's low byte.
 
-    return compile_rows(3, emit_row)
+    return compile_rows(n_arrays=3, emit_row=emit_row)
+
+
+def _pack_nibbles(levels: Value) -> Value:
+    """Join each two adjacent 4-bit levels in the low byte of one lane. The first level becomes the low nibble."""
+    even = levels.shuffle(range(0, KV_GROUP_SIZE, 2))
+    odd = levels.shuffle(range(1, KV_GROUP_SIZE, 2))
+    return even | (odd << 4)
 
 
 def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: int) -> None:
@@ -98,27 +109,28 @@ def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: in
             second.store(left - right)
 
 
-def _select_scale(emitter: Emitter, features: Value, bits: int, candidates: Pointer) -> Value:
-    """Try a few float16 scales for a group, and return the one with the least squared error.
-
-    `candidates` is scratch space, through which the scales are rounded to float16.
-    """
-    lowest = features.reduce(Value.at_most)  # The minimum over the lanes.
-    highest = features.reduce(Value.at_least)  # The maximum.
-    is_lowest_larger = highest.less_than(lowest * -1.0)
-    extreme = highest.replace(is_lowest_larger, lowest)  # The feature of the largest magnitude.
-    # Each candidate scale maps that feature to one of these levels.
-    extreme_levels = emitter.constant(EXTREME_LEVELS[bits])
-    candidates.store(extreme_levels.like(extreme) / extreme_levels)
-    best = Variable(candidates.load())
-    least_error = Variable(extreme.like(math.inf))
-    with emitter.loop(extreme_levels.lanes) as index:
+def _select_scale(emitter: Emitter, features: Value, bits: int, scratch: Pointer) -> Value:
+    """Try a few float16 scales for a group of features, and return the scale with the least squared rounding error."""
+    minimum = features.reduce(Value.at_most)
+    maximum = features.reduce(Value.at_least)
+    minimum_has_larger_magnitude = maximum.less_than(minimum * -1.0)
+    extreme_feature = maximum.replace(minimum_has_larger_magnitude, minimum)
+    # Each candidate scale maps the extreme feature to a point near the lowest level: -7, -7.5, -8 or -8.5 for 4 bits.
+    target_levels = emitter.constant(EXTREME_LEVELS[bits])
+    n_candidates = target_levels.lanes
+    candidates = scratch.cast("float16")
+    candidates.store(extreme_feature.broadcast(n_candidates) / target_levels)  # Storing rounds the scales to float16.
+    best_scale = Variable(candidates.load())  # Start with the first candidate.
+    least_error = Variable(extreme_feature.like(math.inf))
+    with emitter.loop(n_candidates) as index:
         scale = (candidates + index).load()
         residuals = features - _round_to_levels(features, scale, bits) * scale
         error = (residuals * residuals).reduce(operator.add)
-        best.value = best.value.replace(error.less_than(least_error.value), scale)
+        best_so_far = best_scale.value
+        is_better = error.less_than(least_error.value)
+        best_scale.value = best_so_far.replace(is_better, scale)
         least_error.value = least_error.value.at_most(error)
-    return best.value
+    return best_scale.value
 
 
 def _round_to_levels(features: Value, scale: Value, bits: int) -> Value:

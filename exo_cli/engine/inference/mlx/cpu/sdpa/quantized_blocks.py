@@ -1,7 +1,12 @@
-"""Packs the blocks of a quantized cache as int16 words, without converting its *levels* (the integers) to floats.
+"""Packs the blocks of a quantized KV cache as int16 operands for attention, without converting them to floats.
 
-A row's largest scale becomes the scale of the packed row. Each group's own scale becomes a 16-bit fraction of it, the
-*multiplier*, which one instruction applies to a vector of levels.
+A *row* is the key or the value of one token, and a *block* is `KEY_BLOCK` tokens. The cache stores each *group* of
+`KV_GROUP_SIZE` features as integer *levels* and a float16 *group scale*. A packed row has only one *row scale*, so
+packing rescales each group's levels by an int16 *multiplier*, which is proportional to the group scale.
+A *word* is 32 bits that hold two int16.
+
+Operations on a `Value` or a `Pointer` emit LLVM IR. `a.at_least(b)` is max(a, b), and `a.like(1.0)` is a constant of
+a's type. `a.shuffle(indices, b)` picks lanes from the concatenation of a and b.
 """
 
 import functools
@@ -40,7 +45,13 @@ def create_block_emitter(
 
 
 class _QuantizedBlockEmitter(BlockEmitter):
-    """Keeps the multipliers as [group, key]: a word for each key, and an int16 for each value."""
+    """Emits the code that packs one block of a quantized cache into scratch memory.
+
+    `key`, `low` and `high` are token indices in the block. `lanes` is the number of words in a SIMD vector, a power of
+    two. `strip` is the number of value features that are packed at a time. A loop calls `progress` with the number of
+    elements that one iteration reads, and the callback emits prefetches of other data at the same pace.
+    Both arrays of multipliers have the layout [group, token].
+    """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch) -> None:
         super().__init__(emitter, kind, operands, scratch)
@@ -48,69 +59,96 @@ class _QuantizedBlockEmitter(BlockEmitter):
         self._value_multipliers = scratch.allocate(kind.value_width // KV_GROUP_SIZE * KEY_BLOCK // 2).cast("int16")
 
     def pack_keys(self, key: Value, target: Pointer, tile: int = 0, progress: Progress = ignore_progress) -> None:
-        """Pack `lanes` keys like the base class, multiplying their levels by each group's multiplier."""
+        """Pack the `lanes` keys that start at index `key` into words at `target`, and store their row scales.
+
+        The target's layout is [key, word] if `tile` is 0. Otherwise it is [word, key], with `tile` keys per word index.
+        """
         lanes = self.lanes
-        [(rows, _, width)] = self.key_rows(key, lanes)
-        max_feature = _MAX_KEY_NORM / math.sqrt(width)  # This bounds the L2 norm of a row.
-        scales, multipliers = self._compute_scales(rows, width, limit=max_feature)
-        (self.key_scales + key).store(scales)
-        for group, multiplier in enumerate(multipliers):  # Both halves of a word belong to one key and group.
-            (self._key_multipliers + group * lanes).store(pack_pair(multiplier, multiplier))
-        with self._emitter.loop(width, 2 * lanes) as column:
-            progress(2 * lanes * lanes)
-            group_multipliers = self._key_multipliers + column // KV_GROUP_SIZE * lanes
-            order = _pair_lanes(start=0, count=lanes, distance=lanes)  # A query pairs its features in this order too.
+        [(rows, _first_feature, width)] = self.key_rows(key, lanes)  # Quantized keys have no separate RoPE array.
+        max_magnitude = _MAX_KEY_NORM / math.sqrt(width)  # This keeps the L2 norm of a row within `_MAX_KEY_NORM`.
+        row_scales, multipliers_by_group = self._compute_scales(rows, width, max_magnitude)
+        (self.key_scales + key).store(row_scales)
+        for group, multipliers in enumerate(multipliers_by_group):
+            # Both halves of a packed word come from the same key and group, so each multiplier is stored twice.
+            (self._key_multipliers + group * lanes).store(pack_pair(multipliers, multipliers))
+        features_per_vector = 2 * lanes
+        # Word i of a vector holds features i and i + lanes, as in a packed query.
+        word_order = _pair_lanes(start=0, count=lanes, distance=lanes)
+        with self._emitter.loop(width, step=features_per_vector) as feature:
+            progress(len(rows) * features_per_vector)
+            group_multipliers = self._key_multipliers + feature // KV_GROUP_SIZE * lanes
             vectors = []
             for index, row in enumerate(rows):
-                levels = _as_quantized(row + column).load_levels(2 * lanes).shuffle(order)
+                levels = _as_quantized(row + feature).load_levels(features_per_vector).shuffle(word_order)
                 vectors.append(_scale_levels(levels, group_multipliers + index))
-            self._store_words(vectors, target, column, tile)
+            self._store_words(vectors, target, feature, tile)
 
     def measure_values(self, low: Value, high: Value) -> None:
-        """Store the scale of each value row in a range of keys, and the multipliers of its groups."""
-        with self._emitter.loop_between(low, high, self.lanes) as key:
-            rows = [self.value_row(key + index) for index in range(self.lanes)]
-            scales, multipliers = self._compute_scales(rows, self._kind.value_width, MAX_VALUE)
-            (self.value_scales + key).store(scales)
-            for group, multiplier in enumerate(multipliers):
-                (self._value_multipliers + group * KEY_BLOCK + key).store(multiplier.convert("trunc", SHORT))
+        """Store the row scales and multipliers that the values of tokens `range(low, high)` will be packed with."""
+        with self._emitter.loop_between(low, high, step=self.lanes) as first_token:
+            rows = [self.value_row(first_token + lane) for lane in range(self.lanes)]
+            row_scales, multipliers_by_group = self._compute_scales(
+                rows, self._kind.value_width, max_magnitude=MAX_VALUE
+            )
+            (self.value_scales + first_token).store(row_scales)
+            for group, multipliers in enumerate(multipliers_by_group):
+                target = self._value_multipliers + group * KEY_BLOCK + first_token
+                target.store(multipliers.convert("trunc", SHORT))
 
     def pack_values(
         self, low: Value, high: Value, column: Value, target: Pointer, progress: Progress = ignore_progress
     ) -> None:
-        """Pack a strip of values like the base class, interleaving the levels of two adjacent keys into words."""
-        with self._emitter.loop_between(low, high, 2) as key:
-            progress(2 * self.strip)
-            first, second = (_as_quantized(self.value_row(key + i) + column).load_levels(self.strip) for i in (0, 1))
-            for feature in range(0, self.strip, self.lanes):
-                # The shuffle sees `first` followed by `second`, so a feature's two levels lie a strip apart.
-                order = _pair_lanes(start=feature, count=self.lanes, distance=self.strip)
-                group = column // KV_GROUP_SIZE + feature // KV_GROUP_SIZE
-                multipliers = self._value_multipliers + group * KEY_BLOCK + key
-                vector = _scale_levels(first.shuffle(order, second), multipliers)
-                feature_constant = key.like(feature)
-                self.locate_values(target, feature_constant, key).store(vector)
+        """Pack `values[low:high, column : column + self.strip]` of the block into words at `target`.
 
-    def _compute_scales(self, rows: Sequence[Row], width: int, limit: float) -> tuple[Value, list[Value]]:
-        """Return the scales that keep `lanes` packed rows within `limit`, and a vector of multipliers per group."""
-        group_scales = self._load_group_scales(rows, n_groups=width // KV_GROUP_SIZE)
-        # Find each row's largest scale. Without the sign bit, floats are ordered like their bits, with NaN on top.
-        magnitudes = (bits & 0x7FFF for bits in group_scales)
-        largest_bits = functools.reduce(Value.at_least, magnitudes)  # `at_least` is the maximum of two vectors.
-        largest = _float16_bits_to_float32(largest_bits).at_least(1e-8)
-        # The group with the largest scale gets the multiplier `limit`, to which its largest level is then packed.
-        to_multiplier = largest.like(limit) / largest
+        A word holds the same feature of two adjacent tokens. `measure_values` must already have stored the multipliers.
+        """
+
+        def load_strip(token: Value) -> Value:
+            return _as_quantized(self.value_row(token) + column).load_levels(self.strip)
+
+        with self._emitter.loop_between(low, high, step=2) as token:
+            progress(2 * self.strip)  # An iteration reads the strips of two tokens.
+            first_strip, second_strip = (load_strip(token + offset) for offset in (0, 1))
+            for feature in range(0, self.strip, self.lanes):  # This loop is unrolled at compile time.
+                group = column // KV_GROUP_SIZE + feature // KV_GROUP_SIZE
+                multiplier_pair = self._value_multipliers + group * KEY_BLOCK + token
+                # Alternate between the two strips, taking `lanes` levels from each, starting at `feature`.
+                word_order = _pair_lanes(start=feature, count=self.lanes, distance=self.strip)
+                words = _scale_levels(first_strip.shuffle(word_order, second_strip), multiplier_pair)
+                self.locate_values(target, self._emitter.integer(feature), token).store(words)
+
+    def _compute_scales(self, rows: Sequence[Row], width: int, max_magnitude: float) -> tuple[Value, list[Value]]:
+        """Return a vector of row scales, and a vector of multipliers for each group. Each vector has a lane per row.
+
+        Packing computes `packed = level / max_level * multiplier`, which is at most `max_magnitude` in magnitude.
+        The row scale restores the feature: `packed * row_scale == level * group_scale`, up to rounding.
+        """
+        scale_bits_by_group = self._load_group_scales(rows, n_groups=width // KV_GROUP_SIZE)
+        # Find each row's largest group scale. Without their sign bits, float16 values are ordered like integers.
+        magnitude_bits = (bits & 0x7FFF for bits in scale_bits_by_group)
+        largest_bits = functools.reduce(Value.at_least, magnitude_bits)
+        largest_scale = _float16_bits_to_float32(largest_bits).at_least(1e-8)  # Avoid a division by zero.
+        # multiplier = round(group_scale * max_magnitude / largest_scale)
+        factor = largest_scale.like(max_magnitude) / largest_scale
         max_level = 1 << (self._kind.bits - 1)
-        row_scales = largest * (max_level / limit)
-        return row_scales, [round_scaled(_float16_bits_to_float32(bits), to_multiplier) for bits in group_scales]
+        row_scales = largest_scale * (max_level / max_magnitude)
+        multipliers_by_group = [round_scaled(_float16_bits_to_float32(bits), factor) for bits in scale_bits_by_group]
+        return row_scales, multipliers_by_group
 
     def _load_group_scales(self, rows: Sequence[Row], n_groups: int) -> list[Value]:
-        """Return the bits of the rows' float16 scales as one vector per group, with a lane per row."""
-        vectors = [_as_quantized(row).scales.cast("int16").load(n_groups) for row in rows]
-        while len(vectors) > 1:  # Concatenate neighbors, until one vector holds [row, group].
-            vectors = [a.shuffle(range(2 * a.lanes), b) for a, b in zip(vectors[::2], vectors[1::2], strict=True)]
-        [all_scales] = vectors
-        return [all_scales.shuffle(range(group, self.lanes * n_groups, n_groups)) for group in range(n_groups)]
+        """Load the float16 group scales of `self.lanes` rows as raw bits. Return a vector per group, a lane per row."""
+        scales_by_row = [_as_quantized(row).scales.cast("int16").load(n_groups) for row in rows]
+        all_scales = _concatenate(scales_by_row)  # [row, group]
+        # Transpose to [group, row]: the scales of one group lie `n_groups` lanes apart.
+        return [all_scales.shuffle(range(group, all_scales.lanes, n_groups)) for group in range(n_groups)]
+
+
+def _concatenate(vectors: list[Value]) -> Value:
+    """Join vectors of equal length into one vector. The number of vectors must be a power of two."""
+    while len(vectors) > 1:
+        pairs = zip(vectors[::2], vectors[1::2], strict=True)
+        vectors = [left.shuffle(range(left.lanes + right.lanes), right) for left, right in pairs]
+    return vectors[0]
 
 
 def _pair_lanes(start: int, count: int, distance: int) -> list[int]:
@@ -127,9 +165,15 @@ def _float16_bits_to_float32(bits: Value) -> Value:
     return bits.view(IR_TYPES["float16"], bits.lanes).convert("fpext", FLOAT)
 
 
-def _scale_levels(levels: Value, multipliers: Pointer) -> Value:
-    """Return words from int8 `levels`. Even ones take the first of two `multipliers`, and odd ones the second."""
-    lanes = levels.lanes // 2
-    fractions = levels.convert("zext", SHORT) << 8
-    factors = multipliers.cast("int32").load().broadcast(lanes).view(SHORT, levels.lanes)
-    return fractions.call(_MULTIPLY_HIGH[lanes], fractions.ir.type, factors).view(INT, lanes)
+def _scale_levels(levels: Value, multiplier_pair: Pointer) -> Value:
+    """Compute `round(level / 128 * multiplier)` as int16 for each int8 level, and return the results as 32-bit words.
+
+    `multiplier_pair` points to two int16 multipliers: the first for the even lanes, and the second for the odd lanes.
+    """
+    n_words = levels.lanes // 2
+    levels_times_256 = levels.convert("zext", SHORT) << 8  # The shift also moves the sign bit into place.
+    both_multipliers = multiplier_pair.cast("int32").load()
+    multipliers = both_multipliers.broadcast(n_words).view(SHORT, levels.lanes)  # first, second, first, second, ...
+    # This instruction (pmulhrsw) computes round(a * b / 2**15) in each int16 lane.
+    products = levels_times_256.call(_MULTIPLY_HIGH[n_words], levels_times_256.ir.type, multipliers)
+    return products.view(INT, n_words)
