@@ -41,12 +41,14 @@ class _ClosurePickler(pickle.Pickler):
     """Writes a function as its code's position and its variables. The result is only hashed, never loaded."""
 
     def reducer_override(self, obj: Any) -> Any:
-        """Describe functions and MLX dtypes by value. NotImplemented leaves other objects to the default pickling."""
+        """Return `(constructor, arguments)` for a function or an MLX dtype, or NotImplemented for default pickling."""
         if isinstance(obj, FunctionType):
             code = obj.__code__
             captured = [cell.cell_contents for cell in obj.__closure__ or ()]
-            position = obj.__module__, code.co_qualname, code.co_firstlineno, code.co_linetable  # Lambdas share lines.
-            return tuple, (position, captured, obj.__defaults__, obj.__kwdefaults__)
+            # `co_linetable` includes column numbers, which distinguish two lambdas on the same line.
+            position = obj.__module__, code.co_qualname, code.co_firstlineno, code.co_linetable
+            dummy_constructor = tuple  # The pickle is never loaded, so this is never called.
+            return dummy_constructor, (position, captured, obj.__defaults__, obj.__kwdefaults__)
         if isinstance(obj, mx.Dtype):
             return mx.Dtype, (str(obj),)
         return NotImplemented

@@ -1,4 +1,8 @@
-"""LLVM JIT compilation for the host CPU, and IR helpers for SIMD arithmetic and weight dequantization."""
+"""LLVM JIT compilation for the host CPU, and IR helpers for SIMD arithmetic and weight dequantization.
+
+Each kernel comes with a *trampoline*: a wrapper that takes an array of the kernel's arguments and a scratch buffer.
+All trampolines have this same signature, so the native thread pool can call any kernel.
+"""
 
 import ctypes
 import math
@@ -44,7 +48,8 @@ class CompiledKernel(TaskFunction, Protocol):
 def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], None]) -> CompiledKernel:
     """Compile a kernel that takes `n_pointers` pointers and `n_integers` integers; `emit_body` generates its IR.
 
-    The IR function has an extra first argument, a scratch buffer, which is null in direct calls from Python.
+    The IR function has an extra first argument, a scratch buffer. Python can call the result directly, which passes a
+    null scratch buffer. The thread pool instead calls the result's `trampoline_address`, with a real scratch buffer.
     """
     native_kernel, native_trampoline = _load_or_compile_kernel(n_pointers, n_integers, emit_body)
     kernel: Any = partial(native_kernel, None)
@@ -53,9 +58,15 @@ def compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], 
 
 
 def _load_or_compile_kernel(n_pointers: int, n_integers: int, emit_body: Callable[[Any], None]) -> list[Any]:
-    """Return the native kernel and its trampoline."""
-    arg_counts = {"kernel": 1 + n_pointers + n_integers, "trampoline": 2}
-    # Code is cached by its IR. Generating the IR is slow, so the identity of `emit_body` is an alias for that entry.
+    """Return the native kernel and its trampoline, from the disk cache if possible.
+
+    The cache stores object code under a hash of its IR, but generating the IR is slow. So the cache also stores an
+    alias that points to the object code, under a hash of `emit_body` and of exo's build ID.
+    """
+    arg_counts = {
+        "kernel": 1 + n_pointers + n_integers,  # The extra argument is the scratch buffer.
+        "trampoline": 2,  # The argument array and the scratch buffer.
+    }
     alias_key = identify_generator(n_pointers, n_integers, emit_body)
     alias = ObjectCacheEntry(alias_key, *_describe_target()) if alias_key else None
     cached_code = alias.follow() if alias else None
@@ -64,7 +75,9 @@ def _load_or_compile_kernel(n_pointers: int, n_integers: int, emit_body: Callabl
 
     source = _generate_source(n_pointers, n_integers, emit_body)
     functions = compile_functions(source, **arg_counts)
-    if alias and is_build_installed():  # If exo was upgraded on disk, this IR may come from newer code than the key.
+    # Store the alias only if the running build is still the installed build. After an upgrade on disk, this process may
+    # have imported newer modules, so the IR might not match the build ID in the alias's key.
+    if alias and is_build_installed():
         alias.point_to(ObjectCacheEntry(source, *_describe_target()))
     return functions
 
@@ -153,15 +166,17 @@ def _describe_target() -> tuple[str, ...]:
 
 def _link(code: bytes, arg_counts: Mapping[str, int]) -> list[Any]:
     """Load object code into this process, and return the functions that `arg_counts` names."""
+    # Define the external symbols. A kernel sets the flag `has_saturated` when it clamps a value to the float16 range.
     llvm.add_symbol(saturation.SYMBOL, ctypes.addressof(saturation.has_saturated))
     if b"cblas_sgemm" in code:  # Look for a BLAS library only if the code calls it.
-        sgemm = find_blas_function("cblas_sgemm")
-        llvm.add_symbol("cblas_sgemm", ctypes.cast(sgemm or 0, ctypes.c_void_p).value)
-    # The engine only links. One that compiled would keep the IR and its own code generator, nearly 1 MB per kernel.
+        sgemm = find_blas_function("cblas_sgemm") or 0  # The lookup falls back to MLX's own BLAS, so null is unlikely.
+        llvm.add_symbol("cblas_sgemm", ctypes.cast(sgemm, ctypes.c_void_p).value)
+    # Give the engine an empty module, so that it only links. If the engine compiled the kernel, it would keep the IR
+    # and a code generator in memory, which costs nearly 1 MB per kernel.
     engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), _create_machine(*_describe_cpu()))
     engine.add_object_file(llvm.ObjectFileRef.from_data(code))
     engine.finalize_object()
-    _engines.append(engine)
+    _engines.append(engine)  # Keep the engine alive, because it owns the memory of the machine code.
     return [
         ctypes.CFUNCTYPE(None, *[ctypes.c_void_p] * count)(engine.get_function_address(name))
         for name, count in arg_counts.items()
@@ -250,16 +265,17 @@ class WeightDecoder:
         return broadcast_lane(builder, builder.bitcast(float_bits, ir.VectorType(FLOAT, 1)))
 
     def load_weights(self, offset: Any, scaling: Any) -> Any:
-        """Load and dequantize eight weights at `offset`, which must be a multiple of eight."""
-        bits = self._format.bits
-        if not bits:
+        """Load eight weights as float32 from `offset`, a multiple of eight. `scaling` comes from `load_scaling`."""
+        is_quantized = self._format.bits > 0
+        if not is_quantized:
             return self.load_floats(self._matrix, offset, LANES)
-        is_8_bit = bits == 8
+        is_8_bit = self._format.bits == 8
         quantized = self._unpack_bytes(offset) if is_8_bit else self._unpack_bits(offset)
         if self._format.mode == "affine":
-            return multiply_add(self._builder, self._builder.uitofp(quantized, FLOAT_VECTOR), *scaling)
+            scale, bias = scaling
+            return multiply_add(self._builder, self._builder.uitofp(quantized, FLOAT_VECTOR), scale, bias)
         decoded = self._decode_fp8(quantized) if is_8_bit else self._decode_fp4(quantized)
-        return self._builder.fmul(decoded, scaling)
+        return self._builder.fmul(decoded, scaling)  # In the FP8 and FP4 modes, `scaling` is just a scale.
 
     def prefetch_weights(self, offset: Any) -> None:
         builder = self._builder
@@ -344,9 +360,13 @@ def load_vector(builder: Any, pointer: Any, offset: Any) -> Any:
 def extend_float16(builder: Any, values: Any) -> Any:
     """Emit the conversion of a finite float16 scalar or vector to float32."""
     lanes = getattr(values.type, "count", 0)  # 0 for a scalar.
-    short_type, int_type, float_type = (ir.VectorType(each, lanes) if lanes else each for each in (SHORT, INT, FLOAT))
-    if converts_float16():
+    float_type = ir.VectorType(FLOAT, lanes) if lanes else FLOAT
+    cpu_has_float16_instructions = converts_float16()
+    if cpu_has_float16_instructions:
         return builder.fpext(values, float_type)
+    # Convert in software, by moving the sign, exponent and mantissa into the fields of a float32.
+    short_type = ir.VectorType(SHORT, lanes) if lanes else SHORT
+    int_type = ir.VectorType(INT, lanes) if lanes else INT
     bits = builder.sext(builder.bitcast(values, short_type), int_type)  # This fills the upper bits with the sign.
     bits = builder.shl(bits, int_type(_MANTISSA_BITS - 10))  # Align float16's 10-bit mantissa with that of float32.
     bits = builder.and_(bits, int_type(0x8FFFE000))  # Clear the copies of the sign in the exponent's top 3 bits.
@@ -355,10 +375,13 @@ def extend_float16(builder: Any, values: Any) -> Any:
 
 
 def flag_saturation(builder: Any, values: Any, clamped: Any) -> None:
-    """Emit code that sets `saturation.has_saturated` if clamping changed any lane."""
-    changed = builder.bitcast(builder.fcmp_ordered("!=", values, clamped), ir.IntType(getattr(values.type, "count", 1)))
+    """Emit code that sets the global flag `saturation.has_saturated` if `clamped` differs from `values` in any lane."""
+    lanes = getattr(values.type, "count", 1)  # A scalar counts as one lane.
+    mask_type = ir.IntType(lanes)  # An integer with one bit per lane.
+    changed_mask = builder.bitcast(builder.fcmp_ordered("!=", values, clamped), mask_type)
     flag = builder.module.globals.get(saturation.SYMBOL) or ir.GlobalVariable(builder.module, INT, saturation.SYMBOL)
-    with builder.if_then(builder.icmp_unsigned("!=", changed, changed.type(0)), likely=False):
+    has_changed_lane = builder.icmp_unsigned("!=", changed_mask, ir.Constant(mask_type, 0))
+    with builder.if_then(has_changed_lane, likely=False):
         builder.store(INT(1), flag)
 
 

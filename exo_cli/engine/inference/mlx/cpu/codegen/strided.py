@@ -33,9 +33,12 @@ class StridedArray:
     """A kernel's view of one array: row `index` of the `describe_arrays` table that is the kernel's first argument."""
 
     def __init__(self, emitter: Emitter, index: int, dtype: str = "float32") -> None:
-        row = emitter.pointers[0].cast("int64") + (1 + _AXES) * index
-        builder = emitter.builder
-        self._bytes = Pointer(builder, builder.load(row.ir, typ=ir.PointerType()), "int8")
+        """Emit the loads of the table's row, which holds the array's address and then `_AXES` strides in bytes."""
+        table = emitter.pointers[0].cast("int64")
+        row_length = 1 + _AXES
+        row = table + row_length * index
+        array_address = emitter.builder.load(row.ir, typ=ir.PointerType())
+        self._bytes = Pointer(emitter.builder, array_address, "int8")
         self._dtype = dtype
         self._strides = [(row + 1 + axis).load() for axis in range(_AXES)]
 

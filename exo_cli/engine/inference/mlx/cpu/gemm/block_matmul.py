@@ -2,11 +2,16 @@
 
 A result has the same bits as that of `kernels.compile_matmul`: column c goes to partial sum `c % COLUMN_MULTIPLE`, and
 the partial sums are added in the same order. No BLAS promises that.
+
+The weights are [rows, columns], x is [positions, columns], and the output is [positions, rows]. A *block* is a range of
+each axis that fits in the L2 cache. A *tile* is the few rows and positions of a block whose sums fit in registers.
 """
 
+import itertools
 from functools import cache
+from typing import NamedTuple
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
     LANES,
     CompiledKernel,
@@ -22,12 +27,21 @@ _BLOCK_ROWS, _BLOCK_COLUMNS, _BLOCK_POSITIONS = 32, 512, 264
 _ROW_STRIDE = _BLOCK_COLUMNS + 16
 """With a power of two, the rows of a tile would compete for the same cache sets."""
 _TILE_ROWS = 4
+_FLOAT_BYTES = 4
 
 
 @cache
 def compile_block_matmul(weight_format: WeightFormat) -> CompiledKernel:
     """Compile a task with the arguments of `kernels.compile_matmul`. Positions need no padding."""
     return jit(5, 4)(lambda emitter: _BlockEmitter(emitter, weight_format).emit())
+
+
+class _Block(NamedTuple):
+    first_position: Value
+    n_positions: Value
+    first_column: Value
+    n_columns: Value
+    n_rows: Value
 
 
 class _BlockEmitter:
@@ -45,35 +59,30 @@ class _BlockEmitter:
         self._weights = emitter.scratch
         self._partials = emitter.scratch + _BLOCK_ROWS * _ROW_STRIDE
         if "avx512bw" in host_features():
-            self._lanes = 16
+            self._lanes, n_vector_registers = 16, 32
         elif "neon" in host_features():
-            self._lanes = 4
+            self._lanes, n_vector_registers = 4, 32
         else:
-            self._lanes = LANES
-        # A tile's accumulators fill three quarters of the vector registers: 32 with AVX-512 or NEON, and else 16.
-        self._tile_positions = 3 if self._lanes == LANES else 6
+            self._lanes, n_vector_registers = 8, 16
+        n_accumulators = n_vector_registers * 3 // 4  # The other registers hold weights and inputs.
+        self._tile_positions = n_accumulators // _TILE_ROWS  # A tile has one accumulator per row and position.
 
     def emit(self) -> None:
-        """Emit loops that dequantize each block of weights once, and multiply it with a block of positions in tiles."""
+        """Emit loops that dequantize and multiply one block at a time, and then add up each output's partial sums."""
         emitter = self._emitter
         with (
-            emitter.loop(self._positions, _BLOCK_POSITIONS) as block_position,
-            emitter.loop(self._rows, _BLOCK_ROWS) as block_row,
+            emitter.loop(self._positions, step=_BLOCK_POSITIONS) as first_position,
+            emitter.loop(self._rows, step=_BLOCK_ROWS) as first_row,
         ):
-            n_rows = (self._rows - block_row).at_most(_BLOCK_ROWS)
-            n_positions = (self._positions - block_position).at_most(_BLOCK_POSITIONS)
-            with emitter.loop(self._columns, _BLOCK_COLUMNS) as block_column:
-                width = (self._columns - block_column).at_most(_BLOCK_COLUMNS)
-                self._dequantize(block_row, n_rows, block_column, width)
-                with (
-                    emitter.loop(n_positions, self._tile_positions) as position,
-                    emitter.loop(n_rows, _TILE_ROWS) as tile_row,
-                    emitter.loop(COLUMN_MULTIPLE, self._lanes) as lane,
-                ):
-                    self._multiply_tile(block_position, position, tile_row, lane, block_column, width)
-            with emitter.loop(n_positions) as position:
-                out = self._out + (block_position + position) * self._out_stride + block_row
-                self._store_sums(out, position, n_rows)
+            n_rows = (self._rows - first_row).at_most(_BLOCK_ROWS)
+            n_positions = (self._positions - first_position).at_most(_BLOCK_POSITIONS)
+            with emitter.loop(self._columns, step=_BLOCK_COLUMNS) as first_column:
+                n_columns = (self._columns - first_column).at_most(_BLOCK_COLUMNS)
+                self._dequantize(first_row, n_rows, first_column, n_columns)
+                self._multiply_block(_Block(first_position, n_positions, first_column, n_columns, n_rows))
+            with emitter.loop(n_positions) as position_in_block:
+                out = self._out + (first_position + position_in_block) * self._out_stride + first_row
+                self._store_sums(out, position_in_block, n_rows)
 
     def _dequantize(self, first_row: Value, n_rows: Value, first_column: Value, width: Value) -> None:
         """Store a block of weights as float32 in the scratch buffer, padded to whole tiles of rows."""
@@ -94,48 +103,62 @@ class _BlockEmitter:
     def _locate_partials(self, position: Value, row: Value) -> Pointer:
         return self._partials + (position * _BLOCK_ROWS + row) * COLUMN_MULTIPLE
 
+    def _multiply_block(self, block: _Block) -> None:
+        """Add the products of a dequantized block to the partial sums, one tile at a time."""
+        with (
+            self._emitter.loop(block.n_positions, step=self._tile_positions) as position_in_block,
+            self._emitter.loop(block.n_rows, step=_TILE_ROWS) as row_in_block,
+            # Each output has COLUMN_MULTIPLE partial sums, and one register holds only `_lanes` partial sums.
+            self._emitter.loop(COLUMN_MULTIPLE, step=self._lanes) as first_partial,
+        ):
+            self._multiply_tile(block, position_in_block, row_in_block, first_partial)
+
     def _multiply_tile(
-        self, block_position: Value, position: Value, row: Value, lane: Value, block_column: Value, width: Value
+        self, block: _Block, position_in_block: Value, row_in_block: Value, first_partial: Value
     ) -> None:
-        """Multiply a tile of rows and positions over the block's `width` columns, and add to their partial sums.
+        """Add a tile's products to the `_lanes` partial sums of each output that start at index `first_partial`.
 
-        The tile starts at `position` and `row` in the block. One vector of each output's sums, from `lane`, is updated.
+        Column c belongs to partial sum `c % COLUMN_MULTIPLE`, that is `c % 16`. For example, with 4 lanes and
+        `first_partial` 8, this reads the block's columns 8 to 11, 24 to 27, and so on.
         """
+        emitter = self._emitter
         lanes = self._lanes
-        positions = range(self._tile_positions)
         x_rows = []
-        for i in positions:
-            clamped_position = (block_position + position + i).at_most(self._positions - 1)
-            x_rows.append(self._x + clamped_position * self._columns + block_column)
-        # Each output [row][position] of the tile has a partial sum in memory, and an accumulator in a register.
-        partials = [[self._locate_partials(position + i, row + j) + lane for i in positions] for j in range(_TILE_ROWS)]
-        accumulators = [[self._emitter.accumulator(lanes) for _ in positions] for _ in range(_TILE_ROWS)]
-        pairs: list[tuple[Pointer, Variable]] = []
-        for row_partials, row_accumulators in zip(partials, accumulators, strict=True):
-            pairs += zip(row_partials, row_accumulators, strict=True)
+        for position in range(self._tile_positions):
+            clamped_position = (block.first_position + position_in_block + position).at_most(self._positions - 1)
+            x_rows.append(self._x + clamped_position * self._columns + block.first_column)
+        # Each output (row, position) of the tile has partial sums in memory, and an accumulator in a register.
+        outputs = list(itertools.product(range(_TILE_ROWS), range(self._tile_positions)))
+        partials = {
+            (row, position): self._locate_partials(position_in_block + position, row_in_block + row) + first_partial
+            for row, position in outputs
+        }
+        accumulators = {output: emitter.accumulator(lanes) for output in outputs}
 
-        # The accumulators start at zero in the first block of columns, and resume from memory in the others.
-        has_earlier_blocks = block_column.like(0).less_than(block_column)
-        with self._emitter.when(has_earlier_blocks):
-            for partial, accumulator in pairs:
-                accumulator.value = partial.load(lanes)
-        with self._emitter.loop(width, COLUMN_MULTIPLE) as column:
-            inputs = [(x_row + lane + column).load(lanes) for x_row in x_rows]
-            for index, row_accumulators in enumerate(accumulators):
-                weights = (self._weights + (row + index) * _ROW_STRIDE + lane + column).load(lanes)
-                for vector, accumulator in zip(inputs, row_accumulators, strict=True):
-                    accumulator.value = weights.multiply_add(vector, accumulator.value)
-        for partial, accumulator in pairs:
-            partial.store(accumulator.value)
+        # The accumulators start at zero if `first_column` is 0. Otherwise they resume from the stored partial sums.
+        has_earlier_columns = emitter.integer(0).less_than(block.first_column)
+        with emitter.when(has_earlier_columns):
+            for output in outputs:
+                accumulators[output].value = partials[output].load(lanes)
+        with emitter.loop(block.n_columns, step=COLUMN_MULTIPLE) as column:
+            x_vectors = [(x_row + first_partial + column).load(lanes) for x_row in x_rows]
+            for row in range(_TILE_ROWS):
+                weights = (self._weights + (row_in_block + row) * _ROW_STRIDE + first_partial + column).load(lanes)
+                for position, x_vector in enumerate(x_vectors):
+                    accumulator = accumulators[row, position]
+                    accumulator.value = weights.multiply_add(x_vector, accumulator.value)
+        for output in outputs:
+            partials[output].store(accumulators[output].value)
 
     def _store_sums(self, out: Pointer, position: Value, n_rows: Value) -> None:
         """Add up the partial sums of each row at a position, and store the results in `out`."""
-        # A whole vector could overrun `out`, so stage the sums over the weights, which are no longer needed.
+        # Storing a whole vector could write past the end of `out`, so collect the results in a staging buffer first.
+        # Reuse the memory of the dequantized weights, which are no longer needed.
         staging = self._weights
         with self._emitter.loop(n_rows, LANES) as row:
             partials = [self._locate_partials(position, (row + index).at_most(n_rows - 1)) for index in range(LANES)]
             target = staging + row
-            # A row's COLUMN_MULTIPLE partial sums fill two vectors.
+            # Each row has two vectors of partial sums. Add the two vectors, and then add up the lanes of the result.
             row_vectors = [partial.load(LANES) + (partial + LANES).load(LANES) for partial in partials]
             target.store(sum_each(row_vectors))
-        out.copy_from(staging, size_bytes=n_rows * 4)
+        out.copy_from(staging, size_bytes=n_rows * _FLOAT_BYTES)

@@ -2,6 +2,10 @@
 
 In every format, a weight is `scale * group_scale * (table[code] - zero_point)`, plus `minimum` or less
 `minimum * group_minimum`. The layouts are those of ggml-common.h.
+
+A block stores arrays of small integers: a *code* for each weight, and in some formats a scale and a minimum for each
+*group* of weights. A `Field` is a function that takes an index into such an array and returns where that element's bits
+are stored, as a list of `Bits`.
 """
 
 from collections.abc import Callable
@@ -10,6 +14,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 from exo_cli.engine.core.models.gguf_header import TENSOR_TYPES, TensorType
+
+_EXPONENT_BYTES, _FLOAT16_BYTES = 1, 2
 
 
 class Bits(NamedTuple):
@@ -70,42 +76,49 @@ class BlockFormat:
 
     @cached_property
     def header(self) -> dict[int, int]:
-        """The size in bytes of each of a block's scale and minimum fields, by the field's offset in the block."""
-        sizes: dict[int, int] = {}
-        for field in filter(None, (self.group_scales, self.group_minimums)):
+        """A map from byte offset to size in bytes, for every part of a block that stores scales or minimums."""
+        size_by_offset: dict[int, int] = {}
+        # The groups' values may share bytes or span several bytes, so list each of those bytes separately.
+        for locate_bits in filter(None, (self.group_scales, self.group_minimums)):
             for group in range(self.n_groups):
-                sizes |= {part.byte: 1 for part in field(group)}
-        sizes[self.scale] = 1 if self.has_exponent_scale else 2
-        if self.minimum is not None:
-            sizes[self.minimum] = 2
-        return sizes
+                size_by_offset |= {bits.byte: 1 for bits in locate_bits(group)}
+        scale_offset, minimum_offset = self.scale, self.minimum
+        size_by_offset[scale_offset] = _EXPONENT_BYTES if self.has_exponent_scale else _FLOAT16_BYTES
+        if minimum_offset is not None:
+            size_by_offset[minimum_offset] = _FLOAT16_BYTES
+        return size_by_offset
 
 
 def _planes(*planes: tuple[int, int, int]) -> Field:
-    """Return the `Field` of an array whose elements are split into bit planes, each given as (offset, width, span).
+    """Return a function that locates an array element's bits in each of `planes`, given as (offset, width, span).
 
-    In a plane, consecutive elements fill the lowest `width` bits of `span` bytes, then the next `width` bits of those
-    bytes, and so on. When the bytes are full, the next `span` bytes follow.
+    A plane starts at byte `offset` and stores `width` bits of every element, in chunks of `span` bytes. For example,
+    with width 4 and span 16, elements 0 to 15 are the low halves of bytes 0 to 15. Elements 16 to 31 are the high
+    halves of the same bytes, and element 32 starts the next chunk.
     """
 
     def locate(index: int, offset: int, width: int, span: int) -> Bits:
-        chunk, level = divmod(index // span, 8 // width)
-        return Bits(offset + chunk * span + index % span, level * width, width)
+        elements_per_byte = 8 // width
+        chunk, index_in_chunk = divmod(index, span * elements_per_byte)
+        index_in_byte, byte_in_chunk = divmod(index_in_chunk, span)
+        return Bits(byte=offset + chunk * span + byte_in_chunk, shift=index_in_byte * width, width=width)
 
     return lambda index: [locate(index, *plane) for plane in planes]
 
 
 def _six_bit_field(offset: int, shift: int) -> Field:
-    """Return the `Field` of Q4_K's eight 6-bit scales or minimums.
+    """Return a function that locates the bits of Q4_K's eight 6-bit scales or minimums.
 
-    The first four are the low 6 bits of the bytes from `offset`. Each of the last four has its low 4 bits at `shift` in
-    bytes 12 to 15, and its high 2 bits at the top of one of those first four bytes.
+    Values 0 to 3 are the low 6 bits of the four bytes from `offset`. Values 4 to 7 have their low 4 bits at `shift` in
+    bytes 12 to 15 of the block, and their high 2 bits at the top of the four bytes from `offset`.
     """
 
     def locate(index: int) -> list[Bits]:
         if index < 4:
-            return [Bits(offset + index, 0, 6)]
-        return [Bits(8 + index, shift, 4), Bits(offset + index - 4, 6, 2)]
+            return [Bits(byte=offset + index, shift=0, width=6)]
+        low_bits = Bits(byte=12 + (index - 4), shift=shift, width=4)
+        high_bits = Bits(byte=offset + (index - 4), shift=6, width=2)
+        return [low_bits, high_bits]
 
     return locate
 

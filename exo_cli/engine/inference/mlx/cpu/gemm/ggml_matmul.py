@@ -1,16 +1,25 @@
 """Matmul of ggml blocks in panels (see `ggml_panels`) with int8 activations, for any number of positions.
 
-A few positions unpack the weights in registers. For many, each panel is first unpacked into the scratch buffer. Both
-compute every output by the same operations in the same order, whatever the batch size or thread count.
+With few positions, the kernel unpacks the weights to 8 bits in registers. With many positions, it first unpacks each
+panel into the scratch buffer. Both ways compute every output by the same operations in the same order, whatever the
+batch size or thread count.
 
-A *panel* is 32 interleaved rows, one per SIMD lane, and a *run* is 32 columns. A *group* is the columns of a run that
-share a scale, a *tile* is the positions computed together, and a *word* is 32 bits.
+    panel   32 weight rows, interleaved so that each SIMD lane computes the output of one row.
+    vector  As many consecutive rows of a panel as a register has lanes. `vector_starts` lists vectors by first row.
+    block   The 32 or 256 columns that one ggml block covers.
+    run     32 consecutive columns.
+    group   The columns that share a weight scale: either a whole run or half of a run.
+    word    32 bits: one float32, or the 8-bit values of four columns.
+    tile    The positions that are computed together, and so share each load of the weights.
+
+The activations x are [positions, runs, INPUT_WORDS]. Within a run, the scale is at offset `SCALE_WORD`, the sum of the
+activations at `SUM_WORD`, the sums of the two halves at `HALF_SUM_WORDS`, and the int8 values at `VALUE_WORDS`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 
 from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet, Tile
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
@@ -40,16 +49,21 @@ _PREFETCH_BYTES, _PREFETCH_LEVEL = 8192, 2
 
 @cache
 def compile_ggml_matmul(block_format: BlockFormat, isa: InstructionSet) -> CompiledKernel:
-    """Compile a task with the arguments of `compile_panel_matmul`, of which it ignores the scales and biases.
+    """Compile a kernel for `out = x @ W.T`. W must be padded to whole panels, but `out` needs no padding.
 
-    The weights must be padded to whole panels, but the output need not be.
+    The kernel takes pointers to W, scales, biases, x and `out`, then the numbers of rows, columns and positions, and
+    the stride of `out`. All matmul kernels share this signature, but this kernel ignores the scales and biases.
     """
-    return jit(5, 4)(lambda emitter: _GgmlEmitter(emitter, block_format, isa).emit())
+    return jit(n_pointers=5, n_integers=4)(lambda emitter: _GgmlEmitter(emitter, block_format, isa).emit())
 
 
 @dataclass(frozen=True, slots=True)
 class _UnpackedRun:
-    """32 columns in the scratch buffer, as `_GgmlEmitter._unpack_panel` stores them."""
+    """One run of a panel in the scratch buffer, as an array [words, PANEL_ROWS].
+
+    Each row has `RUN_WORDS` words of 8-bit weights. Then, for each group, it has a scale and, with `has_bias`, a bias.
+    `rows` has the first row of each vector, and the methods' `vector` is an index into `rows`.
+    """
 
     words: Pointer
     rows: Sequence[Value]
@@ -63,59 +77,75 @@ class _UnpackedRun:
         return self.locate(vector, word).cast("int32").load(self.lanes)
 
     def load_scaling(self, vector: int, group: int) -> Scaling:
+        """Load a group's scale and bias for each row of a vector."""
         words_per_group = 2 if self.has_bias else 1
-        address = self.locate(vector, RUN_WORDS + words_per_group * group)
-        scale = address.load(self.lanes)
-        bias = (address + PANEL_ROWS).load(self.lanes) if self.has_bias else None
+        scale_address = self.locate(vector, word=RUN_WORDS + words_per_group * group)
+        scale = scale_address.load(self.lanes)
+        # The bias is a row's next word, which is PANEL_ROWS elements further in the array.
+        bias = (scale_address + PANEL_ROWS).load(self.lanes) if self.has_bias else None
         return Scaling(scale, bias)
 
 
 _Run = PackedRun | _UnpackedRun
-_RunLoop = Callable[[Value, Sequence[Value], Value], AbstractContextManager[tuple[Value, _Run]]]
-"""Given a panel, vectors of its rows and a tile's first position, emits a loop that yields each run with its index."""
+_RunLoop = Callable[[Sequence[Value]], AbstractContextManager[tuple[Value, _Run]]]
+"""Given the first row of each vector, emits a loop over a panel that yields each run's index and a reader."""
 
 
 class _GgmlEmitter:
+    """Emits the kernel. A `_Run` is a reader that loads one run's weights, from a packed or an unpacked panel."""
+
     def __init__(self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet) -> None:
         self._emitter = emitter
         self._format = block_format
         self._isa = isa
-        weights, _, _, self._x, self._out = emitter.pointers
+        weights, _unused_scales, _unused_biases, self._x, self._out = emitter.pointers
         self._rows, columns, self._positions, self._out_stride = emitter.integers
         self._weights = weights.cast("int8")
-        self._block_bytes = PANEL_ROWS * block_format.type.block_bytes
+        self._panel_block_bytes = PANEL_ROWS * block_format.type.block_bytes  # One block of every row in a panel.
         self._n_blocks = columns // block_format.type.block_size
         self._n_runs = columns // RUN_COLUMNS
         self._groups_per_run = RUN_COLUMNS // block_format.group_size
         self._has_bias = block_format.minimum is not None
         words_per_group = 2 if self._has_bias else 1  # A scale, and any bias.
+        # In an unpacked run, each row has `RUN_WORDS` words of weights, followed by its groups' scales and biases.
         self._unpacked_run_words = PANEL_ROWS * (RUN_WORDS + words_per_group * self._groups_per_run)
-        self._unpacked_tile_size = isa.accumulators // 2
+        vectors_per_tile = 2  # A tile needs one accumulator register per vector and position.
+        self._unpacked_tile_size = isa.accumulators // vectors_per_tile
 
     def emit(self) -> None:
         """Emit a loop that multiplies each panel with all positions.
 
         With enough positions, the panel is unpacked into scratch once, and all full tiles use that copy. The remaining
-        positions read the packed weights, in tiles of decreasing size.
+        positions read the packed weights.
         """
         emitter = self._emitter
-        positions = self._positions
-        n_in_full_tiles = positions - positions % self._unpacked_tile_size
-        is_too_few_to_unpack = positions.less_than(_MIN_UNPACKED_POSITIONS)
-        n_unpacked = n_in_full_tiles.replace(is_too_few_to_unpack, 0)
-        packed_tile_sizes = [size for size in _PACKED_TILE_SIZES if size <= self._unpacked_tile_size]
-        with emitter.loop(self._rows, PANEL_ROWS) as first_row, self._open_output(first_row) as (out, stride):
+        n_in_full_tiles = self._positions - self._positions % self._unpacked_tile_size
+        is_too_few_to_unpack = self._positions.less_than(_MIN_UNPACKED_POSITIONS)
+        # `a.replace(condition, b)` emits `b if condition else a`.
+        n_positions_using_copy = n_in_full_tiles.replace(is_too_few_to_unpack, 0)
+        with emitter.loop(self._rows, step=PANEL_ROWS) as first_row, self._open_output(first_row) as (out, out_stride):
             panel = first_row // PANEL_ROWS
-            with emitter.when(emitter.integer(0).less_than(n_unpacked)):
+            is_copy_needed = emitter.integer(0).less_than(n_positions_using_copy)
+            with emitter.when(is_copy_needed):
                 self._unpack_panel(panel)
-                with emitter.loop(n_unpacked, self._unpacked_tile_size) as first:
-                    self._emit_tile(self._loop_unpacked, panel, first, self._unpacked_tile_size, out, stride)
-            start = n_unpacked
-            for size in packed_tile_sizes:
-                end = positions - (positions - start) % size  # After the last full tile of this size.
-                with emitter.loop_between(start, end, size) as first:
-                    self._emit_tile(self._loop_packed, panel, first, size, out, stride)
-                start = end
+                self._emit_unpacked_tiles(panel, out, out_stride, end=n_positions_using_copy)
+            self._emit_packed_tiles(panel, out, out_stride, start=n_positions_using_copy)
+
+    def _emit_unpacked_tiles(self, panel: Value, out: Pointer, out_stride: Value, end: Value) -> None:
+        """Multiply the unpacked copy of a panel with the positions before `end`, which must fill whole tiles."""
+        with self._emitter.loop(end, step=self._unpacked_tile_size) as first_position:
+            loop_over_runs = partial(self._loop_unpacked, panel, first_position)
+            self._emit_tile(loop_over_runs, first_position, self._unpacked_tile_size, out, out_stride)
+
+    def _emit_packed_tiles(self, panel: Value, out: Pointer, out_stride: Value, start: Value) -> None:
+        """Multiply a packed panel with the positions from `start` on, in tiles of decreasing size."""
+        loop_over_runs = partial(self._loop_packed, panel)
+        tile_sizes = [size for size in _PACKED_TILE_SIZES if size <= self._unpacked_tile_size]
+        for tile_size in tile_sizes:
+            end = self._positions - (self._positions - start) % tile_size  # The remainder is left to smaller tiles.
+            with self._emitter.loop_between(start, end, step=tile_size) as first_position:
+                self._emit_tile(loop_over_runs, first_position, tile_size, out, out_stride)
+            start = end
 
     @contextmanager
     def _open_output(self, first_row: Value) -> Iterator[tuple[Pointer, Value]]:
@@ -135,69 +165,86 @@ class _GgmlEmitter:
             (out + position * self._out_stride).copy_from(staging + position * PANEL_ROWS, size_bytes=n_rows * 4)
 
     def _unpack_panel(self, panel: Value) -> None:
-        """Unpack each run of a panel into scratch as [N, PANEL_ROWS]: its values, then each group's scale and bias."""
-        rows = [self._emitter.integer(row) for row in range(0, PANEL_ROWS, self._isa.lanes)]
-        with self._loop_packed(panel, rows, self._emitter.integer(0)) as (index, run):
-            target = self._locate_unpacked_run(index, rows)
-            for vector in range(len(rows)):
-                values = [run.load_values(vector, word) for word in range(RUN_WORDS)]
+        """Unpack a panel into scratch. Each run stores its 8-bit weights, and then each group's scale and bias."""
+        vector_starts = [self._emitter.integer(row) for row in range(0, PANEL_ROWS, self._isa.lanes)]
+        with self._loop_packed(panel, vector_starts) as (run_index, packed_run):
+            unpacked_run = self._locate_unpacked_run(run_index, vector_starts)
+            for vector in range(len(vector_starts)):
+                weights = [packed_run.load_values(vector, word) for word in range(RUN_WORDS)]
+                scales_and_biases: list[Value] = []
                 for group in range(self._groups_per_run):
-                    scale, bias = run.load_scaling(vector, group)
-                    values += [scale] if bias is None else [scale, bias]
-                for word, value in enumerate(values):
-                    target.locate(vector, word).store(value)
+                    scale, bias = packed_run.load_scaling(vector, group)
+                    scales_and_biases += [scale] if bias is None else [scale, bias]
+                for word, contents in enumerate(weights + scales_and_biases):
+                    unpacked_run.locate(vector, word).store(contents)
 
     def _locate_unpacked_run(self, index: Value, rows: Sequence[Value]) -> _UnpackedRun:
         words = self._emitter.scratch + index * self._unpacked_run_words
         return _UnpackedRun(words, rows, self._isa.lanes, self._has_bias)
 
     @contextmanager
-    def _loop_packed(self, panel: Value, rows: Sequence[Value], _first: Value) -> Iterator[tuple[Value, _Run]]:
-        """Emit a loop over the runs of a packed panel, which prefetches ahead of the weights that it reads."""
+    def _loop_packed(self, panel: Value, vector_starts: Sequence[Value]) -> Iterator[tuple[Value, _Run]]:
+        """Emit a loop over the runs of a packed panel. Yield each run's index and a reader for the given vectors."""
         emitter = self._emitter
         runs_per_block = self._format.type.block_size // RUN_COLUMNS
-        run_bytes = self._block_bytes // runs_per_block
+        run_bytes = self._panel_block_bytes // runs_per_block
         with emitter.loop(self._n_blocks) as block:
-            start = self._weights + (panel * self._n_blocks + block) * self._block_bytes
-            reader = BlockReader(emitter, self._format, self._isa, start, rows)
-            with emitter.loop(runs_per_block) as run:
-                for offset in range(0, run_bytes, _CACHE_LINE_BYTES):
-                    (start + run * run_bytes + (_PREFETCH_BYTES + offset)).prefetch(_PREFETCH_LEVEL)
-                yield block * runs_per_block + run, reader.open_run(run)
+            block_start = self._weights + (panel * self._n_blocks + block) * self._panel_block_bytes
+            block_reader = BlockReader(emitter, self._format, self._isa, block_start, vector_starts)
+            with emitter.loop(runs_per_block) as run_in_block:
+                # Prefetch one run's worth of cache lines, `_PREFETCH_BYTES` ahead of the current run.
+                for line_offset in range(0, run_bytes, _CACHE_LINE_BYTES):
+                    run_start = block_start + run_in_block * run_bytes
+                    (run_start + (_PREFETCH_BYTES + line_offset)).prefetch(_PREFETCH_LEVEL)
+                yield block * runs_per_block + run_in_block, block_reader.open_run(run_in_block)
 
     @contextmanager
-    def _loop_unpacked(self, panel: Value, rows: Sequence[Value], first: Value) -> Iterator[tuple[Value, _Run]]:
-        """Emit a loop over the unpacked runs. The first tiles also prefetch the next panel, a cache line per run."""
-        panel_bytes = self._n_blocks * self._block_bytes
-        # A pass is one execution of this loop, for some of a tile's rows. Each prefetches where the last one stopped.
-        passes_per_tile = PANEL_ROWS // (len(rows) * self._isa.lanes)
-        rows_per_pass = PANEL_ROWS // passes_per_tile
-        n_earlier_tiles = first // self._unpacked_tile_size
-        n_earlier_passes = n_earlier_tiles * passes_per_tile + rows[0] // rows_per_pass
+    def _loop_unpacked(
+        self, panel: Value, first_position: Value, vector_starts: Sequence[Value]
+    ) -> Iterator[tuple[Value, _Run]]:
+        """Emit a loop over the unpacked panel's runs. Yield each run's index and a reader for the given vectors."""
+        prefetch_start = self._locate_prefetch_start(panel, first_position, vector_starts)
+        with self._emitter.loop(self._n_runs) as run_index:
+            # Prefetch one cache line of the next panel's packed weights.
+            (prefetch_start + run_index * _CACHE_LINE_BYTES).prefetch(_PREFETCH_LEVEL)
+            yield run_index, self._locate_unpacked_run(run_index, vector_starts)
+
+    def _locate_prefetch_start(self, panel: Value, first_position: Value, vector_starts: Sequence[Value]) -> Pointer:
+        """Return the first address in the next panel that the earlier passes over this panel have not prefetched.
+
+        A *pass* is one loop over all runs, for one tile and some of the rows. It prefetches one cache line per run.
+        The current pass has the tile at `first_position` and the rows of `vector_starts`.
+        """
+        panel_bytes = self._n_blocks * self._panel_block_bytes
+        rows_per_pass = len(vector_starts) * self._isa.lanes
+        passes_per_tile = PANEL_ROWS // rows_per_pass
+        n_earlier_tiles = first_position // self._unpacked_tile_size
+        n_earlier_passes = n_earlier_tiles * passes_per_tile + vector_starts[0] // rows_per_pass
         next_panel = self._weights + (panel + 1) * panel_bytes
         prefetched_bytes = n_earlier_passes * self._n_runs * _CACHE_LINE_BYTES
-        prefetch_start = next_panel + prefetched_bytes.at_most(panel_bytes)
-        with self._emitter.loop(self._n_runs) as index:
-            (prefetch_start + index * _CACHE_LINE_BYTES).prefetch(_PREFETCH_LEVEL)
-            yield index, self._locate_unpacked_run(index, rows)
+        return next_panel + prefetched_bytes.at_most(panel_bytes)  # Stop advancing at the end of the next panel.
 
     def _emit_tile(
-        self, loop_over_runs: _RunLoop, panel: Value, first: Value, size: int, out: Pointer, stride: Value
+        self, loop_over_runs: _RunLoop, first_position: Value, tile_size: int, out: Pointer, out_stride: Value
     ) -> None:
-        """Compute a panel's outputs for `size` positions from `first`."""
+        """Compute and store a panel's outputs for `tile_size` positions. `loop_over_runs` supplies the weights."""
         emitter = self._emitter
         lanes = self._isa.lanes
-        max_vectors = 1 << ((self._isa.accumulators // size).bit_length() - 1)  # A power of two that fits in registers.
+        # Compute as many vectors at once as the registers allow. Each vector needs one accumulator per position.
+        max_vectors = _round_down_to_power_of_two(self._isa.accumulators // tile_size)
         n_vectors = min(PANEL_ROWS // lanes, max_vectors)
-        with emitter.loop(PANEL_ROWS, n_vectors * lanes) as first_row:
-            rows = [first_row + vector * lanes for vector in range(n_vectors)]
-            accumulators = [[emitter.accumulator(lanes) for _ in range(size)] for _ in rows]  # [vector][position]
-            with loop_over_runs(panel, rows, first) as (run_index, run):
-                x = [self._x + ((first + i) * self._n_runs + run_index) * INPUT_WORDS for i in range(size)]
+        with emitter.loop(PANEL_ROWS, step=n_vectors * lanes) as first_row:
+            vector_starts = [first_row + vector * lanes for vector in range(n_vectors)]
+            accumulators = [[emitter.accumulator(lanes) for _ in range(tile_size)] for _ in range(n_vectors)]
+            with loop_over_runs(vector_starts) as (run_index, run):
+                x = [self._locate_input(first_position + position, run_index) for position in range(tile_size)]
                 self._add_run(accumulators, run, x)
-            for row, row_accumulators in zip(rows, accumulators, strict=True):
-                for position, accumulator in enumerate(row_accumulators):
-                    (out + (first + position) * stride + row).store(accumulator.value)
+            for vector_start, vector_accumulators in zip(vector_starts, accumulators, strict=True):
+                for position, accumulator in enumerate(vector_accumulators):
+                    (out + (first_position + position) * out_stride + vector_start).store(accumulator.value)
+
+    def _locate_input(self, position: Value, run_index: Value) -> Pointer:
+        return self._x + (position * self._n_runs + run_index) * INPUT_WORDS
 
     def _add_run(self, accumulators: Sequence[Sequence[Variable]], run: _Run, x: Sequence[Pointer]) -> None:
         """Read the accumulators, add each group's products with the activations x, and write the sums back."""
@@ -208,38 +255,49 @@ class _GgmlEmitter:
             for accumulator, total in zip(row_accumulators, row_sums, strict=True):
                 accumulator.value = total
 
-    def _add_group(self, sums: Tile, run: _Run, x: Sequence[Pointer], group: int) -> None:
-        """Add `scale * (values . x - zero_point * sum(x)) + bias * sum(x)` of one group of a run."""
+    def _add_group(self, outputs: Tile, run: _Run, x: Sequence[Pointer], group: int) -> None:
+        """Add one group's products to `outputs[vector][position]`, in place. `x` points to the run at each position.
+
+        A weight is `scale * (value - zero_point) + bias`, and an activation is `x_scale * x_int8`. So each output gains
+        `scale * (x_scale * dot(values, x_int8) - zero_point * sum(x)) + bias * sum(x)`.
+        """
         isa = self._isa
-        dots = self._multiply_group(len(sums), run, x, group)
-        # x stores its sum over the whole run and over each half. A group is one or the other.
-        sum_word = SUM_WORD if self._groups_per_run == 1 else HALF_SUM_WORDS + group
-        # `dots` may already have had a part of the zero point subtracted, by the instruction set.
-        zero_point = self._format.zero_point - isa.zero_point(self._format.max_value)
-        # The stored sums of x are premultiplied by `SUM_FACTORS`, which this divides out.
-        zero_point_factor = -zero_point / SUM_FACTORS[self._format.group_size]
-        scalings = [run.load_scaling(vector, group) for vector in range(len(sums))]
-        for position, pointer in enumerate(x):
-            x_scale = (pointer + SCALE_WORD).load().broadcast(isa.lanes)
-            x_sum = (pointer + sum_word).load().broadcast(isa.lanes)
-            for totals, row_dots, (scale, bias) in zip(sums, dots, scalings, strict=True):
-                dot = row_dots[position].convert("sitofp", FLOAT)
-                total = totals[position]
+        dots = self._multiply_group(len(outputs), run, x, group)
+        group_is_whole_run = self._groups_per_run == 1
+        x_sum_offset = SUM_WORD if group_is_whole_run else HALF_SUM_WORDS + group
+        # On Arm, `_multiply_group` has already subtracted 128 from 8-bit values. `isa.zero_point` is 0 otherwise.
+        remaining_zero_point = self._format.zero_point - isa.zero_point(self._format.max_value)
+        # The stored sum(x) includes a constant factor, so divide by that factor. `load_scaling` does so for the bias.
+        zero_point_factor = -remaining_zero_point / SUM_FACTORS[self._format.group_size]
+        scalings = [run.load_scaling(vector, group) for vector in range(len(outputs))]
+        for position, x_run in enumerate(x):
+            x_scale = (x_run + SCALE_WORD).load().broadcast(isa.lanes)
+            x_sum = (x_run + x_sum_offset).load().broadcast(isa.lanes)
+            for vector, (scale, bias) in enumerate(scalings):
+                dot = dots[vector][position].convert("sitofp", FLOAT)
                 product = dot.multiply_add(x_scale, x_sum * zero_point_factor) if zero_point_factor else dot * x_scale
+                output = outputs[vector][position]
                 if bias is not None:
-                    total = bias.multiply_add(x_sum, total)
-                totals[position] = scale.multiply_add(product, total)
+                    output = bias.multiply_add(x_sum, output)
+                outputs[vector][position] = scale.multiply_add(product, output)
 
     def _multiply_group(self, n_vectors: int, run: _Run, x: Sequence[Pointer], group: int) -> Tile:
-        """Return the int32 dot products [vector of rows][position] of one group's weights with the activations x."""
+        """Return `dots[vector][position]`, the int32 dot products of one group's weights with the int8 activations."""
         n_words = self._format.group_size // 4  # A word holds four 8-bit values.
         first_word = group * n_words
         zero = self._emitter.constant([0] * self._isa.lanes, INT)
-        zeros = [[zero] * len(x)] * n_vectors
+        initial_dots = [[zero] * len(x)] * n_vectors
 
         def load_weights(word: int) -> list[Value]:
             return [run.load_values(vector, first_word + word) for vector in range(n_vectors)]
 
-        activations = [pointer.cast("int32") + (VALUE_WORDS + first_word) for pointer in x]
-        limit = select_sum_limit(self._format, self._isa)
-        return self._isa.multiply(zeros, load_weights, activations, n_words, self._format.max_value, limit)
+        x_offset = VALUE_WORDS + first_word  # `VALUE_WORDS` is the offset of the int8 values in a run of x.
+        x_int8 = [x_run.cast("int32") + x_offset for x_run in x]
+        # Some CPUs add products in int16. The bound to which x was quantized tells them how many products fit.
+        sum_limit = select_sum_limit(self._format, self._isa)
+        max_value = self._format.max_value
+        return self._isa.multiply(initial_dots, load_weights, x_int8, n_words, max_code=max_value, limit=sum_limit)
+
+
+def _round_down_to_power_of_two(number: int) -> int:
+    return 1 << (number.bit_length() - 1)

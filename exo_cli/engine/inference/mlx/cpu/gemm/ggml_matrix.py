@@ -30,7 +30,11 @@ class _RunFormat(InputFormat):
 
 
 class GgmlMatrix(WeightMatrix):
-    """Panels of ggml blocks, [O, I] or [E, O, I], in memory of their own. The O of experts must fill whole panels."""
+    """A matrix [O, I], or a stack of experts [E, O, I], that stores ggml blocks in memory of its own.
+
+    The rows are stored in *panels* of 32 rows, which are interleaved for SIMD. A single matrix is padded to whole
+    panels. A stack of experts is never padded, so its O must be a multiple of 32.
+    """
 
     def __init__(
         self,
@@ -42,18 +46,19 @@ class GgmlMatrix(WeightMatrix):
         """Allocate the weights, which `store_rows` fills. `allocate(n)` returns n float32 aligned to a cache line."""
         *expert_axes, self.rows, self.columns = shape
         self.experts = math.prod(expert_axes)
-        self.descriptors = {}
+        self.descriptors = {}  # `grouped_matmul` caches the constants of its kernel calls here.
+        # The kernel reads activations as int8, with a scale for each run of 32 columns. `sum_limit` prevents overflow.
         self.input_format = _RunFormat("int8 runs", sum_limit=select_sum_limit(block_format, isa))
         self._block_format = block_format
         self._isa = isa
         self._pack = compile_pack(block_format)
         blocks_per_row = self.columns // block_format.type.block_size
         self.row_bytes = blocks_per_row * block_format.type.block_bytes
-        n_filler_rows = -self.rows % PANEL_ROWS  # These complete the last panel.
-        padded_rows = self.experts * self.rows + n_filler_rows
+        n_padding_rows = -self.rows % PANEL_ROWS  # This is always 0 for a stack of experts.
+        padded_rows = self.experts * self.rows + n_padding_rows
         panels = allocate(padded_rows * self.row_bytes // 4).view(np.uint8).reshape(padded_rows, -1)  # 4 bytes a float
-        self._arrays = [panels]
-        # These describe (weights, scales, biases). The last two are absent, because the blocks contain them.
+        self._arrays = [panels]  # This keeps the memory alive, because the kernels get only its address.
+        # The address and bytes per row of (weights, scales, biases). ggml blocks have no separate scales or biases.
         self.bases = np.array([panels.ctypes.data, 0, 0])
         self.strides = np.array([self.row_bytes, 0, 0])
 

@@ -1,10 +1,27 @@
 """The memory layouts of the matmul on ggml blocks: panels of weights, and rounded activations.
 
+    panel   32 weight rows, interleaved so that each SIMD lane computes the output of one row.
+    vector  As many consecutive rows of a panel as a register has lanes.
+    block   ggml's unit of storage: 32 or 256 columns of a row, with a scale and in some formats a minimum (a bias).
+    group   16 or 32 columns of a block. In some formats, each group has its own scale and minimum as well.
+    run     32 consecutive columns (`RUN_COLUMNS`).
+    code    A quantized weight, which has `bits` bits.
+    word    32 bits. The 32 codes of a run therefore fill exactly `bits` words.
+
 A panel holds one block of each of its 32 rows at a time, in as many bytes as the file does:
 
-    header   Each item of `BlockFormat.header`, for all rows.
-    runs     For each 32 columns, `bits` words for all rows. Byte k of these words is a little-endian stream of the
-             codes of columns k, k + 4, ..., k + 28, so a shift and a mask yield four consecutive columns.
+    header  The scales and minimums: each item of `BlockFormat.header`, for all rows.
+    codes   Words [runs, bits, PANEL_ROWS]. Byte k of a row's words forms a little-endian bit *stream* with the codes of
+            the run's columns k, k + 4, ..., k + 28. So a shift and a mask of a word yield four consecutive columns.
+
+A run of activations takes `INPUT_WORDS` words. These constants are offsets into those words:
+
+    SCALE_WORD      The float32 scale.
+    SUM_WORD        The float32 sum of the run, which the matmul multiplies by the weights' zero point and bias.
+    HALF_SUM_WORDS  The sums of the run's two halves, for formats with groups of 16.
+    VALUE_WORDS     The 32 int8 values.
+
+The sums are stored times a constant from `SUM_FACTORS`, which saves some formats a multiplication by their zero point.
 """
 
 import itertools
@@ -22,9 +39,8 @@ from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, RUN_C
 
 RUN_WORDS = RUN_COLUMNS // 4
 SCALE_WORD, SUM_WORD, HALF_SUM_WORDS, VALUE_WORDS, INPUT_WORDS = 0, 1, 2, 4, 4 + RUN_WORDS
-"""A run of activations is a float32 scale, the float32 sums of its rounded values and of each half, and 32 int8."""
 SUM_FACTORS = {32: -128.0, 16: -4.0}
-"""The factor of those sums, by their length. It saves IQ4, Q8_0 and Q3_K a multiplication by their zero point."""
+"""The factor of a stored sum of activations, by its length. These are minus the zero points of IQ4, Q8_0 and Q3_K."""
 
 
 class Scaling(NamedTuple):
@@ -35,114 +51,141 @@ class Scaling(NamedTuple):
 
 
 def select_sum_limit(block_format: BlockFormat, isa: InstructionSet) -> SumLimit:
-    """Return the limit on sums of int8 activations that keeps their products with this format within an int16."""
+    """Return the bound on sums of int8 activations that keeps their products with this format within an int16.
+
+    Each bounded sum spans `words` words. A run that would exceed `total` is quantized with a coarser scale.
+    """
     int16_max = 32767
     max_6_bit_value = 63
+    # The limit for 6-bit weights costs little accuracy. A CPU with a dot product instruction adds in int32 and cannot
+    # overflow, so it uses this limit for every format. Matrices of all formats can then share one quantized input.
     if isa.has_dot_product or block_format.max_value <= max_6_bit_value:
-        return SumLimit(words=4, total=int16_max // max_6_bit_value)  # It coarsens only runs of similar values.
-    # 8-bit values need a tighter limit. Applied per word (4 values), it adds 4% to the KL divergence that rounding
-    # causes in SmolLM2-135M, and over four words 56%. The latter is used only for blocks of 256 weights, where
-    # llama.cpp gives the activations a single scale and so adds 440%.
+        return SumLimit(words=4, total=int16_max // max_6_bit_value)
+    # 8-bit weights need a tighter limit. A limit over four words is faster than a limit over one word, but less
+    # accurate. In SmolLM2-135M, it adds 56% instead of 4% to the KL divergence that rounding the activations causes.
+    # Accept the 56% for blocks of 256 weights, where llama.cpp's single activation scale per block adds 440%.
     words = 4 if block_format.type.block_size == 256 else 1
     return SumLimit(words=words, total=int16_max // block_format.max_value)
 
 
 @cache
 def compile_round_input(limit: SumLimit) -> CompiledKernel:
-    """Compile a task that quantizes activations to int8 runs. It takes float32 x, the output and the value count."""
+    """Compile a kernel that quantizes float32 activations to int8, and stores each run with its scale and its sums."""
 
-    @jit(2, 1)
+    @jit(n_pointers=2, n_integers=1)
     def kernel(emitter: Emitter) -> None:
         x, out = emitter.pointers
-        with emitter.loop(emitter.integers[0] // RUN_COLUMNS) as index:
-            values = (x + index * RUN_COLUMNS).load(RUN_COLUMNS)
-            run = out + index * INPUT_WORDS
-            scale = limit.select_scale(values)
-            inverse_scale = scale.like(1.0) / scale
+        [n_values] = emitter.integers
+        half_columns = RUN_COLUMNS // 2
+        halves = range(half_columns), range(half_columns, RUN_COLUMNS)
+        with emitter.loop(n_values // RUN_COLUMNS) as run_index:
+            values = (x + run_index * RUN_COLUMNS).load(RUN_COLUMNS)
+            out_run = out + run_index * INPUT_WORDS
+            scale = limit.select_scale(values)  # This is max|value| / 127, or more if the matmul could overflow int16.
+            inverse_scale = scale.like(1.0) / scale  # `like` makes an IR constant.
             rounded = (values * inverse_scale).math("rint")
-            half_sums = [rounded.shuffle(range(start, start + 16)).reduce(operator.add) for start in (0, 16)]
+            half_sums = [rounded.shuffle(half).reduce(operator.add) for half in halves]
             total = half_sums[0] + half_sums[1]
-            # Store the run's scale, sums and int8 values. The sums are premultiplied by `SUM_FACTORS`.
-            (run + SCALE_WORD).store(scale + total * 0.0)  # Adding `total * 0.0` carries a NaN input to the outputs.
-            (run + SUM_WORD).store(total * scale * SUM_FACTORS[32])
-            for word, half_sum in enumerate(half_sums, HALF_SUM_WORDS):
-                (run + word).store(half_sum * scale * SUM_FACTORS[16])
-            (run + VALUE_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
+            # An int8 cannot hold NaN. `total * 0.0` is NaN if any value is, so the scale passes a NaN on to the matmul.
+            (out_run + SCALE_WORD).store(scale + total * 0.0)
+            (out_run + SUM_WORD).store(total * scale * SUM_FACTORS[RUN_COLUMNS])
+            for offset, half_sum in enumerate(half_sums, start=HALF_SUM_WORDS):
+                (out_run + offset).store(half_sum * scale * SUM_FACTORS[half_columns])
+            (out_run + VALUE_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
 
     return kernel
 
 
 @cache
 def compile_pack(block_format: BlockFormat) -> CompiledKernel:
-    """Compile a kernel that packs stored rows into panels. It takes both addresses, a row count and a row's bytes."""
+    """Compile a kernel that rearranges the rows of a GGUF file at `source` into panels at `target`."""
     tensor_type = block_format.type
-    bits = block_format.bits
-    header_offsets = _locate_header(block_format)
+    words_per_run = block_format.bits  # 32 codes of n bits fill n words.
+    panel_offset_by_file_offset = _locate_header(block_format)
 
-    @jit(2, 2)
+    @jit(n_pointers=2, n_integers=2)
     def kernel(emitter: Emitter) -> None:
         source, target = (pointer.cast("int8") for pointer in emitter.pointers)
-        rows, row_bytes = emitter.integers
+        n_rows, row_bytes = emitter.integers
         with (
-            emitter.loop(rows, PANEL_ROWS) as first_row,
-            emitter.loop(row_bytes, tensor_type.block_bytes) as offset,
+            emitter.loop(n_rows, step=PANEL_ROWS) as first_row,
+            emitter.loop(row_bytes, step=tensor_type.block_bytes) as block_offset,
             emitter.loop(PANEL_ROWS) as row,
         ):
-            file_block = source + (first_row + row) * row_bytes + offset
-            panel_block = target + first_row * row_bytes + offset * PANEL_ROWS
-            for field_offset, size in block_format.header.items():
-                (panel_block + header_offsets[field_offset] + row * size).store((file_block + field_offset).load(size))
-            words = (panel_block + _count_header_bytes(block_format)).cast("int32") + row
+            file_block = source + (first_row + row) * row_bytes + block_offset
+            panel_block = target + first_row * row_bytes + block_offset * PANEL_ROWS  # All 32 rows share this block.
+            # Copy the scales and minimums. In a panel, each of these header items is an array with one element per row.
+            for file_offset, item_bytes in block_format.header.items():
+                item_array = panel_block + panel_offset_by_file_offset[file_offset]
+                (item_array + row * item_bytes).store((file_block + file_offset).load(item_bytes))
+            # Repack the codes, which follow the header as words [runs, words_per_run, PANEL_ROWS].
+            row_words = (panel_block + _count_header_bytes(block_format)).cast("int32") + row
             for run in range(tensor_type.block_size // RUN_COLUMNS):
-                codes = _read_codes(emitter, block_format.codes, file_block, run * RUN_COLUMNS)
+                codes = _read_codes(emitter, block_format.codes, file_block, first_column=run * RUN_COLUMNS)
                 if block_format.is_signed:
                     codes ^= 0x80  # From two's complement to offset binary.
-                packed = _pack_run(codes, bits)
-                for word in range(bits):
-                    (words + (run * bits + word) * PANEL_ROWS).store(packed.shuffle([word]))
+                packed_words = _pack_run(codes, block_format.bits)
+                for word in range(words_per_run):
+                    (row_words + (run * words_per_run + word) * PANEL_ROWS).store(packed_words.shuffle([word]))
 
     return kernel
 
 
-def _read_codes(emitter: Emitter, field: Field, file_block: Pointer, first_column: int) -> Value:
-    """Return the 32 codes from `first_column` of a block in the GGUF file's layout, one in each byte."""
-    parts = list[Value]()
+def _read_codes(emitter: Emitter, locate_bits: Field, file_block: Pointer, first_column: int) -> Value:
+    """Return one run of codes from `first_column` of a block in the GGUF file's layout, one code in each byte.
+
+    A file may split codes into *planes*. For example, Q5_0 stores the low 4 bits of all codes in one plane, and the
+    fifth bits in another. `locate_bits(column)` returns a code's location in each plane, lowest bits first.
+    """
+    code_pieces = list[Value]()
     n_bits_read = 0
-    parts_by_column = [field(first_column + column) for column in range(RUN_COLUMNS)]
-    for plane in zip(*parts_by_column, strict=True):  # A plane is the same part of every column's code.
-        offsets = [part.byte for part in plane]
-        shifts = [part.shift for part in plane]
-        width = plane[0].width
+    locations_by_column = [locate_bits(first_column + column) for column in range(RUN_COLUMNS)]
+    locations_by_plane = zip(*locations_by_column, strict=True)
+    for locations in locations_by_plane:
+        offsets = [location.byte for location in locations]
+        shifts = [location.shift for location in locations]
+        width = locations[0].width
         # Load the bytes that the plane spans, give each column its byte, and shift the column's bits down.
         start = min(offsets)
-        span = (file_block + start).load(max(offsets) + 1 - start)
-        column_bytes = span.shuffle([offset - start for offset in offsets])
+        plane_bytes = (file_block + start).load(max(offsets) + 1 - start)
+        column_bytes = plane_bytes.shuffle([offset - start for offset in offsets])
         builder = column_bytes.builder
         shifted = Value(builder, builder.lshr(column_bytes.ir, emitter.constant(shifts, BYTE).ir))
         mask = (1 << width) - 1
-        parts.append((shifted & mask) << n_bits_read)
+        code_pieces.append((shifted & mask) << n_bits_read)
         n_bits_read += width
-    return reduce(operator.or_, parts)
+    return reduce(operator.or_, code_pieces)
 
 
 def _pack_run(codes: Value, bits: int) -> Value:
-    """Pack 32 codes, one in each byte, into `bits` words in the layout of a run (see the module docstring)."""
-    if bits == 8:
-        return codes.view(INT, bits)
-    # Stream k is an int64 with the codes of columns k, k + 4, ..., k + 28.
+    """Pack 32 codes of `bits` bits, given one in each byte, into a vector of int32 words.
+
+    The codes form four streams, and stream k has the columns k, k + 4, ..., k + 28. Word w has byte w of each stream.
+    """
+    n_words = bits  # 32 codes of n bits fill n words.
+    if bits == 8:  # The codes are already in this layout.
+        return codes.view(INT, n_words)
     stream_columns = [column for stream in range(4) for column in range(stream, RUN_COLUMNS, 4)]
-    streams = codes.shuffle(stream_columns).view(LONG, 4)
-    # Close the gaps between the codes. Each step joins pairs of fields, each of which has `n_codes` in its low bits.
-    for n_codes in (1, 2, 4):
-        field_bits = 8 * n_codes
-        field_mask = (1 << field_bits) - 1
-        even_fields_mask = sum(field_mask << start for start in range(0, 64, 2 * field_bits))
-        even_fields = streams & even_fields_mask
-        odd_fields = (streams >> field_bits) & even_fields_mask
-        streams = even_fields | (odd_fields << (bits * n_codes))
-    # Each stream now fills its low `bits` bytes. Word w takes byte w of every stream.
-    order = [8 * stream + word for word in range(bits) for stream in range(4)]
-    return streams.view(BYTE, RUN_COLUMNS).shuffle(order).view(INT, bits)
+    streams = codes.shuffle(stream_columns).view(LONG, lanes=4)  # One int64 per stream, with one code in each byte.
+    stream_bytes = _close_gaps(streams, bits).view(BYTE, RUN_COLUMNS)  # [4 streams, 8 bytes]
+    byte_order = [8 * stream + word for word in range(n_words) for stream in range(4)]
+    return stream_bytes.shuffle(byte_order).view(INT, n_words)
+
+
+def _close_gaps(streams: Value, bits: int) -> Value:
+    """Move the eight codes of each int64, which are one to a byte, next to each other in the low bits.
+
+    Each step merges neighboring chunks. With letters for 4-bit codes, `0h0g0f0e0d0c0b0a` becomes `00hg00fe00dc00ba`,
+    then `0000hgfe0000dcba`, and then `00000000hgfedcba`.
+    """
+    for codes_per_chunk in (1, 2, 4):
+        chunk_bits = 8 * codes_per_chunk
+        chunk_mask = (1 << chunk_bits) - 1
+        even_chunks_mask = sum(chunk_mask << start for start in range(0, 64, 2 * chunk_bits))  # 0x00FF00FF... at first.
+        even_chunks = streams & even_chunks_mask
+        odd_chunks = (streams >> chunk_bits) & even_chunks_mask
+        streams = even_chunks | (odd_chunks << (bits * codes_per_chunk))
+    return streams
 
 
 def _locate_header(block_format: BlockFormat) -> dict[int, int]:
@@ -156,25 +199,21 @@ def _count_header_bytes(block_format: BlockFormat) -> int:
 
 
 class BlockReader:
-    """Emits the loads from one block of a panel, for the vectors of rows that start at `rows`."""
+    """Emits the loads from one block of a panel, for some of its vectors. `rows` has the first row of each vector."""
 
     def __init__(
         self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet, block: Pointer, rows: Sequence[Value]
     ) -> None:
-        """Emit the loads of the block's scale and minimum for each vector of rows, and decode those of its groups."""
+        """Emit the loads of the scales and minimums in the block's header."""
         self.emitter = emitter
         self.format = block_format
         self.isa = isa
         self.rows = rows
         self._block = block
-        self._header = _locate_header(block_format)
-        self._scales = [self._load_scale(block_format.scale, row) for row in rows]
-        # A format subtracts the minimums of groups, but adds that of a whole block.
-        sign = -1 if block_format.group_minimums else 1
-        factor = sign / SUM_FACTORS[block_format.group_size]  # Cancel the factor in the activations' sums.
-        self._minimums = []
-        if block_format.minimum is not None:
-            self._minimums = [self._load_scale(block_format.minimum, row) * factor for row in rows]
+        self._panel_offset_by_file_offset = _locate_header(block_format)
+        self._block_scales = [self._load_header_floats(block_format.scale, first_row) for first_row in rows]
+        self._block_biases = self._load_block_biases()
+        # In some formats, each group has integers that multiply the block's scale and the block's bias.
         scale_field = block_format.group_scales
         minimum_field = block_format.group_minimums
         self._group_scales = self._decode_groups(scale_field, block_format.group_zero_point) if scale_field else None
@@ -190,42 +229,63 @@ class BlockReader:
         def load(values: Pointer) -> Value:
             return (values + group * PANEL_ROWS + self.rows[vector]).load(self.isa.lanes).convert("sitofp", FLOAT)
 
-        scale = self._scales[vector]
+        scale = self._block_scales[vector]
         if self._group_scales:
             scale *= load(self._group_scales)
-        if not self._minimums:
+        if not self._block_biases:
             return Scaling(scale, None)
-        bias = self._minimums[vector]
+        bias = self._block_biases[vector]
         if self._group_minimums:
             bias *= load(self._group_minimums)
         return Scaling(scale, bias)
 
-    def _load_scale(self, offset: int, row: Value) -> Value:
-        """Load a vector of the block's scales or minimums as float32. `offset` locates the field in a file's block."""
-        item = self._block + self._header[offset]
-        lanes = self.isa.lanes
-        if self.format.has_exponent_scale:
-            exponents = (item + row).load(lanes).convert("zext", INT)
-            powers_of_two = (exponents << 23).view(FLOAT, lanes)  # A float32's exponent starts at bit 23.
-            return powers_of_two * 0.5  # The format's table holds doubled values.
-        return (item.cast("float16") + row).load(lanes)
+    def _load_block_biases(self) -> list[Value]:
+        """Return the block's bias for each vector, derived from its minimum. Return [] if the format has no minimum."""
+        minimum_offset = self.format.minimum
+        if minimum_offset is None:
+            return []
+        # A weight's bias is `-minimum * group_minimum` if groups have minimums, and `+minimum` otherwise.
+        sign = -1 if self.format.group_minimums else 1
+        # The matmul multiplies a bias by a stored sum of activations, so cancel the constant factor in that sum.
+        factor = sign / SUM_FACTORS[self.format.group_size]
+        return [self._load_header_floats(minimum_offset, first_row) * factor for first_row in self.rows]
 
-    def _decode_groups(self, field: Field, zero_point: int) -> Pointer:
-        """Decode the groups' scales or minimums to int8 [groups, PANEL_ROWS] on the stack, which a loop can index."""
+    def _locate_header_item(self, file_offset: int) -> Pointer:
+        """Return the panel's array [PANEL_ROWS] of the header item that a GGUF file's block stores at `file_offset`."""
+        return self._block + self._panel_offset_by_file_offset[file_offset]
+
+    def _load_header_floats(self, file_offset: int, first_row: Value) -> Value:
+        """Load a vector of the block's scales or minimums as float32, given their offset in a GGUF file's block."""
+        item_array = self._locate_header_item(file_offset)
+        lanes = self.isa.lanes
+        if self.format.has_exponent_scale:  # MXFP4 stores its scale as one E8M0 byte, a bare exponent.
+            exponents = (item_array + first_row).load(lanes).convert("zext", INT)
+            powers_of_two = (exponents << 23).view(FLOAT, lanes)  # A float32's exponent starts at bit 23.
+            return powers_of_two * 0.5  # FP4 weights are doubled to make them integers, so halve their scale.
+        return (item_array.cast("float16") + first_row).load(lanes)
+
+    def _decode_groups(self, locate_bits: Field, zero_point: int) -> Pointer:
+        """Decode the groups' scales or minimums, less `zero_point`, into an int8 array [groups, PANEL_ROWS].
+
+        `locate_bits(group)` lists the pieces of a group's value in a GGUF file's block, lowest bits first. The returned
+        array is on the stack, so that the kernel can select a group at run time.
+        """
         builder = self.emitter.builder
         with builder.goto_entry_block():
-            slot = builder.alloca(vector_type(BYTE, PANEL_ROWS), self.format.n_groups)
-        values = Pointer(builder, builder.bitcast(slot, ir.PointerType()), "int8")
+            stack_array = builder.alloca(vector_type(BYTE, PANEL_ROWS), self.format.n_groups)
+        decoded = Pointer(builder, builder.bitcast(stack_array, ir.PointerType()), "int8")
         for group in range(self.format.n_groups):
-            # A value's bits may be spread over several header bytes. Gather them for all rows, four rows to an int32.
-            parts = []
+            pieces = []
             n_bits_read = 0
-            for byte, shift, width in field(group):
-                row_bytes = (self._block + self._header[byte]).load(PANEL_ROWS).view(INT, PANEL_ROWS // 4)
-                parts.append(_move_bits(row_bytes, source=shift, target=n_bits_read, width=width))
+            for file_offset, shift, width in locate_bits(group):
+                byte_per_row = self._locate_header_item(file_offset).load(PANEL_ROWS)
+                words = byte_per_row.view(INT, PANEL_ROWS // 4)  # `_move_bits` takes int32 lanes of four bytes each.
+                pieces.append(_move_bits(words, source=shift, target=n_bits_read, width=width))
                 n_bits_read += width
-            (values + group * PANEL_ROWS).store(reduce(operator.or_, parts).view(BYTE, PANEL_ROWS) - zero_point)
-        return values
+            destination = decoded + group * PANEL_ROWS
+            value_per_row = reduce(operator.or_, pieces).view(BYTE, PANEL_ROWS)
+            destination.store(value_per_row - zero_point)
+        return decoded
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,11 +297,15 @@ class PackedRun:
     first_group: Value
 
     def load_values(self, vector: int, word: int) -> Value:
-        """Unpack the four columns of activation word `word` for a vector of rows, as `table[code]` in each byte."""
+        """Unpack the run's columns `4 * word` to `4 * word + 3`, for the rows of vector number `vector`.
+
+        Each row's lane gets one byte per column. The byte is the code, or `table[code]` if the format has a table.
+        """
         reader = self.reader
         bits = reader.format.bits
-        # Each byte of the packed words carries a stream of codes. Find the code number `word` in those streams.
-        packed_index, shift = divmod(word * bits, 8)
+        # The four columns are at the same bit offset of the four streams. A packed word holds 8 bits of each stream.
+        stream_bit_offset = word * bits
+        packed_index, shift = divmod(stream_bit_offset, 8)
         address = self.words + packed_index * PANEL_ROWS + reader.rows[vector]
         low_bits = min(bits, 8 - shift)
         codes = _move_bits(address.load(reader.isa.lanes), source=shift, target=0, width=low_bits)
@@ -272,37 +336,45 @@ def _move_bits(words: Value, source: int, target: int, width: int) -> Value:
 def compile_dequantize(block_format: BlockFormat, isa: InstructionSet) -> CompiledKernel:
     """Compile a kernel that dequantizes selected rows, as an embedding lookup does.
 
-    It takes the panels, int64 row indices, a float32 output, the number of indices and the number of columns.
+    The kernel takes the panels, int64 row indices, a float32 output, the number of indices and the number of columns.
     """
     block_size = block_format.type.block_size
     panel_block_bytes = PANEL_ROWS * block_format.type.block_bytes
-    sum_factor = SUM_FACTORS[block_format.group_size]
 
-    @jit(3, 2)
+    @jit(n_pointers=3, n_integers=2)
     def kernel(emitter: Emitter) -> None:
         weights, indices, out = emitter.pointers
-        count, columns = emitter.integers
+        n_indices, columns = emitter.integers
         n_blocks = columns // block_size
-        with emitter.loop(count) as position, emitter.loop(n_blocks) as block:
+        with emitter.loop(n_indices) as position, emitter.loop(n_blocks) as block:
             row = (indices.cast("int64") + position).load()
-            # The row is in panel `row // PANEL_ROWS`, and each panel has `n_blocks` blocks.
-            block_start = weights.cast("int8") + (row // PANEL_ROWS * n_blocks + block) * panel_block_bytes
-            # Decode the whole vector of rows that contains this one. `extract_row` then takes the row's lane.
-            vector_start = row % PANEL_ROWS // isa.lanes * isa.lanes
-            reader = BlockReader(emitter, block_format, isa, block_start, rows=[vector_start])
-
-            def extract_row(vector: Value) -> Value:
-                return Value(vector.builder, vector.builder.extract_element(vector.ir, (row % isa.lanes).ir))
-
-            with emitter.loop(block_size // RUN_COLUMNS) as index:
-                run = reader.open_run(index)
-                target = out + position * columns + block * block_size + index * RUN_COLUMNS
-                for word in range(RUN_WORDS):
-                    column = 4 * word  # A word has four columns.
-                    scale, bias = run.load_scaling(vector=0, group=column // block_format.group_size)
-                    row_word = extract_row(run.load_values(vector=0, word=word))
-                    values = row_word.view(BYTE, 4).convert("uitofp", FLOAT)
-                    scaled = (values - float(block_format.zero_point)) * extract_row(scale)
-                    (target + column).store(scaled if bias is None else scaled + extract_row(bias) * sum_factor)
+            panel = row // PANEL_ROWS
+            block_start = weights.cast("int8") + (panel * n_blocks + block) * panel_block_bytes
+            # `BlockReader` decodes whole vectors of rows, so read the vector that contains this row.
+            row_in_panel = row % PANEL_ROWS
+            vector_index = row_in_panel // isa.lanes
+            reader = BlockReader(emitter, block_format, isa, block_start, rows=[vector_index * isa.lanes])
+            with emitter.loop(block_size // RUN_COLUMNS) as run_index:
+                run = reader.open_run(run_index)
+                _dequantize_run(run, row, out + position * columns + block * block_size + run_index * RUN_COLUMNS)
 
     return kernel
+
+
+def _dequantize_run(run: PackedRun, row: Value, out: Pointer) -> None:
+    """Store one row's 32 weights in `out` as float32. The row must be in the first vector that `run` reads."""
+    block_format = run.reader.format
+
+    def extract_row(vector: Value) -> Value:
+        lane = row % run.reader.isa.lanes
+        return Value(vector.builder, vector.builder.extract_element(vector.ir, lane.ir))
+
+    for word in range(RUN_WORDS):
+        column = 4 * word  # An unpacked word has four columns.
+        scale, bias = run.load_scaling(vector=0, group=column // block_format.group_size)
+        values = extract_row(run.load_values(vector=0, word=word)).view(BYTE, 4).convert("uitofp", FLOAT)
+        weights = (values - float(block_format.zero_point)) * extract_row(scale)
+        destination = out + column
+        if bias is not None:  # `load_scaling` divides the bias by this factor for the matmul, so multiply it back.
+            weights += extract_row(bias) * SUM_FACTORS[block_format.group_size]
+        destination.store(weights)

@@ -1,8 +1,11 @@
 """Matmul with a stack of experts. The tasks read the routing when they run, so a plan suits any routing.
 
-Shapes: P = positions, E = experts, K = experts per position, I = input features, O = output features. Position p and
-its k-th expert form slot p * K + k. One task sorts the slots into a group per expert; each of the others multiplies one
-group by some rows of its expert.
+Shapes: P = positions, E = experts, K = experts per position, I = input features, O = output features (weight rows).
+
+A *slot* pairs a position with one of its experts: position p and its k-th expert form slot p * K + k. A *group* is all
+slots that use the same expert. A *task* is one kernel call, stored as a row of int64 arguments, and a *round* is an
+array of tasks that run in parallel. One task sorts the slots into groups. Each matmul task then multiplies one group by
+some rows of its expert.
 """
 
 from collections.abc import Sequence
@@ -10,7 +13,7 @@ from functools import cache, lru_cache
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, aligned_zeros, buffer_address
 from exo_cli.engine.inference.mlx.cpu.gemm.matmul import (
     MAX_JIT_POSITIONS,
@@ -25,8 +28,9 @@ _GROUP_WORDS = 3
 _BATCH_POSITIONS, _MAX_TASK_ROWS = 128, 4096
 """A task copies this many inputs and outputs at a time through its thread's scratch buffer."""
 _TASKS_PER_THREAD = 16
-_ROUTING_SLOTS, _INPUT_SLOT, _OUTPUT_SLOT = slice(1, 3), 3, 4
+_SLOTS_AND_GROUP_ARGS, _INPUT_ARG, _OUTPUT_ARG = slice(1, 3), 3, 4
 """Columns of a task row that hold addresses."""
+_INT64_BYTES, _FLOAT_BYTES = 8, 4
 
 
 def gather_scratch_bytes(matrices: Sequence[WeightMatrix], positions: int, top_k: int) -> int:
@@ -45,29 +49,32 @@ def plan_gather_matmul(
     *,
     converts: bool = True,
 ) -> list[Array]:
-    """Return the rounds that multiply float32 x [P, I] by the experts at 32-bit indices [P, K]: [P * K, sum of O].
+    """Return the rounds that multiply float32 x [P, I] by the experts at 32-bit indices [P, K], into [P * K, sum of O].
 
-    Without `converts`, the caller must first run `plan_conversion` into the scratch buffer, after `routing_bytes`.
+    The scratch buffer holds the sorted slots, the groups, and then x converted to the matrices' input formats. If
+    `converts` is false, the caller must already have stored the converted x there, by running `plan_conversion`.
     """
     n_slots = positions * top_k
     n_experts = matrices[0].experts
-    # The scratch buffer holds the sorted slots (int64), the groups, and then x converted to the matrices' formats.
-    routing_addresses = scratch_address, scratch_address + 8 * n_slots
-    conversion, inputs = plan_conversion(matrices, positions, x_address, scratch_address + routing_bytes(n_slots))
+    slots_address = scratch_address
+    groups_address = scratch_address + _INT64_BYTES * n_slots
+    converted_x_address = scratch_address + routing_bytes(n_slots)
+    conversion_rounds, input_addresses = plan_conversion(matrices, positions, x_address, converted_x_address)
     if not converts:
-        conversion = []
-    sort = build_tasks(_compile_sort(), indices_address, *routing_addresses, n_slots, n_experts)
+        conversion_rounds = []
+    sort_round = build_tasks(_compile_sort(), indices_address, slots_address, groups_address, n_slots, n_experts)
 
-    # The cached tasks have only offsets, so add the addresses of this call's buffers.
+    # The matmul tasks are cached without buffer addresses. Fill in this call's addresses in a copy.
     tasks_by_matrix = _plan_groups(tuple(matrices), n_slots, top_k, pool.thread_count)
     tasks = np.concatenate(tasks_by_matrix)
-    tasks[:, _ROUTING_SLOTS] += routing_addresses
-    tasks[:, _INPUT_SLOT] = np.repeat(inputs, [len(matrix_tasks) for matrix_tasks in tasks_by_matrix])
-    tasks[:, _OUTPUT_SLOT] += out_address
+    tasks[:, _SLOTS_AND_GROUP_ARGS] += (slots_address, groups_address)
+    tasks[:, _INPUT_ARG] = np.repeat(input_addresses, [len(matrix_tasks) for matrix_tasks in tasks_by_matrix])
+    tasks[:, _OUTPUT_ARG] += out_address
 
-    first_rounds = [sort, *conversion]
-    # Sort and convert in one parallel round, unless they are only two tasks: waking the pool would take longer.
-    if sum(map(len, conversion)) >= 2:
+    first_rounds = [sort_round, *conversion_rounds]
+    # Sort and convert in one parallel round. With a single conversion task, waking the pool would cost too much.
+    n_conversion_tasks = sum(map(len, conversion_rounds))
+    if n_conversion_tasks > 1:
         first_rounds = [np.concatenate(first_rounds)]
     return [*first_rounds, tasks[::-1].copy()]  # The pool starts with the last task.
 
@@ -92,28 +99,37 @@ def routing_bytes(slots: int) -> int:
 @lru_cache(maxsize=512)
 def _plan_groups(matrices: tuple[WeightMatrix, ...], n_slots: int, top_k: int, threads: int) -> list[Array]:
     """Return each matrix's tasks, one per group and block of rows. The caller fills in the buffers' addresses."""
-    n_groups = min(n_slots, matrices[0].experts)
+    max_groups = min(n_slots, matrices[0].experts)  # Each group has a different expert and at least one slot.
     total_rows = sum(matrix.rows for matrix in matrices)
     n_wanted_tasks = _TASKS_PER_THREAD * threads
-    max_task_rows = min(_MAX_TASK_ROWS, _ceil_div(total_rows * n_groups, n_wanted_tasks))
+    max_task_rows = min(_MAX_TASK_ROWS, _ceil_div(total_rows * max_groups, n_wanted_tasks))
     tasks_by_matrix = []
-    out_column = 0
+    n_earlier_rows = 0
     for matrix in matrices:
         # Divide the rows into equal blocks, rounded up to the matrix's alignment.
         n_blocks = _ceil_div(matrix.rows, max_task_rows)
         task_rows = _ceil_div(matrix.rows, n_blocks)
         task_rows += -task_rows % matrix.row_multiple(n_slots)
+        block_starts = np.arange(0, matrix.rows, task_rows)
 
-        # These arrays have one element per task. Offsets are in bytes: groups are int64, and the output float32.
-        group, first_row = np.mgrid[:n_groups, : matrix.rows : task_rows].reshape(2, -1)
-        group_offset = 8 * _GROUP_WORDS * group
-        out_offset = 4 * (out_column + first_row)
-        buffers = 0, group_offset, 0, out_offset  # The sorted slots, the group, x and the output.
-        weights = matrix.bases[:, None] + matrix.strides[:, None] * first_row  # The matrix, scales and biases.
-        descriptor = buffer_address(_get_descriptor(matrix, has_large_groups=n_slots > MAX_JIT_POSITIONS))
-        sizes = np.minimum(task_rows, matrix.rows - first_row), top_k, total_rows
-        tasks_by_matrix.append(build_tasks(_compile_group_matmul(), *buffers, *weights, descriptor, *sizes))
-        out_column += matrix.rows
+        # These two arrays have one element per task, and list every combination of a group and a block.
+        groups = np.repeat(np.arange(max_groups), len(block_starts))
+        first_rows = np.tile(block_starts, max_groups)
+        descriptor = _get_descriptor(matrix, has_large_groups=n_slots > MAX_JIT_POSITIONS)
+        tasks = build_tasks(
+            _compile_group_matmul(),
+            0,  # A placeholder for the address of the sorted slots.
+            _INT64_BYTES * _GROUP_WORDS * groups,  # The byte offset of the group's record.
+            0,  # A placeholder for the address of x.
+            _FLOAT_BYTES * (n_earlier_rows + first_rows),  # The byte offset in the concatenated outputs.
+            *matrix.locate_rows(first_rows),  # The addresses of the first expert's weights, scales and biases.
+            buffer_address(descriptor),  # The constants that all of this matrix's tasks share.
+            np.minimum(task_rows, matrix.rows - first_rows),  # The number of rows to compute.
+            top_k,
+            total_rows,  # The stride of the output.
+        )
+        tasks_by_matrix.append(tasks)
+        n_earlier_rows += matrix.rows
     return tasks_by_matrix
 
 
@@ -122,14 +138,18 @@ def _ceil_div(dividend: int, divisor: int) -> int:
 
 
 def _get_descriptor(matrix: WeightMatrix, has_large_groups: bool) -> Array:
-    """Return the int64 constants that a matrix's tasks read, cached on the matrix so that their address stays valid."""
-    if has_large_groups not in matrix.descriptors:
-        few = 4
-        many = MAX_JIT_POSITIONS + 1 if has_large_groups else few  # Do not compile a kernel that no group can need.
-        kernels = [matrix.select_kernel(positions).trampoline_address for positions in (1, few, many)]
+    """Return the int64 constants that a matrix's tasks read, cached on the matrix so that their address stays valid.
+
+    The constants start with three kernels: for one slot, for a small group, and for a large group, which has more than
+    `MAX_JIT_POSITIONS` slots. Without large groups, the second kernel is repeated, which saves compiling the third.
+    """
+    if has_large_groups not in matrix.descriptors:  # The cache has one descriptor for True and one for False.
+        small_size = 4  # All small groups use the kernel that is tuned for four positions.
+        large_size = MAX_JIT_POSITIONS + 1 if has_large_groups else small_size
+        kernels = [matrix.select_kernel(size).trampoline_address for size in (1, small_size, large_size)]
         position_bytes = matrix.input_format.size_bytes(matrix.columns)
-        expert_bytes = matrix.rows * matrix.strides  # Of the weights, scales and biases.
-        constants = [*kernels, *expert_bytes, matrix.columns, position_bytes]
+        expert_strides = [matrix.rows * row_bytes for row_bytes in matrix.strides]  # Of weights, scales and biases.
+        constants = [*kernels, *expert_strides, matrix.columns, position_bytes]
         matrix.descriptors[has_large_groups] = np.array(constants, np.int64)
     return matrix.descriptors[has_large_groups]
 
@@ -138,19 +158,22 @@ def _get_descriptor(matrix: WeightMatrix, has_large_groups: bool) -> Array:
 def _compile_sort() -> CompiledKernel:
     """Compile a counting sort of the slots by expert.
 
-    The task takes each slot's expert index, the outputs for the sorted slots and the groups, P * K and E.
+    The kernel reads each slot's expert index. It writes the slot numbers in sorted order, and for each group a record
+    of `_GROUP_WORDS` integers: the expert, the group's start in the sorted slots, and the group's size.
     """
 
-    @jit(3, 2)
+    @jit(n_pointers=3, n_integers=2)
     def kernel(emitter: Emitter) -> None:
         indices = emitter.pointers[0].cast("int32")
+        sorted_slots = emitter.pointers[1].cast("int64")
+        groups = emitter.pointers[2].cast("int64")
+        counters = emitter.scratch.cast("int64")  # One per expert.
         n_slots, n_experts = emitter.integers
         zero = emitter.integer(0)
-        sorted_slots, groups, counters = (pointer.cast("int64") for pointer in (*emitter.pointers[1:], emitter.scratch))
 
         def count_slot(slot: Value) -> Value:
             """Increment the counter of a slot's expert, and return its previous value."""
-            # Routing scores that are NaN must not lead outside the weights.
+            # Clamp the expert index, so that NaN routing scores cannot cause a read outside the weights.
             slot_expert = emitter.integer((indices + slot).load()).at_most(n_experts - 1)
             counter = counters + slot_expert
             count = counter.load()
@@ -162,7 +185,7 @@ def _compile_sort() -> CompiledKernel:
             (counters + expert).store(zero)
         with emitter.loop(n_slots) as slot:
             count_slot(slot)
-        # Store a group for each expert that has any, and turn its counter into the group's start.
+        # Store a group for each expert that has slots, and set the expert's counter to the group's start.
         start = Variable(zero)
         n_groups = Variable(zero)
         with emitter.loop(n_experts) as expert:
@@ -185,33 +208,48 @@ def _compile_sort() -> CompiledKernel:
 
 @cache
 def _compile_group_matmul() -> CompiledKernel:
-    """Compile a task that gathers a group's inputs, calls the matrix's kernel and scatters the outputs."""
+    """Compile a task that gathers a group's inputs, calls the matrix's kernel and scatters the outputs, in batches."""
 
-    @jit(8, 3)
+    @jit(n_pointers=8, n_integers=3)
     def kernel(emitter: Emitter) -> None:
-        sorted_slots, group, x, out, *tensors, descriptor = emitter.pointers
+        sorted_slots, group, x, out, weights, scales, biases, descriptor = emitter.pointers
         rows, top_k, out_stride = emitter.integers
-        expert, start, size = ((group.cast("int64") + word).load() for word in range(_GROUP_WORDS))
-        constants = ((descriptor.cast("int64") + word).load() for word in range(8))  # See `_get_descriptor`.
-        kernel_for_one, kernel_for_few, kernel_for_many, *strides, columns, x_bytes = constants
-        weights = [tensor.cast("int8") + expert * stride for tensor, stride in zip(tensors, strides, strict=True)]
+        expert, group_start, group_size = _load_int64s(group, count=_GROUP_WORDS)
+        constants = _load_int64s(descriptor, count=8)  # `_get_descriptor` stores these.
+        kernel_for_one, kernel_for_few, kernel_for_many = constants[:3]
+        expert_strides = constants[3:6]
+        columns, position_bytes = constants[6:]
+        tensors = [
+            tensor.cast("int8") + expert * stride
+            for tensor, stride in zip((weights, scales, biases), expert_strides, strict=True)
+        ]
         # The scratch buffer holds a batch's inputs, its outputs, and then the matmul kernel's own scratch space.
+        # Pointers advance in float32 elements. A pointer that is cast to int8 advances in bytes.
         inputs = emitter.scratch.cast("int8")
-        outputs = emitter.scratch + columns * _BATCH_POSITIONS
-        with emitter.loop_between(0, size, _BATCH_POSITIONS) as first:
-            count = (size - first).at_most(_BATCH_POSITIONS)
-            slots = sorted_slots.cast("int64") + start + first
-            with emitter.loop(count) as index:  # Gather the inputs.
-                target = inputs + index * x_bytes
+        outputs = emitter.scratch + columns * _BATCH_POSITIONS  # This leaves room for inputs as large as float32.
+        with emitter.loop_between(0, group_size, step=_BATCH_POSITIONS) as batch_start:
+            batch_size = (group_size - batch_start).at_most(_BATCH_POSITIONS)
+            slots = sorted_slots.cast("int64") + group_start + batch_start
+            with emitter.loop(batch_size) as index:  # Gather the inputs.
+                target = inputs + index * position_bytes
                 position = (slots + index).load() // top_k
-                target.copy_from(x.cast("int8") + position * x_bytes, x_bytes)
-            # Select the kernel by the batch's size: `a.replace(condition, b)` is `b if condition else a`.
-            kernel_address = kernel_for_many.replace(count.less_than(MAX_JIT_POSITIONS + 1), kernel_for_few)
-            kernel_address = kernel_address.replace(count.less_than(2), kernel_for_one)
-            scratch = outputs + rows * _BATCH_POSITIONS
-            emitter.call_task(kernel_address, scratch, *weights, inputs, outputs, rows, columns, count, rows)
-            with emitter.loop(count) as index:  # Scatter the float32 outputs.
+                target.copy_from(x.cast("int8") + position * position_bytes, position_bytes)
+            matmul = _select(batch_size.less_than(MAX_JIT_POSITIONS + 1), kernel_for_few, otherwise=kernel_for_many)
+            matmul = _select(batch_size.less_than(2), kernel_for_one, otherwise=matmul)
+            batch_stride = rows  # A batch's outputs are [batch_size, rows].
+            scratch = outputs + batch_stride * _BATCH_POSITIONS
+            emitter.call_task(matmul, scratch, *tensors, inputs, outputs, rows, columns, batch_size, batch_stride)
+            with emitter.loop(batch_size) as index:  # Scatter the outputs.
                 slot = (slots + index).load()
-                (out + slot * out_stride).copy_from(outputs + index * rows, rows * 4)
+                (out + slot * out_stride).copy_from(outputs + index * batch_stride, size_bytes=rows * _FLOAT_BYTES)
 
     return kernel
+
+
+def _load_int64s(pointer: Pointer, count: int) -> list[Value]:
+    return [(pointer.cast("int64") + index).load() for index in range(count)]
+
+
+def _select(condition: Value, value: Value, otherwise: Value) -> Value:
+    """Emit `value if condition else otherwise`."""
+    return otherwise.replace(condition, value)

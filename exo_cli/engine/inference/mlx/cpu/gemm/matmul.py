@@ -1,8 +1,15 @@
 """Weight matrices, and the thread pool tasks that multiply them.
 
-Shapes: P = positions, I = input features, O = output features, E = experts. Matrices that are interleaved into *panels*
-of 32 rows use the panel kernel. Others use the row kernels for small batches, and the block kernel or OpenBLAS for
-large ones. A *round* is an array of tasks that run in parallel, with one row per task.
+Shapes: P = positions, I = input features (a matrix's columns), O = output features (its rows), E = experts. A matrix
+has up to three *tensors*: its weights, scales and biases.
+
+To *interleave* a matrix is to reorder its bytes into *panels* of 32 rows, so that one SIMD load reads several rows.
+Interleaved matrices use the panel kernel, which may need x *converted* from float32 to int8 or bfloat16. Other matrices
+use the row kernels for small batches, and the block kernel or OpenBLAS for large batches. An *input buffer* holds
+float32 x [P, I], followed by room for the converted copies of x.
+
+A *task* is one kernel call, stored as an int64 row with the kernel's address and arguments. A *round* is an array of
+tasks that run in parallel.
 """
 
 import itertools
@@ -51,36 +58,42 @@ _MIN_PANELS_PER_THREAD, _MIN_BATCH_POSITIONS, _BATCH_MULTIPLE = 8, 32, 8
 _MIN_PANEL_SIZE = 512
 """Matrices with fewer rows or columns gain little from rounded inputs, and include MoE routers, which are sensitive."""
 _MIN_EXPERT_PANEL_SIZE = 128
-_INPUT_SLOT, _OUTPUT_SLOT, _CONVERSION_SLOTS = 4, 5, slice(1, 3)
+_INPUT_AND_OUTPUT_ARGS, _SOURCE_AND_TARGET_ARGS = slice(4, 6), slice(1, 3)
 """Columns of a task row that hold addresses: a matmul's input and output, and a conversion's source and target."""
 _TENSOR_NAMES = ("weight", "scales", "biases")
-_WORD_BYTES = 4
-"""The size of a float32, and of a word in a block of converted input."""
+_FLOAT_BYTES = 4
 
 
 class WeightMatrix:
-    """A zero-copy view of a module's weights: [O, I], or [E, O, I] for experts."""
+    """A zero-copy view of a module's weights: [O, I], or [E, O, I] for experts.
+
+    Attributes:
+        bases: The addresses of the weights, scales and biases. An absent tensor has address 0.
+        strides: The bytes per row of the same three tensors. An absent tensor has stride 0.
+        input_format: The format in which the kernel reads activations.
+        descriptors: Constants that `grouped_matmul` caches for its tasks, keyed by its flag `has_large_groups`.
+    """
 
     uses_blas = False
     """OpenBLAS is a quarter faster than the block kernel, but its rounding depends on the number of positions."""
 
     def __init__(self, module: Any) -> None:
-        """Make the module's weights contiguous and record their addresses. It must pass `supports_module`."""
+        """Make the module's tensors contiguous and record their addresses. `supports_module(module)` must be true."""
         tensors = {name: mx.contiguous(module[name]) for name in _TENSOR_NAMES if name in module}
         mx.eval(tensors)
         module.update(tensors)
         self._arrays = [_numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
-        # Each tensor's address and bytes per row. Both stay 0 for absent scales or biases.
-        self.bases, self.strides = np.zeros((2, len(_TENSOR_NAMES)), np.int64)
+        self.bases: Array = np.zeros(len(_TENSOR_NAMES), np.int64)
+        self.strides: Array = np.zeros(len(_TENSOR_NAMES), np.int64)
         for index, array in enumerate(self._arrays):
             self.bases[index], self.strides[index] = array.ctypes.data, array.shape[-1] * array.itemsize
         self.rows = module.weight.shape[-2]
         self.columns = _input_dims(module)
         self._format = _weight_format(module)
         self.experts = math.prod(module.weight.shape[:-2])
-        self.input_format = InputFormat()
-        self.descriptors: dict[bool, Array] = {}  # Constants that the tasks of `grouped_matmul` point to.
-        self._layouts: list[Interleaving] = []
+        self.input_format = InputFormat(dtype="float32")
+        self.descriptors: dict[bool, Array] = {}
+        self._layouts: list[Interleaving] = []  # `interleave` records here how it has reordered each tensor.
 
     @property
     def is_interleaved(self) -> bool:
@@ -99,10 +112,14 @@ class WeightMatrix:
         return f"{experts}{self.rows}x{self.columns} ({weights}, {layout})"
 
     def interleave(self, module: Any) -> None:
-        """Interleave the weights in place, if they suit the panel kernel. No other module may share their memory."""
+        """Reorder the tensors into panels and switch to the panel kernel, if that kernel suits the matrix and the CPU.
+
+        The tensors are reordered in place, so no other module may share their memory.
+        """
         isa = dot_products.host_instruction_set()
         min_size = _MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE
         is_large = min(self.rows, self.columns) >= min_size
+        # The panel kernel works on `PANEL_ROWS` rows and `RUN_COLUMNS` columns at a time, with no remainder.
         fills_whole_panels = self.rows % PANEL_ROWS == 0 and self.columns % RUN_COLUMNS == 0
         if isa is None or not is_large or not fills_whole_panels:
             return
@@ -110,21 +127,30 @@ class WeightMatrix:
             return
         weights, *scales_and_biases = self._arrays
         self._layouts = [select_interleaving(self._format, input_format, weights.itemsize)]
-        self._layouts += [Interleaving(1, 1, array.itemsize) for array in scales_and_biases]
+        # Scales and biases are interleaved one whole element at a time.
+        self._layouts += [Interleaving(parts=1, words=1, part_bytes=array.itemsize) for array in scales_and_biases]
         self.input_format = input_format
         self._compile_panel_kernel = partial(compile_panel_matmul, self._format, input_format, isa)
-        self._apply_layouts(module, n_rows=len(weights))
+        self._interleave_tensors(module)
 
-    def _apply_layouts(self, module: Any, n_rows: int) -> None:
-        """Rearrange each tensor in place on the thread pool, with one task per block of rows."""
+    def _interleave_tensors(self, module: Any) -> None:
+        """Reorder each tensor's memory into panels as `_layouts` describes, with one task per block of rows.
+
+        The tasks overwrite the memory behind the module's MLX arrays. So the module gets new, lazy arrays that compute
+        the original order from the interleaved memory. A lazy array takes memory only if the model reads it.
+        """
+        n_rows = self.experts * self.rows
         first_rows = np.arange(0, n_rows, _INTERLEAVE_TASK_ROWS)
         row_counts = np.minimum(_INTERLEAVE_TASK_ROWS, n_rows - first_rows)
         # There are fewer layouts than names if the module has no scales or biases.
-        for name, layout, base, stride in zip(_TENSOR_NAMES, self._layouts, self.bases, self.strides, strict=False):
-            block_addresses = base + stride * first_rows
-            pool.run(build_tasks(compile_interleave(layout), block_addresses, row_counts, stride))
-            # The module keeps a lazy array in the original order, which takes memory only if the model reads it.
-            module[name] = layout.restore(module[name])
+        for name, layout, base, row_bytes in zip(_TENSOR_NAMES, self._layouts, self.bases, self.strides, strict=False):
+            block_addresses = base + row_bytes * first_rows
+            pool.run(build_tasks(compile_interleave(layout), block_addresses, row_counts, row_bytes))
+            module[name] = layout.restore(module[name])  # This builds the lazy array. The memory stays interleaved.
+
+    def locate_rows(self, rows: Array) -> list[Array]:
+        """Return three arrays with the addresses of these rows: in the weights, in the scales and in the biases."""
+        return [base + row_bytes * rows for base, row_bytes in zip(self.bases, self.strides, strict=True)]
 
     def select_kernel(self, positions: int) -> CompiledKernel:
         """Return the matmul kernel for this number of input positions, compiling it on first use."""
@@ -146,15 +172,19 @@ class WeightMatrix:
 
     def dequantize_rows(self, indices: Array) -> Array:
         """Return the rows at `indices` [N] as float32, [N, I]."""
+        # Copy the selected rows of each tensor (weights, scales and biases), in their original byte order.
         if self.is_interleaved:
-            rows = [layout.take_rows(array, indices) for layout, array in zip(self._layouts, self._arrays, strict=True)]
+            layouts_and_arrays = zip(self._layouts, self._arrays, strict=True)
+            copies = [layout.take_rows(array, indices) for layout, array in layouts_and_arrays]
         else:
-            rows = [array[indices] for array in self._arrays]
+            copies = [array[indices] for array in self._arrays]
         out = np.empty((len(indices), self.columns), np.float32)
-        weights, scales, biases, *_ = *map(buffer_address, rows), 0, 0  # Absent scales or biases have address 0.
-        # With a tile size of 0, the matmul kernel only dequantizes. It needs no x (None), and no P or O (0, 0).
+        addresses = [buffer_address(copy) for copy in copies]
+        addresses += [0] * (len(_TENSOR_NAMES) - len(copies))  # Absent scales or biases have address 0.
+        # With a tile size of 0, the matmul kernel only dequantizes, and ignores the three arguments below.
         dequantize = compile_matmul(self._format, 0)
-        dequantize(weights, scales, biases, None, buffer_address(out), len(indices), self.columns, 0, 0)
+        x, n_positions, out_stride = None, 0, 0
+        dequantize(*addresses, x, buffer_address(out), len(indices), self.columns, n_positions, out_stride)
         return out
 
 
@@ -178,49 +208,58 @@ def plan_conversion(
 ) -> tuple[list[Array], list[int]]:
     """Plan the conversion of float32 x [P, I] to each of the matrices' input formats, into the scratch buffer.
 
-    Return the rounds (one, or none if all matrices read float32), and the address of each matrix's input. Each format
-    gets one task for each range between `bounds`, which are element offsets in x at the boundaries of its blocks.
+    Return the rounds (one, or none if all matrices read float32), and the address of each matrix's input. `bounds` are
+    element offsets that split x into one range per task. They must be multiples of each format's `block_columns`.
+    Raise ValueError if the converted copies of x would overflow a scratch buffer of `scratch_floats` floats.
     """
     n_values = positions * matrices[0].columns
-    address_by_format = {InputFormat(): x_address}
+    address_by_format = {InputFormat(dtype="float32"): x_address}
     tasks = []
     if bounds is None:
         bounds = np.append(np.arange(0, n_values, _CONVERSION_TASK_VALUES), n_values)
     used_bytes = 0
     for matrix in matrices:
-        input_format = matrix.input_format
-        if input_format in address_by_format:
+        if matrix.input_format in address_by_format:
             continue
-        address_by_format[input_format] = scratch_address + used_bytes
-        starts = bounds[:-1]
-        sources = x_address + _WORD_BYTES * starts
-        first_blocks = starts // input_format.block_columns
-        block_bytes = _WORD_BYTES * input_format.block_words
-        targets = address_by_format[input_format] + first_blocks * block_bytes
-        tasks.append(build_tasks(matrix.select_input_kernel(), sources, targets, np.diff(bounds)))
-        used_bytes += input_format.size_bytes(n_values)
-    if used_bytes > _WORD_BYTES * scratch_floats(positions, matrices[0].columns):
+        copy_address = scratch_address + used_bytes
+        address_by_format[matrix.input_format] = copy_address
+        tasks.append(_build_conversion_tasks(matrix, bounds, x_address, copy_address))
+        used_bytes += matrix.input_format.size_bytes(n_values)
+    if used_bytes > _FLOAT_BYTES * scratch_floats(positions, matrices[0].columns):
         raise ValueError("the matrices that share an input have too many formats")
     rounds = [np.concatenate(tasks)] if tasks else []
     return rounds, [address_by_format[matrix.input_format] for matrix in matrices]
 
 
+def _build_conversion_tasks(matrix: WeightMatrix, bounds: Array, x_address: int, copy_address: int) -> Array:
+    """Return the tasks that convert x to the matrix's input format, one for each range of elements between `bounds`."""
+    values_per_block = matrix.input_format.block_columns  # The format stores values in blocks of a fixed size.
+    block_bytes = matrix.input_format.size_bytes(values_per_block)
+    starts = bounds[:-1]
+    sources = x_address + _FLOAT_BYTES * starts
+    targets = copy_address + starts // values_per_block * block_bytes
+    return build_tasks(matrix.select_input_kernel(), sources, targets, np.diff(bounds))
+
+
 def plan_matmul(
     matrices: Sequence[WeightMatrix], positions: int, x_address: int, out_address: int, *, converts: bool = True
 ) -> list[Array]:
-    """Return the rounds of tasks that multiply an input buffer by each matrix, concatenated as [P, sum of O].
+    """Return the rounds that multiply the input buffer at `x_address` by each matrix, and concatenate the outputs.
 
-    Without `converts`, the caller must already have run `plan_conversion`, with the room after x as its scratch.
+    The output is [P, sum of O]. If `converts` is false, the rounds do not convert x. The caller must then already have
+    run `plan_conversion`, so that the input buffer holds the converted copies of x.
     """
     # The last round multiplies. A round that converts x precedes it, unless all matrices read float32.
     cached_rounds = _plan_rounds(tuple(matrices), positions, pool.thread_count)
     if not converts:
         cached_rounds = cached_rounds[-1:]
-    # The cached addresses are relative to 0, so add those of the buffers to a copy.
+    # The cached tasks hold offsets into the buffers. Copy the tasks, and add the buffers' addresses to those arguments.
     rounds = [tasks.copy() for tasks in cached_rounds]
     if len(rounds) > 1:
-        rounds[0][:, _CONVERSION_SLOTS] += x_address
-    rounds[-1][:, _INPUT_SLOT : _OUTPUT_SLOT + 1] += (x_address, out_address)
+        conversion_tasks = rounds[0]
+        conversion_tasks[:, _SOURCE_AND_TARGET_ARGS] += x_address  # Both are in the input buffer.
+    matmul_tasks = rounds[-1]
+    matmul_tasks[:, _INPUT_AND_OUTPUT_ARGS] += (x_address, out_address)
     return rounds
 
 
@@ -236,31 +275,39 @@ def matmul(matrices: Sequence[WeightMatrix], x: Array) -> list[Array]:
 
 @lru_cache(maxsize=2048)
 def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: int) -> list[Array]:
-    """Plan a matmul with its input and output at address 0. Each task has a block of rows and a batch of positions."""
+    """Return a round that converts x, if any matrix needs it, and then a round that multiplies x by all matrices.
+
+    The tasks refer to the input buffer and the output by byte offsets, to which the caller adds the buffers' addresses.
+    """
     columns = matrices[0].columns
     total_rows = sum(matrix.rows for matrix in matrices)
-    x_bytes = _WORD_BYTES * padded_positions(positions) * columns
-    conversion, input_offsets = plan_conversion(matrices, positions, x_address=0, scratch_address=x_bytes)
+    out_stride = total_rows  # The output is [P, total_rows], with the matrices' results side by side.
+    x_bytes = _FLOAT_BYTES * padded_positions(positions) * columns
+    conversion_rounds, input_offsets = plan_conversion(matrices, positions, x_address=0, scratch_address=x_bytes)
     batch_bounds = _split_positions(matrices, positions, threads)
     n_batches = len(batch_bounds) - 1
     threads_per_batch = math.ceil(threads / n_batches)
     tasks = []
-    out_column = 0
-    for matrix, x_offset in zip(matrices, input_offsets, strict=True):
-        row_bounds = _split_rows(matrix, positions, columns, threads_per_batch, rows_left=total_rows - out_column)
-        # Build one task for each combination of a block of rows and a batch of positions.
-        block, batch = np.indices((len(row_bounds) - 1, n_batches)).reshape(2, -1)
-        first_rows = np.array(row_bounds)[block]
-        first_positions = batch_bounds[batch]
-        weight_addresses = matrix.bases[:, None] + matrix.strides[:, None] * first_rows
-        source = x_offset + first_positions * matrix.input_format.size_bytes(columns)
-        target = _WORD_BYTES * (first_positions * total_rows + out_column + first_rows)
-        row_counts = np.diff(row_bounds)[block]
-        position_counts = np.diff(batch_bounds)[batch]
-        sizes = row_counts, columns, position_counts, total_rows
-        tasks.append(build_tasks(matrix.select_kernel(positions), *weight_addresses, source, target, *sizes))
-        out_column += matrix.rows
-    return [*conversion, np.concatenate(tasks)[::-1].copy()]  # The pool starts with the last task.
+    n_earlier_rows = 0
+    for matrix, input_offset in zip(matrices, input_offsets, strict=True):
+        row_bounds = _split_rows(matrix, positions, columns, threads_per_batch, rows_left=total_rows - n_earlier_rows)
+        first_rows, row_counts, first_positions, position_counts = _list_task_ranges(row_bounds, batch_bounds)
+        x_offsets = input_offset + first_positions * matrix.input_format.size_bytes(columns)
+        out_offsets = _FLOAT_BYTES * (first_positions * out_stride + n_earlier_rows + first_rows)
+        weights, scales, biases = matrix.locate_rows(first_rows)
+        pointer_args = weights, scales, biases, x_offsets, out_offsets
+        integer_args = row_counts, columns, position_counts, out_stride
+        tasks.append(build_tasks(matrix.select_kernel(positions), *pointer_args, *integer_args))
+        n_earlier_rows += matrix.rows
+    return [*conversion_rounds, np.concatenate(tasks)[::-1].copy()]  # The pool starts with the last task.
+
+
+def _list_task_ranges(row_bounds: list[int], batch_bounds: Array) -> tuple[Array, Array, Array, Array]:
+    """Return each task's first row, row count, first position and position count, as four arrays."""
+    n_blocks, n_batches = len(row_bounds) - 1, len(batch_bounds) - 1
+    # There is one task for each combination of a block of rows and a batch of positions.
+    block, batch = np.divmod(np.arange(n_blocks * n_batches), n_batches)
+    return np.array(row_bounds)[block], np.diff(row_bounds)[block], batch_bounds[batch], np.diff(batch_bounds)[batch]
 
 
 def _split_rows(matrix: WeightMatrix, positions: int, columns: int, threads: int, rows_left: int) -> list[int]:

@@ -1,8 +1,11 @@
 """The memory layouts of the panel matmul: interleaved weights and rounded activations.
 
-A panel is 32 weight rows, interleaved in place so that each SIMD lane accumulates one output and no horizontal sum is
-needed. Interleaving only moves bytes. Eight n-bit codes fill n bytes, so a run of 32 columns is four such octets, and
-word j of the run takes byte j of each. The same shifts and masks then extract one code of every octet.
+A *panel* is 32 weight rows, interleaved in place so that each SIMD lane accumulates one output and no horizontal sum is
+needed. A *code* is a quantized weight, and a *word* is the bytes that one lane loads at a time, usually four.
+
+Interleaving only moves bytes. A *run* is 32 columns of a row, and has four *parts* of eight columns. With n-bit codes a
+part fills n bytes, and word j of the run takes byte j of each part. One shift and mask of a word then extracts one code
+from each part. In tensors without codes, such as scales, `Interleaving` treats each word as a run with a single part.
 """
 
 import operator
@@ -12,7 +15,7 @@ from typing import NamedTuple
 import mlx.core as mx
 
 from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import NO_LIMIT, InstructionSet, SumLimit
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import BYTE, INT, Array, CompiledKernel, WeightFormat
 
 PANEL_ROWS, RUN_COLUMNS = 32, 32
@@ -43,26 +46,31 @@ class Interleaving(NamedTuple):
 
 @cache
 def compile_interleave(layout: Interleaving) -> CompiledKernel:
-    """Compile a task that interleaves rows in place. It takes their address, their number and their size in bytes."""
+    """Compile a kernel that interleaves rows in place. It takes their address, their number and a row's size in bytes.
+
+    The kernel transposes each panel's bytes from [PANEL_ROWS, runs, parts, words, part_bytes] to
+    [runs, words, PANEL_ROWS, parts, part_bytes].
+    """
     parts, words, part_bytes = layout
     word_bytes = parts * part_bytes
     run_bytes = words * word_bytes
 
-    @jit(1, 2)
+    @jit(n_pointers=1, n_integers=2)
     def kernel(emitter: Emitter) -> None:
-        rows, row_bytes = emitter.integers
+        n_rows, row_bytes = emitter.integers
         original = emitter.scratch.cast("int8")
-        with emitter.loop(rows, PANEL_ROWS) as first_row:
+        with emitter.loop(n_rows, step=PANEL_ROWS) as first_row:
             panel = emitter.pointers[0].cast("int8") + first_row * row_bytes
             original.copy_from(panel, row_bytes * PANEL_ROWS)  # The loop below overwrites the panel.
-            with emitter.loop(row_bytes, run_bytes) as run_offset, emitter.loop(PANEL_ROWS) as row:
-                run = (original + row * row_bytes + run_offset).load(run_bytes)  # [parts, words, part_bytes]
+            with emitter.loop(row_bytes, step=run_bytes) as run_offset, emitter.loop(PANEL_ROWS) as row:
+                source_run = (original + row * row_bytes + run_offset).load(run_bytes)  # [parts, words, part_bytes]
                 for word in range(words):
-                    # Gather run[:, word, :], and store it at [run, word, row] of the panel.
+                    # Copy source_run[:, word, :] to target_run[word, row].
                     piece_starts = [(part * words + word) * part_bytes for part in range(parts)]
-                    word_indices = [start + byte for start in piece_starts for byte in range(part_bytes)]
-                    destination = panel + run_offset * PANEL_ROWS + (row + word * PANEL_ROWS) * word_bytes
-                    destination.store(run.shuffle(word_indices))
+                    byte_indices = [start + byte for start in piece_starts for byte in range(part_bytes)]
+                    target_run = panel + run_offset * PANEL_ROWS  # [words, PANEL_ROWS, word_bytes]
+                    destination = target_run + (row + word * PANEL_ROWS) * word_bytes
+                    destination.store(source_run.shuffle(byte_indices))
 
     return kernel
 
@@ -104,12 +112,13 @@ def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> Inp
     if weight_format.mode not in ("affine", "mxfp4"):
         return None
     is_8_bit = weight_format.bits == 8
-    # Scaling 64 activations together is a fifth faster than 32, but an outlier then costs more of them their precision.
-    # That error shows only with 8-bit weights, whose own error is small.
+    # Each block of activations shares one int8 scale. Blocks of 64 are a fifth faster than blocks of 32, but less
+    # accurate. The extra error is noticeable only with 8-bit weights, whose own error is small.
     block_columns = min(weight_format.group_size, 32 if is_8_bit else 64)
     if is_8_bit and not isa.has_dot_product:
-        # The products then add up in an int16, so limit the activations' sum to the int16 maximum / the largest code.
-        return InputFormat("int8", block_columns, SumLimit(words=1, total=32767 // 255))
+        # This CPU adds products in an int16. To prevent overflow, bound the sum of the activations within each word.
+        int16_max, max_8_bit_weight = 32767, 255
+        return InputFormat("int8", block_columns, SumLimit(words=1, total=int16_max // max_8_bit_weight))
     return InputFormat("int8", block_columns, NO_LIMIT)
 
 
@@ -121,41 +130,48 @@ def select_interleaving(weight_format: WeightFormat, input_format: InputFormat, 
 
 
 def _list_unpacking_order(columns: int) -> list[int]:
-    """Return the column of each byte of an int8 block: every run [4 octets, 8] is transposed to [8, 4 octets]."""
-    order = []
+    """Return the column indices in the order in which the matmul unpacks the weights. Activations must match it.
+
+    Within each run, the order is 0, 8, 16, 24, then 1, 9, 17, 25, and so on: one column from each part in turn.
+    """
+    columns_per_part = 8
+    order: list[int] = []
     for run_start in range(0, columns, RUN_COLUMNS):
-        for index in range(8):
-            order += [run_start + 8 * octet + index for octet in range(4)]
+        for index_in_part in range(columns_per_part):
+            order += range(run_start + index_in_part, run_start + RUN_COLUMNS, columns_per_part)
     return order
 
 
 @cache
 def compile_convert(input_format: InputFormat) -> CompiledKernel:
-    """Compile a kernel that rounds activations. It takes float32 x, the output and the number of values.
-
-    The output is a sequence of blocks, as `InputFormat` describes them.
-    """
+    """Compile a kernel that rounds float32 activations to blocks of bfloat16 or int8, as `input_format` specifies."""
     columns = input_format.block_columns
-    unpacking_order = _list_unpacking_order(columns)
 
-    @jit(2, 1)
+    @jit(n_pointers=2, n_integers=1)
     def kernel(emitter: Emitter) -> None:
         x, out = emitter.pointers
-        with emitter.loop(emitter.integers[0] // columns) as index:
+        [n_values] = emitter.integers
+        with emitter.loop(n_values // columns) as index:
             values = (x + index * columns).load(columns)
             block = out + index * input_format.block_words
             if input_format.dtype == "bfloat16":
                 block.store(values.to_bfloat16())
-            else:  # Quantize to int8, and write the block's header before the integers.
-                values = values.shuffle(unpacking_order)
-                scale = input_format.sum_limit.select_scale(values)
-                inverse_scale = scale.like(1.0) / scale
-                rounded = (values * inverse_scale).math("rint")
-                total = rounded.reduce(operator.add)
-                # An int8 cannot hold NaN. `total * 0.0` is NaN if any value is, so the scale carries it to the outputs.
-                (block + SCALE_WORD).store(scale + total * 0.0)
-                (block + SUM_WORD).store(total * scale)
-                (block + OFFSET_WORD).store((total * -FP4_ZERO_POINT).convert("fptosi", INT))
-                (block + HEADER_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
+            else:
+                _store_int8_block(block, values, input_format.sum_limit)
 
     return kernel
+
+
+def _store_int8_block(block: Pointer, values: Value, sum_limit: SumLimit) -> None:
+    """Quantize activations to int8 with one scale. Store a header of three words in `block`, and then the integers."""
+    values = values.shuffle(_list_unpacking_order(values.lanes))  # Match the order in which the matmul unpacks weights.
+    scale = sum_limit.select_scale(values)  # This is max|value| / 127, or more if the matmul could overflow an int16.
+    inverse_scale = scale.like(1.0) / scale  # `like` makes an IR constant.
+    rounded = (values * inverse_scale).math("rint")
+    total = rounded.reduce(operator.add)
+    # An int8 cannot hold NaN. `total * 0.0` is NaN if any value is, so the scale passes a NaN on to the matmul.
+    (block + SCALE_WORD).store(scale + total * 0.0)
+    (block + SUM_WORD).store(total * scale)  # The matmul multiplies this sum by the weights' bias.
+    # The matmul adds `FP4_ZERO_POINT` to FP4 weights to make them unsigned. This term corrects their dot products.
+    (block + OFFSET_WORD).store((total * -FP4_ZERO_POINT).convert("fptosi", INT))
+    (block + HEADER_WORDS).store(rounded.convert("fptosi", INT).convert("trunc", BYTE))
