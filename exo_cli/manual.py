@@ -111,7 +111,7 @@ COMPLETION_KINDS: dict[str, CompletionKind] = {
     "TYPE": tuple(event_types()),
     "TOPIC|COMMAND": (*(row.name for row in COMMANDS), *TOPICS),
 }  # fmt: skip
-_KINDS_BY_FLAG: dict[str, CompletionKind] = {
+_KINDS_BY_OPTION_NAME: dict[str, CompletionKind] = {
     "--engine": "engine",
     "--draft": "draft",
     "--keep-alive": "keep-alive",
@@ -275,21 +275,33 @@ def _option_flags(option: Any, *, long_last: bool) -> list[str]:
 
 
 def _completion_kind(parameter: Any, context: Any) -> CompletionKind:
-    """Return the `CompletionKind` of a parameter, from its choices, else its flag, metavar or numeric type."""
+    """Return how the shell should complete the value of an option or argument of the command in `context`.
+
+    The result is the fixed choices, or the name of a source of candidates (such as "model"), or "" if there are no
+    candidates. It is None for a boolean option, which takes no value.
+    """
     if getattr(parameter, "is_flag", False):
         return None
-    kind_from_type = ""
+    kind = _infer_general_kind(parameter)
+    if isinstance(kind, str):
+        # A command may need a narrower source. For example, `exo embed` replaces "model" with "embedding-model".
+        narrower_kinds = _NARROWER_KINDS.get(_command_name(context), {})
+        return narrower_kinds.get(kind, kind)
+    return kind
+
+
+def _infer_general_kind(parameter: Any) -> CompletionKind:
+    """Return how to complete a parameter's value in any command, or "" if nothing suggests candidates."""
+    if choices := parameter_choices(parameter):
+        return choices
+    option_name = parameter.opts[0]
+    if option_name in _KINDS_BY_OPTION_NAME:
+        return _KINDS_BY_OPTION_NAME[option_name]
+    if parameter.metavar in COMPLETION_KINDS:
+        return COMPLETION_KINDS[parameter.metavar]
     if parameter.type_descriptor.annotation in {int, float}:
-        kind_from_type = "time" if parameter.metavar == "TIME" else "number"
-    kind = (
-        parameter_choices(parameter)
-        or _KINDS_BY_FLAG.get(parameter.opts[0])
-        or COMPLETION_KINDS.get(parameter.metavar or "", kind_from_type)
-    )
-    if not isinstance(kind, str):  # Fixed choices are the same for every command.
-        return kind
-    narrower_kinds = _NARROWER_KINDS.get(_command_name(context), {})
-    return narrower_kinds.get(kind, kind)
+        return "time" if parameter.metavar == "TIME" else "number"
+    return ""
 
 
 # -- man pages --------------------------------------------------------------------------------------------------------

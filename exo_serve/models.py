@@ -50,15 +50,19 @@ def _format_model(name: str, instance: rpc.Instance | None) -> JsonObject:
 
 
 async def list_tags(context: ServerContext, exchange: Exchange) -> None:
-    """List models, presets and aliases in Ollama format. A catalog model appears only under its short name."""
-    instances_by_name = await _fetch_models_by_name(context)
+    """List models, presets and aliases in Ollama format.
+
+    A placed model from exo's catalog has both a full ID and a short name. Only the short name is listed, unless the
+    server also has an alias that is spelled like the full ID.
+    """
     models = list[JsonObject]()
-    for name, instance in instances_by_name.items():
-        has_short_name = catalog_name(name) != name
-        if has_short_name and name not in context.aliases:
+    for name, instance in (await _fetch_models_by_name(context)).items():
+        is_full_id = catalog_name(name) != name  # `catalog_name` shortens a full ID, and leaves other names unchanged.
+        if is_full_id and name not in context.aliases:
             continue
-        # For a model that is only stored, omit the capabilities, which are slow to read.
-        info = await _fetch_model_info(context, name, instance, brief=instance is None)
+        # A model that is only stored on disk has no instance. Omit its capabilities, which are slow to read.
+        is_only_stored = instance is None
+        info = await _fetch_model_info(context, name, instance, brief=is_only_stored)
         models.append(ollama_models.format_tag(name, info))
     await exchange.reply(200, {"models": models})
 
@@ -118,7 +122,8 @@ async def _remove_download(context: ServerContext, name: str) -> None:
         await context.node.call(rpc.remove_download(model=name))
     except NotFoundError as error:
         exo_name = name.replace(":", "-")
-        # The node reports the `full_name` that it takes `name` for. Any other than `exo_name` would be a guess.
+        # The node deletes a model only by its exact name. For an inexact name, the error suggests a `full_name`.
+        # Accept the suggestion only if it is `exo_name`, because any other suggestion may be the wrong model.
         if error.details.get("full_name") != exo_name:
             raise
         await context.node.call(rpc.remove_download(model=exo_name))

@@ -28,12 +28,14 @@ class PlacingBody(GenerationBody, Protocol):
 
 
 async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
-    """Return the instances with exactly this model name, preset or alias, or else the node's own matches."""
+    """Return the instances with exactly this model name, preset or alias, or else ask the node to expand the name."""
     name = context.aliases.get(name, name)
     instances = (await context.node.call(rpc.instances()))["items"]
     if exact_matches := [item for item in instances if name in (item["model"], *item.get("presets", ()))]:
         return exact_matches
-    reply = await context.node.call(rpc.instances(model=name.removeprefix("model/")))
+    bare_name = name.removeprefix("model/")  # The CLI's `-o name` format prints a model as `model/NAME`.
+    # The reply still lists all instances in `items`. Its `matches` has the IDs of those that serve the model.
+    reply = await context.node.call(rpc.instances(model=bare_name))
     return [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
 
 

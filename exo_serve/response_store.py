@@ -33,6 +33,7 @@ class ResponseStore:
         return self._entries.get(key)
 
     def _put(self, key: str, items: list[JsonObject]) -> None:
+        """Store items under a new `key`, evicting old entries. Keys derive from random IDs, so they never repeat."""
         data = json.dumps(items, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
         if len(data) + _ENTRY_OVERHEAD_BYTES > self._max_bytes:
             return

@@ -58,12 +58,15 @@ def _build_openapi_operation(route: "Route") -> JsonObject:
         "summary": route.summary,
         "responses": {status: {"description": text} for status, text in responses.items()},
     }
+    parameters = list[JsonObject]()
     if route.path.endswith("{id}"):
         id_schema = {"type": "string", "minLength": 1}
-        operation["parameters"] = [{"name": "id", "in": "path", "required": True, "schema": id_schema}]
+        parameters.append({"name": "id", "in": "path", "required": True, "schema": id_schema})
     if route.query is not None:
         fields = route.query.model_json_schema()["properties"]
-        operation["parameters"] = [{"name": name, "in": "query", "schema": schema} for name, schema in fields.items()]
+        parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in fields.items()]
+    if parameters:
+        operation["parameters"] = parameters
     return operation
 
 

@@ -211,12 +211,10 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
             if data:
                 last_output_at = now
             elif now >= next_keep_alive_at:  # No events came, or the serializer dropped them (e.g. hidden reasoning).
-                reason = generation.wait_reason
-                data = serializer.serialize_wait(reason) if reason else serializer.serialize_keep_alive()
-                client_may_time_out = now - last_output_at >= EMPTY_EVENT_SECONDS
-                # After a result, an empty event would extend a message that has ended.
-                if client_may_time_out and not last_event_was_result:
-                    data += serializer.serialize_empty_event()
+                silent_seconds = now - last_output_at
+                data = _serialize_keep_alive(
+                    serializer, generation.wait_reason, silent_seconds, follows_result=last_event_was_result
+                )
             if data:  # Either output or a keep-alive.
                 next_keep_alive_at = now + KEEP_ALIVE_SECONDS
                 await exchange.write(data)
@@ -229,6 +227,21 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
         client_error = error if isinstance(error, ExoError) else report_internal_error(error)
         final_frame = serializer.serialize_error(client_error)
     await exchange.end(final_frame)
+
+
+def _serialize_keep_alive(
+    serializer: StreamSerializer, wait_reason: str, silent_seconds: float, *, follows_result: bool
+) -> bytes:
+    """Serialize a keep-alive, which includes the reason for the wait if there is one.
+
+    SDKs hide keep-alives from the application, so the application's idle timer may still expire. After a long silence,
+    this therefore adds an empty event: a regular event of the API that has no content.
+    """
+    data = serializer.serialize_wait(wait_reason) if wait_reason else serializer.serialize_keep_alive()
+    # A choice's result ends its message, and an empty event after the result would extend that message.
+    if silent_seconds >= EMPTY_EVENT_SECONDS and not follows_result:
+        data += serializer.serialize_empty_event()
+    return data
 
 
 def _serialize_event(serializer: StreamSerializer, event: GenerationEvent) -> bytes:

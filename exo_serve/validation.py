@@ -156,6 +156,8 @@ class ByType:
     def __get_pydantic_core_schema__(self, union: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         """Build a tagged union, so that validation errors come only from the member that `type` selects."""
         members = get_args(union)
+        # Each union lists first the member for a missing `type`, and last the member for an unknown `type`.
+        default_member, catch_all_member = members[0], members[-1]
         names_by_tag = dict[str, str]()
         for member in members:
             for tag in get_args(member.model_fields["type"].annotation):
@@ -164,8 +166,8 @@ class ByType:
         def select_member(value: object) -> str:
             tag = value.get("type") if isinstance(value, dict) else getattr(value, "type", None)
             if not isinstance(tag, str):
-                return str(members[0].__name__)
-            return names_by_tag.get(tag, str(members[-1].__name__))
+                return str(default_member.__name__)
+            return names_by_tag.get(tag, str(catch_all_member.__name__))
 
         schemas = {member.__name__: handler.generate_schema(member) for member in members}
         return core_schema.tagged_union_schema(schemas, select_member)

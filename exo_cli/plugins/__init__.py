@@ -63,8 +63,10 @@ class Plugin:
 def discover_plugins(*, cached: bool = True) -> list[Plugin]:
     """Return all installed plugins. Of several with the same name, only the first is active.
 
-    EXO_NO_PLUGINS disables all plugins, and EXO_PLUGINS is an allowlist. `cached=False` rescans the distributions,
-    which is cheaper than importing the module that locates the cache.
+    EXO_NO_PLUGINS disables all plugins, and EXO_PLUGINS is an allowlist.
+
+    With `cached=False`, the distributions are scanned instead of reading the cache. This is for shell completion,
+    which would otherwise spend more time importing the module that locates the cache than the scan takes.
     """
     if os.environ.get("EXO_NO_PLUGINS"):
         return []
@@ -223,7 +225,9 @@ def find_executable_plugins() -> list[Plugin]:
                 continue
             path = f"{directory}/{name}"
             if is_executable(path):
-                plugins.append(Plugin(name.removeprefix("exo-"), PROGRAM, path, "", "", f"program {name} on PATH"))
+                command = name.removeprefix("exo-")
+                summary = f"program {name} on PATH"
+                plugins.append(Plugin(command, source=PROGRAM, target=path, dist="", version="", summary=summary))
     return plugins
 
 

@@ -165,7 +165,8 @@ class Console:
         self._clear_progress()
         self.out.write(sanitize(piece, PROSE_CONTROLS) if self.on_terminal else piece)
         self.out.flush()
-        if piece:  # A pipe may lead to the terminal too.
+        # Track an unfinished line even if stdout is a pipe, because the pipe's reader may print to the terminal.
+        if piece:
             self.is_mid_line = not piece.endswith("\n")
 
     def json_line(self, value: object) -> None:

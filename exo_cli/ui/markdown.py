@@ -81,17 +81,26 @@ def render_block(console: RichConsole, block: Block) -> list[Text]:
     document = _Document("")
     document.parsed = block.tokens
     lines = console.to_lines(document)
-
-    # Markdown discards some text, such as surplus table cells, deep nesting, and the number in the answer "42.".
-    # The language of a code fence is not shown either, but does not count as lost.
-    languages = [re.sub(r"[^\w+#.-].*", "", token.info.strip()) for token in block.tokens if token.type == "fence"]
-    rendered_texts = [*languages, *(line.plain for line in lines)]
-    lost_characters = _count_alphanumerics([block.source]) - _count_alphanumerics(rendered_texts)
-    has_code = bool(languages)
-    is_empty = not lines if has_code else not any(lines)  # Blank lines count as content only in code.
-    if lost_characters or is_empty:
+    has_code = any(token.type == "fence" for token in block.tokens)
+    has_text = any(line.plain for line in lines)
+    has_code_lines = has_code and len(lines) > 0  # In code, even blank lines count as content.
+    has_content = has_text or has_code_lines
+    if not has_content or _has_lost_text(block, lines):
         lines = _render_source(console, block.source, has_code=has_code)
     return _strip_blank_lines(lines)
+
+
+def _has_lost_text(block: Block, lines: list[Text]) -> bool:
+    """Return whether any letter or digit occurs less often in the rendered `lines` than in the block's source.
+
+    Markdown discards some text, such as surplus table cells, deep nesting, and the number in the answer "42.".
+    """
+    # The language of a code fence is never shown, but does not count as lost.
+    fence_labels = [token.info.strip() for token in block.tokens if token.type == "fence"]
+    languages = [re.sub(r"[^\w+#.-].*", "", label) for label in fence_labels]  # "c++ title=demo" becomes "c++".
+    source_counts = _count_alphanumerics([block.source])
+    rendered_counts = _count_alphanumerics([*languages, *(line.plain for line in lines)])
+    return any(rendered_counts[character] < count for character, count in source_counts.items())
 
 
 def _render_source(console: RichConsole, source: str, *, has_code: bool) -> list[Text]:

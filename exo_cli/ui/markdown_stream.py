@@ -20,43 +20,52 @@ _ERASE_LINE, _CURSOR_UP = "\x1b[2K", "\x1b[A"
 
 
 class MarkdownPainter:
-    """Updates the terminal as a document grows. Between updates, the cursor is on the line below the text."""
+    """Updates the terminal as a document grows. Between updates, the cursor is on the line below the text.
+
+    A block is a top-level Markdown element, such as a paragraph. It is complete once no later text can change it.
+    A rendered line is committed once it has been printed for good. The lines after the committed ones are live: each
+    update erases and redraws them.
+    """
 
     def __init__(self, console: RichConsole) -> None:
         self._console = console
-        self._source = ""  # without the blocks that are complete
-        self._committed: list[str] = []  # the lines of `_source` that cannot be redrawn
-        self._live_height = 0
-        self._has_earlier_block = False
+        self._source = ""  # The Markdown text of the blocks that are not complete yet.
+        self._committed_lines: list[str] = []  # The lines rendered from `_source` that are already committed.
+        self._n_live_rows = 0  # The number of terminal rows that the next update must erase.
+        self._has_complete_block = False  # Whether any block has been completed and removed from `_source`.
 
     def append(self, text: str, *, is_final: bool = False) -> None:
-        """Add sanitized text to the document and redraw its end.
-
-        Earlier lines are committed: never redrawn. The last few stay live, and the next call erases and redraws
-        them. `is_final` commits everything.
-        """
+        """Add sanitized text to the document and redraw the live lines. `is_final` commits all lines."""
         console = self._console
         self._source += text
         blocks = parse_blocks(self._source)
         lines, n_complete_lines = self._render_and_consume(blocks)
+        n_already_committed = self._count_committed_lines(lines)
+        # Only rows on the screen can be erased. Leave one row for the cursor, and one to spare.
+        max_live_rows = max(1, console.height - 2)
 
-        # Commit the complete blocks, and all but the last few lines, unless a growing table may still reflow them.
-        commit_start = self._count_printed_lines(lines)
-        commit_end = len(lines) if is_final else max(commit_start, n_complete_lines)
-        max_height = max(1, console.height - 2)
-        may_reflow = any(block.has_table for block in blocks[-2:])
-        if not may_reflow:
-            max_live_lines = min(_LIVE_LINES, max_height)
-            commit_end = max(commit_end, len(lines) - max_live_lines)
-        self._committed = [line.plain for line in lines[n_complete_lines:commit_end]]  # Complete blocks left `_source`.
+        # Choose the first line that stays live. All lines before it get committed.
+        has_growing_table = any(block.has_table for block in blocks[-2:])  # Earlier blocks are always complete.
+        if is_final:
+            live_start = len(lines)
+        elif has_growing_table:  # A new row may change the layout of the whole table, so the table stays live.
+            live_start = max(n_already_committed, n_complete_lines)
+        else:  # Only the last few lines stay live.
+            live_start = max(n_already_committed, n_complete_lines, len(lines) - min(_LIVE_LINES, max_live_rows))
+        # The next call does not render the complete blocks again, so their lines need not be remembered.
+        self._committed_lines = [line.plain for line in lines[n_complete_lines:live_start]]
 
-        live_rows = [row for line in lines[commit_end:] for row in line.wrap(console, console.width)]
-        self._redraw(lines[commit_start:commit_end], live_rows[-max_height:])
+        newly_committed = lines[n_already_committed:live_start]
+        live_rows = [row for line in lines[live_start:] for row in line.wrap(console, console.width)]
+        self._redraw(newly_committed, live_rows[-max_live_rows:])
 
-    def _count_printed_lines(self, lines: list[Text]) -> int:
-        """Count the leading lines that are already committed. One that has reflowed, as after a resize, is not."""
+    def _count_committed_lines(self, lines: list[Text]) -> int:
+        """Return how many of the leading `lines` match the lines that were committed earlier.
+
+        A committed line may render differently now, for example after a resize. Counting stops at that line.
+        """
         count = 0
-        for line, committed_text in zip(lines, self._committed, strict=False):
+        for line, committed_text in zip(lines, self._committed_lines, strict=False):
             if line.plain != committed_text:
                 break
             count += 1
@@ -64,8 +73,8 @@ class MarkdownPainter:
 
     def _redraw(self, newly_committed: list[Text], live_rows: list[Text]) -> None:
         """Erase the previous live rows, and print these lines in their place."""
-        erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._live_height
-        self._live_height = len(live_rows)
+        erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._n_live_rows
+        self._n_live_rows = len(live_rows)
         output = "".join(f"{self._console.to_ansi(line)}\n" for line in (*newly_committed, *live_rows))
         self._console.file.write(erase + output)
         self._console.file.flush()
@@ -76,20 +85,23 @@ class MarkdownPainter:
         Complete blocks are removed from `_source`, so that they are not parsed again.
         """
         source_lines = self._source.split("\n")
-        n_terminated_lines = len(source_lines) - 1  # The last line has no newline yet.
+        last_line_index = len(source_lines) - 1  # The last line has no newline yet.
         lines: list[Text] = []
-        n_complete = 0
+        n_complete_lines = 0
+        n_complete_source_lines = 0
         for block in blocks:
-            # The earlier blocks are complete once this block's first line is: until then, "#" may yet become "#1".
-            if block.start < n_terminated_lines:
-                n_complete = len(lines)
-                self._source = "\n".join(source_lines[block.start :])
+            # A block may still merge with the previous block until its first line has ended. For example, the heading
+            # "#" may grow into the plain text "#1". Once that line has ended, all earlier blocks are complete.
+            if block.start < last_line_index:
+                n_complete_lines = len(lines)
+                n_complete_source_lines = block.start
             rendered = render_block(self._console, block)
-            if rendered and (lines or self._has_earlier_block):
+            if rendered and (lines or self._has_complete_block):
                 lines.append(Text())  # A blank line separates blocks.
             lines += rendered
-        self._has_earlier_block |= n_complete > 0
-        return lines, n_complete
+        self._source = "\n".join(source_lines[n_complete_source_lines:])
+        self._has_complete_block |= n_complete_lines > 0
+        return lines, n_complete_lines
 
 
 class MarkdownStream:

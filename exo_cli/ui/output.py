@@ -94,14 +94,15 @@ class OutputPrinter:
         return self.format is Format.TABLE
 
     def resolve_format(self, own: FormatT, *, is_given: bool) -> FormatT:
-        """Choose the output format of a command whose `--output` option has its own enum, with the value `own`.
+        """Choose between the global `--output` format and `own`, the value of a command's own `--output` option.
 
-        Return the global format if that enum has it, unless the user set `own` explicitly (`is_given`).
+        `own` wins if the user gave it explicitly (`is_given`), or if the command does not support the global format.
         """
-        format_type = type(own)
-        if is_given or self.output not in set(format_type):
+        global_format = self.output
+        command_formats = type(own)  # The enum of the formats that this command supports.
+        if is_given or global_format not in set(command_formats):
             return own
-        return format_type(self.output)
+        return command_formats(global_format)
 
     def show_list(self, kind: views.Kind, reply: views.Item, empty_message: str = "") -> None:
         """Print the reply's items. On a terminal, `empty_message` replaces an empty table."""
@@ -125,6 +126,7 @@ class OutputPrinter:
 
     def show_item(self, kind: views.Kind, reply: views.Item) -> None:
         """Print the reply's single item. Table formats print one row per field."""
+        # An alias is the deprecated name of a renamed field. Scripts may still read aliases, so add them to the item.
         item = kind.add_aliases(reply.get("item") or {})
         if self.format is Format.JSON:
             self.console.document({**kind.envelope(reply.get("revision")), "item": dict(item)})
@@ -132,8 +134,10 @@ class OutputPrinter:
             self._show_lines(kind, [item])
         else:
             if not self.fields:
-                # Hide the deprecated field names. Piped output keeps those whose values were renamed too.
-                item = kind.hide_aliases(item, keep_values=not self.console.on_terminal)
+                # The default table hides the aliases. When piped, it keeps any alias that has deprecated values as well
+                # (`status: whole` for `state: complete`), because a script may search for such a value.
+                is_piped = not self.console.on_terminal
+                item = kind.hide_aliases(item, keep_values=is_piped)
             table = views.build_item_table(self.select_fields(item))
             self.console.table(table, headers=False, plain=not self.truncates_lines)
 

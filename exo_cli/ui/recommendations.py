@@ -30,6 +30,12 @@ RECOMMENDATION = Kind(
 
 
 def describe_recommendation(item: rpc.Recommendation) -> str:
+    """Format the size, context and speed, followed by the number of nodes if the model needs several."""
+    figures = _describe_figures(item)
+    return f"{figures}, {item['n_nodes']} nodes" if item["n_nodes"] > 1 else figures
+
+
+def _describe_figures(item: rpc.Recommendation) -> str:
     """Format the size, context and speed, as in `5.5 GiB, 32k context, ~20 tok/s observed`."""
     tokens = item["context_tokens"]
     speed = item["tokens_per_second"]
@@ -39,8 +45,6 @@ def describe_recommendation(item: rpc.Recommendation) -> str:
     if speed:
         rate = f"~{speed:.0f} tok/s" if speed >= 1 else "under 1 tok/s"
         parts.append(f"{rate} {item.get('speed_source') or 'estimated'}")
-    if item["n_nodes"] > 1:
-        parts.append(f"{item['n_nodes']} nodes")
     return ", ".join(parts)
 
 
@@ -80,7 +84,7 @@ def format_recommendation(item: rpc.Recommendation) -> Iterator[str]:
 def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]:
     """Yield a paragraph for each purpose, then one on the models that another machine would make possible.
 
-    Those have `with_node_like` set to the name of the node of which a second one would be needed.
+    If an item's `with_node_like` names a node, the model would fit only if the cluster had one more node like that.
     """
     fitting_by_purpose = {item["purpose"]: item for item in items if not item["with_node_like"]}
     for purpose, label in PURPOSE_LABELS.items():
@@ -94,6 +98,5 @@ def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]
     if upgrades := [item for item in items if item["with_node_like"]]:
         yield sanitize(f"With one more node like {upgrades[0]['with_node_like']}:")
         for item in upgrades:
-            figures = describe_recommendation({**item, "n_nodes": 1})  # A count of 1 is left out of the description.
-            yield sanitize(f"  {PURPOSE_LABELS.get(item['purpose'])}: {item['name']} ({figures})")
+            yield sanitize(f"  {PURPOSE_LABELS.get(item['purpose'])}: {item['name']} ({_describe_figures(item)})")
         yield ""

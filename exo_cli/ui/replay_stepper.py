@@ -62,8 +62,9 @@ def format_state(frame: CursorView, display: Callable[[str], str] = str) -> Iter
 
     def format_line(entity_id: str, text: str) -> str:
         star = "*" if entity_id in frame.related_ids else " "
-        if entity_id not in state.nodes:  # A node's own line has both its name and its ID.
-            text = display(text)
+        is_about_node = entity_id in state.nodes
+        if not is_about_node:  # A node's line already has the node's name, and should keep its ID.
+            text = display(text)  # Replace the IDs with names.
         return sanitize(f"{star} {text}")
 
     for node_id, node in state.nodes.items():

@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
-from itertools import pairwise
+from itertools import cycle, pairwise
 from string import Template
 from typing import Final, NamedTuple
 
@@ -193,6 +193,11 @@ class _GlyphPriority(NamedTuple):
     coverage: float
 
 
+class _Cell(NamedTuple):
+    priority: _GlyphPriority
+    glyph: Glyph | None
+
+
 # In runner lifecycle order, which is also the legend order.
 STATUS_GLYPHS: Final[Mapping[str, Glyph]] = {
     "Present": Glyph("=", "90"),
@@ -246,8 +251,8 @@ def _format_lane_label(lane: Lane) -> str:
 def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph | None]:
     """Scale a lane to `columns` characters, and return the glyph of each column, or None where it is empty.
 
-    If several spans share a column, one with a finding wins, then a failure, then the one that covers most of it. A
-    rejected status report is drawn over any of them.
+    A segment is stale if a finding (a violated invariant) applies to it. If several segments share a column, a stale
+    one wins, then a failure, then the one that covers most of the column. A rejected status report is drawn on top.
     """
     first = timeline["first_index"]
     n_records = timeline["last_index"] - first + 1
@@ -255,23 +260,25 @@ def _rasterize_lane(timeline: Timeline, lane: Lane, columns: int) -> list[Glyph 
     def to_column(index: int) -> float:
         return (index - first) * columns / n_records
 
-    best_priority = [_GlyphPriority(is_stale=False, is_failure=False, coverage=0.0)] * columns
-    row: list[Glyph | None] = [None] * columns
+    empty_cell = _Cell(_GlyphPriority(is_stale=False, is_failure=False, coverage=0.0), glyph=None)
+    cells = [empty_cell] * columns
     for segment in split_lane(timeline, lane):
         left, right = to_column(segment.begin), to_column(segment.end)
         status = segment.span["status"]
         is_stale = bool(segment.finding_kinds)
         is_failure = status in {"Failed", "Lost", "Impaired"}
+        status_glyph = STATUS_GLYPHS.get(status, _OTHER_GLYPH)
+        # A stale segment alternates the stale mark with its status letter, so that the status remains readable.
+        glyphs = cycle([_STALE_GLYPH, status_glyph] if is_stale else [status_glyph])
         first_column = int(left)
         end_column = min(columns, math.ceil(right))
-        for column in range(first_column, end_column):
+        for column, glyph in zip(range(first_column, end_column), glyphs, strict=False):
             coverage = min(right, column + 1) - max(left, column)  # the fraction of the column that the segment fills
             priority = _GlyphPriority(is_stale, is_failure, coverage)
-            if priority > best_priority[column]:
-                best_priority[column] = priority
-                # Alternate with the status letter so that the stale status remains readable.
-                shows_stale_mark = is_stale and (column - first_column) % 2 == 0
-                row[column] = _STALE_GLYPH if shows_stale_mark else STATUS_GLYPHS.get(status, _OTHER_GLYPH)
+            if priority > cells[column].priority:
+                cells[column] = _Cell(priority, glyph)
+
+    row = [cell.glyph for cell in cells]
     for rejection in lane["rejections"]:
         column = int(to_column(rejection["index"]))
         row[min(columns - 1, max(0, column))] = _REJECTED_GLYPH

@@ -67,7 +67,7 @@ class _ColumnLayout:
         self.notes: list[int] = []
         self._narrow_or_move_messages()
         self._drop_optional_columns()
-        messages = set(self._columns_with(Role.MESSAGE))
+        messages = set(self._columns_right_to_left(Role.MESSAGE))
         elastic = table.elastic & self.widths.keys()
         # Wrap only the messages if there are any, else the columns marked as wrappable (elastic), else every column.
         self.wrapped = messages or elastic or set(self.widths)
@@ -79,26 +79,28 @@ class _ColumnLayout:
 
     def _narrow_or_move_messages(self) -> None:
         """Until the grid fits, narrow each message column if it stays readable, or else move it below its row."""
-        for column in self._columns_with(Role.MESSAGE, Role.VERBATIM):
+        for column in self._columns_right_to_left(Role.MESSAGE, Role.VERBATIM):
             overflow = self._measure_overflow()
-            if overflow <= 0 or not self._table.headers[column]:  # A note needs the header as its label.
-                break
+            if overflow <= 0:
+                return
+            if not self._table.headers[column]:  # A table without headers has no labels for moved cells, so it wraps.
+                return
             may_wrap = self._table.roles[column] is Role.MESSAGE
             if may_wrap and self.widths[column] - overflow >= _MIN_MESSAGE_WIDTH:
                 self.widths[column] -= overflow
             else:
-                self.notes.insert(0, column)  # The loop runs from right to left.
+                self.notes.insert(0, column)  # `notes` lists the moved columns from left to right.
                 del self.widths[column]
 
     def _drop_optional_columns(self) -> None:
-        for column in self._columns_with(Role.OPTIONAL):
+        for column in self._columns_right_to_left(Role.OPTIONAL):
             if self._measure_overflow() > 0:
                 del self.widths[column]
 
     def _measure_overflow(self) -> int:
         return sum(self.widths.values()) + _GAP * (len(self.widths) - 1) - self._max_width
 
-    def _columns_with(self, *roles: Role) -> list[int]:
+    def _columns_right_to_left(self, *roles: Role) -> list[int]:
         """Return the grid's columns that have one of the roles, from right to left."""
         return [column for column in reversed(self.widths) if self._table.roles.get(column) in roles]
 

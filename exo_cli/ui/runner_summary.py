@@ -26,16 +26,20 @@ def summarize_runners(
     reasons: Sequence[rpc.Reason], runners: Sequence[rpc.Runner], instances: Sequence[rpc.Instance]
 ) -> Iterator[str]:
     """Yield each runner's activity from the planner's `reasons`, followed by indented details unless it is serving."""
-    # Index by instance ID too: an instance that is pending has no runner, so its reason carries the instance's ID.
-    runners_by_id = {runner[key]: runner for runner in runners for key in ("instance_id", "runner_id")}
+    # An instance that is pending (waiting to be placed) has no real runner yet, only a placeholder row in `runners`.
+    # The reason for such an instance has the instance's ID as its `runner_id`, so index the rows by both IDs.
+    rows_by_id = dict[str, rpc.Runner]()
+    for row in runners:
+        rows_by_id[row["instance_id"]] = row
+        rows_by_id[row["runner_id"]] = row
     progress_by_instance = {instance["instance_id"]: instance.get("progress") for instance in instances}
     for reason in reasons:
-        runner_id = reason["runner_id"]
+        runner_or_instance_id = reason["runner_id"]
         status = reason["status"]
-        runner = runners_by_id.get(runner_id) or {"runner_id": runner_id}
+        runner = rows_by_id.get(runner_or_instance_id) or {"runner_id": runner_or_instance_id}
         activity = _ACTIVITIES.get(status, status)
         host = "" if status == "pending" else f" on {reason['node_id']}"
-        yield f"{runner.get('model') or runner_id}{host}: {activity}"
+        yield f"{runner.get('model') or runner_or_instance_id}{host}: {activity}"
         if status not in _SERVING:
             progress = progress_by_instance.get(runner.get("instance_id") or "")
             yield from _format_details(reason, runner, progress)

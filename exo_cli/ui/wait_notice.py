@@ -28,11 +28,11 @@ class WaitNotice:
         self._started_at = self._silent_since = time.monotonic()
 
     def set_subject(self, subject: str | None) -> None:
-        """Start waiting for `subject`, or end the wait with None. The silence is still timed from the last output."""
+        """Start waiting for `subject`, or end the wait with None."""
         with self._lock:
-            self._draw("")
+            self._draw("")  # Erase the previous notice.
             self._subject = subject
-            self._started_at = time.monotonic()
+            self._started_at = time.monotonic()  # This times the wait. The terminal's silence is timed separately.
             if subject is not None and not self._is_polling:
                 self._is_polling = True
                 threading.Thread(target=self._poll, daemon=True).start()

@@ -7,7 +7,7 @@ loaded tool to its JSON definition. Node events of type `chunk` carry the text o
 import json
 import re
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field, JsonValue
 
@@ -69,6 +69,7 @@ _ERROR_TYPES = {
     504: "timeout_error",
 }
 _BlockType = Literal["chunk", "reasoning", "call"]
+_TEXT_BLOCK: Final = "chunk"
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
 # Claude Code starts the system prompt with this line. It can change with each request, which defeats the prefix cache.
 _BILLING_HEADER = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
@@ -147,19 +148,27 @@ class Message(RequestModel):
         return "".join(block.thinking or decode_reasoning(block.signature) for block in blocks)
 
     def to_node_messages(self, fallback: Fallback, definitions: Mapping[str, str]) -> list[JsonObject]:
-        """Return this message in the node's format: one message per tool result, then one for the other blocks."""
+        """Return this message in the node's format: one message per tool result, then one for the other blocks.
+
+        `fallback` says how to handle content that the model cannot read. `definitions` has the JSON definition, by
+        name, of each tool that a tool search has loaded. The definitions are appended to the search's result.
+        """
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
         tool_results = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
         calls = [build_tool_call(block.id, block.name, block.input) for block in self.calls]
         other_blocks = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
-        # Agents attach the files that a tool read next to its result. An unsupported one must not fail the request.
-        content = convert_content(other_blocks, "placeholder" if tool_results else fallback)
+        if tool_results:
+            # Agents attach the files that a tool read next to its result. Replace an unsupported file with a note,
+            # instead of failing the request.
+            fallback = "placeholder"
+        content = convert_content(other_blocks, fallback)
         role = self.role
         if tool_results and not calls:
             if not content:
                 return tool_results
-            # As a user message, reminders would end the assistant's turn, and templates would drop its reasoning.
+            # Agents add `<system-reminder>` texts to tool results. Send these as a system message, because chat
+            # templates treat a user message as a new turn, and then drop the assistant's earlier reasoning.
             if role == "user" and _has_only_reminders(content):
                 role = "system"
         return [*tool_results, build_message(role, content, self.reasoning, calls)]
@@ -234,14 +243,16 @@ class MessagesRequest(GenerationRequest):
     metadata: dict[str, JsonValue] | None = None
     service_tier: Literal["auto", "standard_only"] | str | None = None
 
-    def _convert_messages(self, definitions: Mapping[str, str]) -> list[JsonObject]:
+    def _convert_messages(self, loaded_tool_definitions: Mapping[str, str]) -> list[JsonObject]:
+        """Convert the system prompt and the messages to the node's format."""
         system = _BILLING_HEADER.sub("", flatten_content(self.system or ""))
         # An explicitly empty system prompt replaces the default of the template or preset.
         is_explicitly_empty = self.system in ("", [])
         messages = [build_message("system", system)] if system or is_explicitly_empty else []
+        # A message's fallback says whether content that the model cannot read is rejected, replaced or dropped.
         fallbacks = choose_fallbacks([message.role for message in self.messages])
         for message, fallback in zip(self.messages, fallbacks, strict=True):
-            messages += message.to_node_messages(fallback, definitions)
+            messages += message.to_node_messages(fallback, loaded_tool_definitions)
         return messages
 
     def to_node_request(self, model: str | None) -> NodeRequest:
@@ -281,17 +292,22 @@ class MessagesRequest(GenerationRequest):
                 definitions[tool.name] = json.dumps(definition, ensure_ascii=False)
         return definitions
 
-    def _build_tool_params(self, definitions: Mapping[str, str]) -> JsonObject:
-        """Build the node's tool parameters. Tools in `definitions` are marked as defined in a message instead."""
+    def _build_tool_params(self, loaded_tool_definitions: Mapping[str, str]) -> JsonObject:
+        """Build the node's `tools` and `tool_choice`.
+
+        A tool that a tool search has loaded is already defined in the search's result. Such a tool is marked as
+        `deferred`, which keeps it out of the tool list at the start of the prompt.
+        """
         tools = list[JsonObject]()
         for tool in self.tools or ():
             if not isinstance(tool, Tool):
                 continue
             node_tool = build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict)
-            if tool.name in definitions:
+            if tool.name in loaded_tool_definitions:
                 node_tool["deferred"] = True
             tools.append(node_tool)
-        # Hosted (provider-run) tools can get a request rejected, but do not matter if it only counts tokens.
+        # `build_tool_params` rejects a request that depends on hosted (provider-run) tools, such as web search.
+        # Skip that check if the client only wants a token count.
         is_count_only = self.max_tokens == 0
         hosted = [] if is_count_only else list_hosted_tools(self.tools or ())
         if self.tool_choice:
@@ -323,8 +339,8 @@ class MessageSerializer(ResponseSerializer):
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
         self._common_fields = {"id": generation_id, "type": "message", "role": "assistant", "model": body.model}
-        self._includes_thinking = body.includes_thinking
-        self._displays_thinking = body.displays_thinking
+        self._sends_thinking_blocks = body.includes_thinking
+        self._shows_thinking_text = body.displays_thinking
         self._hidden_reasoning = list[str]()
         self._block_index = -1
         self._open_block_type: _BlockType | None = None
@@ -337,7 +353,7 @@ class MessageSerializer(ResponseSerializer):
 
     def serialize_empty_event(self) -> bytes:
         """Encode an empty delta for the open block, or for the block that is likely to come first."""
-        likely_first: _BlockType = "reasoning" if self._includes_thinking else "chunk"
+        likely_first: _BlockType = "reasoning" if self._sends_thinking_blocks else _TEXT_BLOCK
         block_type = self._open_block_type or likely_first
         empty: rpc.GenerationEvent = {"type": "arguments" if block_type == "call" else block_type, "text": ""}
         return self._start_message(empty) + self._encode_content(empty)
@@ -361,19 +377,27 @@ class MessageSerializer(ResponseSerializer):
         """Encode a delta of text, reasoning or a tool call, starting a new block when the content type changes."""
         if event["type"] in {"call_start", "arguments", "call"}:
             return self._encode_call_delta(event)
-        is_thinking = event["type"] == "reasoning"
-        text = event["text"]
-        if is_thinking and not self._displays_thinking:
-            self._hidden_reasoning.append(text)  # The block's signature will carry it.
-            if not self._includes_thinking:
-                return b""
-            if text and self._open_block_type == "reasoning":
-                return b""
-            text = ""  # Send an empty delta, to open the block or to pass on an empty event.
+        if event["type"] == "reasoning" and not self._shows_thinking_text:
+            return self._hide_reasoning(event["text"])
+        return self._encode_text_delta(event["type"], event["text"])
 
+    def _hide_reasoning(self, text: str) -> bytes:
+        """Save reasoning text for the thinking block's signature, and encode at most an empty delta in its place."""
+        self._hidden_reasoning.append(text)
+        if not self._sends_thinking_blocks:
+            return b""
+        must_open_block = self._open_block_type != "reasoning"
+        is_keep_alive = not text  # `serialize_empty_event` sends an empty text to keep the client from timing out.
+        if must_open_block or is_keep_alive:
+            return self._encode_text_delta("reasoning", "")
+        return b""
+
+    def _encode_text_delta(self, event_type: str, text: str) -> bytes:
+        """Encode a delta of reasoning or answer text. First start a new block, unless the open one has this type."""
+        is_thinking = event_type == "reasoning"
         start_events = b""
-        if event["type"] != self._open_block_type:
-            start_events = self._start_block("reasoning" if is_thinking else "chunk")
+        if event_type != self._open_block_type:
+            start_events = self._start_block("reasoning" if is_thinking else _TEXT_BLOCK)
         field = "thinking" if is_thinking else "text"
         delta = {"type": f"{field}_delta", field: text}
         return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
@@ -394,12 +418,14 @@ class MessageSerializer(ResponseSerializer):
         """Close the last content block, and encode the `message_delta` with the stop reason and usage."""
         delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
         usage = _format_final_usage(end.item["usage"])
+        # A generation without output still needs `message_start`. This is empty if that event was already sent.
+        message_start = self._start_message(end.item["usage"])
         # Even an empty message needs one content block.
         has_blocks = self._block_index >= 0
-        start_events = b"" if has_blocks else self._start_block("chunk")
+        block_start = b"" if has_blocks else self._start_block(_TEXT_BLOCK)
         return (
-            self._start_message(end.item["usage"])
-            + start_events
+            message_start
+            + block_start
             + self._close_block()
             + _encode_event("message_delta", delta=delta, usage=usage, **format_warning(end.item))
         )
@@ -417,9 +443,9 @@ class MessageSerializer(ResponseSerializer):
         for output in outputs:
             if output["type"] != "reasoning":
                 blocks.append(_format_block(output))
-            elif self._displays_thinking:
+            elif self._shows_thinking_text:
                 blocks.append({"type": "thinking", "thinking": output["text"], "signature": encode_reasoning("")})
-            elif self._includes_thinking:  # The text is hidden in the signature, which the client sends back.
+            elif self._sends_thinking_blocks:  # The text is hidden in the signature, which the client sends back.
                 blocks.append({"type": "thinking", "thinking": "", "signature": encode_reasoning(output["text"])})
         if not blocks:  # Even an empty message needs one content block.
             blocks.append(_format_block({"type": "chunk", "text": ""}))

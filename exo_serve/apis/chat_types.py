@@ -207,6 +207,8 @@ class Custom(RequestModel):
         description = self.description
         match self.format:
             case {"definition": str(grammar)} | {"grammar": {"definition": str(grammar)}}:
+                # The grammar is shown to the model but not enforced, so log the warning
+                # "ignoring the grammar, except as a prompt, of custom tool NAME".
                 warn_ignored("the grammar, except as a prompt, of custom tool", self.name)
                 description += f"\nThe input must match this grammar:\n{grammar}"
             case _:
@@ -277,23 +279,31 @@ def build_tool_params(
             model would have to invent.
     """
     allowed_tools = [tool for tool in tools if allowed is None or tool["name"] in allowed]
+    _check_tools(allowed_tools, mode, hosted)
+    if not allowed_tools:
+        return chat_params(tool_choice=mode)
+    if mode == "required":
+        if allowed and len(allowed) == 1:  # The node forces a call to the tool that `tool_choice` names.
+            [name] = allowed
+            is_named_like_mode = name in get_args(ToolChoiceMode)  # The node would mistake such a name for the mode.
+            if not is_named_like_mode:
+                return chat_params(tools=tools, tool_choice=name)
+        return chat_params(tools=allowed_tools, tool_choice=mode)
+    # The model sees only the allowed tools. But when no call is forced, it may still write a call to an excluded tool.
+    # With `only_offered_tools`, the node returns such a call as plain text, so that the client does not run the tool.
+    excludes_tools = len(allowed_tools) < len(tools)
+    return chat_params(tools=allowed_tools, tool_choice=mode, only_offered_tools=excludes_tools or None)
+
+
+def _check_tools(allowed_tools: Sequence[JsonObject], mode: str | None, hosted: Sequence[str]) -> None:
+    """Raise UsageError if the request needs a tool but allows none. Warn of `hosted` (provider-run) tool types."""
     if hosted and not allowed_tools and mode != "none":
         reason = "hosted tools and built-in tool types are not supported; define a function that the client runs"
         raise field_error("tools", f"this request depends on {hosted[0][:64]!a}, but {reason}")
     for tool_type in hosted:
         warn_ignored("tool of type", tool_type)
-    is_required = mode == "required"
-    if is_required and not allowed_tools:
+    if mode == "required" and not allowed_tools:
         raise field_error("tool_choice", "does not match any tool (hosted tools such as web search are not supported)")
-    if is_required and allowed and len(allowed) == 1:  # The node forces a call to the tool that `tool_choice` names.
-        [name] = allowed
-        is_named_like_mode = name in get_args(ToolChoiceMode)  # The node would mistake such a name for the mode.
-        if not is_named_like_mode:
-            return chat_params(tools=tools, tool_choice=name)
-    # Offer only the allowed tools. The client might still run an excluded one, so a call to it must stay plain text.
-    is_proper_subset = 0 < len(allowed_tools) < len(tools)
-    only_offered_tools = is_proper_subset and not is_required
-    return chat_params(tools=allowed_tools or None, tool_choice=mode, only_offered_tools=only_offered_tools or None)
 
 
 def convert_tool_params(tools: Sequence[AnyTool], choice: ToolChoice | None) -> JsonObject:
@@ -373,7 +383,8 @@ class Message(RequestModel):
             function = call.function or call.custom
             if function is None:
                 continue
-            call_id = str(call.id) or f"{message_index}.{call_index}"
+            has_id = call.id != ""  # An omitted or null ID is parsed as "".
+            call_id = str(call.id) if has_id else f"{message_index}.{call_index}"
             arguments = function.arguments if function.input is None else {"input": function.input}
             node_calls.append(build_tool_call(call_id, function.name, arguments))
         return node_calls
@@ -383,17 +394,14 @@ def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
     """Convert messages to the node's format, pairing each tool result with its call."""
     converted = list[JsonObject]()
     unanswered_calls = dict[str, str]()  # The tool's name, by call ID.
+    # A message's fallback says whether content that the model cannot read is rejected, replaced or dropped.
     fallbacks = choose_fallbacks([message.role for message in messages])
     for index, message in enumerate(messages):
         content = message.to_parts(fallbacks[index])
         if message.role in {"tool", "function"}:
-            name = message.tool_name or message.name
-            result_id = str(message.tool_call_id)
-            if not result_id:  # It answers the first unanswered call to its tool, or to any tool if it names none.
-                matching_ids = (call_id for call_id, tool in unanswered_calls.items() if not name or name == tool)
-                result_id = next(matching_ids, "")
-            unanswered_calls.pop(result_id, None)
-            converted.append(build_tool_result(result_id, content))
+            call_id = _find_answered_call_id(message, unanswered_calls)
+            unanswered_calls.pop(call_id, None)
+            converted.append(build_tool_result(call_id, content))
         else:
             calls = message.to_node_calls(index)
             unanswered_calls |= {call["id"]: call["name"] for call in calls}
@@ -401,6 +409,19 @@ def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
             reasoning_text = reasoning if isinstance(reasoning, str) else None
             converted.append(build_message(message.role, content, reasoning_text, calls))
     return converted
+
+
+def _find_answered_call_id(result: Message, unanswered_calls: Mapping[str, str]) -> str:
+    """Return the ID of the call that a tool result answers, or "" if no call matches.
+
+    `unanswered_calls` maps call IDs to tool names. A result without an ID answers the first call to the tool that it
+    names. If the result names no tool either, it answers the first call.
+    """
+    if result.tool_call_id != "":  # An omitted or null ID is parsed as "".
+        return str(result.tool_call_id)
+    name = result.tool_name or result.name
+    matching_ids = (call_id for call_id, tool in unanswered_calls.items() if not name or name == tool)
+    return next(matching_ids, "")
 
 
 class TemplateKwargs(RequestModel):
@@ -458,27 +479,25 @@ def build_template_params(
 ) -> JsonObject:
     """Build the node's reasoning and chat template parameters.
 
-    Thinking is switched by the first that is set: `enable_thinking` or `thinking` in `template_kwargs`, then
-    `reasoning.enabled`, then the effort. A string `reasoning` is the effort, and a boolean is `enabled`.
+    The node's `think` turns reasoning on or off. APIs have several names for it, and the first that is set wins:
+    `enable_thinking` or `thinking` in `template_kwargs`, then `reasoning.enabled`, then the reasoning effort.
     """
-    if isinstance(reasoning, str):
-        reasoning = Reasoning(effort=reasoning)
-    elif not isinstance(reasoning, Reasoning):
-        reasoning = Reasoning(enabled=reasoning)
-    effort = reasoning.effort
+    if isinstance(reasoning, Reasoning):
+        options = reasoning
+    elif isinstance(reasoning, str):
+        options = Reasoning(effort=reasoning)
+    else:
+        options = Reasoning(enabled=reasoning)
     variables = drop_none(**(template_kwargs or {}))
     if "enable_thinking" in variables:
-        switch = variables.pop("enable_thinking")
-    else:
-        switch = variables.get("thinking", reasoning.enabled)
-    think: bool | None = None
-    if isinstance(switch, bool):
-        think = switch
-    elif effort:
-        think = effort not in {"none", "minimal"}
+        think = variables.pop("enable_thinking")
+    else:  # `thinking` remains a template variable, so that a value other than a boolean still reaches the template.
+        think = variables.get("thinking", options.enabled)
+    if not isinstance(think, bool):
+        think = (options.effort not in {"none", "minimal"}) if options.effort else None
     return chat_params(
         think=think,
-        reasoning_effort=effort or None,
-        reasoning_budget=reasoning.max_tokens,
+        reasoning_effort=options.effort or None,
+        reasoning_budget=options.max_tokens,
         template_kwargs=variables or None,
     )

@@ -149,8 +149,8 @@ def _non_empty_texts(*texts: object) -> Parts:
 
 def _decode_text_file(url: str) -> str | None:
     """Return the content of a base64 data URL that holds text or JSON, or None for any other URL."""
-    header, _, data = url.partition(";base64,")
-    if not header.startswith(("data:text/", "data:application/json")):
+    header, base64_marker, data = url.partition(";base64,")
+    if not base64_marker or not header.startswith(("data:text/", "data:application/json")):
         return None
     try:
         return base64.b64decode(data).decode()

@@ -111,15 +111,19 @@ class EmbeddingRequest(EmbeddingBody):
             self._node_inputs = await decode_openai_tokens(self.token_inputs)
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        """Split the inputs into groups, with one `embed` RPC each. Token IDs need `prepare` to have run."""
-        options = embedding_params(model=model, dimensions=self.dimensions, prompt_name=self.prompt_name)
-        if not self.token_inputs:
-            return self._build_embed_rpcs(cast("str | list[str]", self.input), **options)
-        options |= embedding_params(truncate=self.truncate)
-        groups = self._split_node_inputs()
-        return NodeRequest(rpc.embed, [options | embedding_params(inputs=group) for group in groups])
+        """Split the inputs into groups, with one `embed` RPC each."""
+        params = embedding_params(
+            model=model, dimensions=self.dimensions, prompt_name=self.prompt_name, truncate=self.truncate
+        )
+        groups: Sequence[list[str] | list[JsonObject]]
+        if self.token_inputs:  # The caller has run `prepare`, which converts token IDs to the node's input format.
+            groups = self._split_prepared_token_inputs()
+        else:
+            texts = [self.input] if isinstance(self.input, str) else cast("list[str]", self.input)
+            groups = list(split_inputs(texts))
+        return NodeRequest(rpc.embed, [params | embedding_params(inputs=group) for group in groups])
 
-    def _split_node_inputs(self) -> list[list[JsonObject]]:
+    def _split_prepared_token_inputs(self) -> list[list[JsonObject]]:
         """Cut the inputs that `prepare` made from token IDs into consecutive groups."""
         # `split_inputs` takes only text, so derive the group sizes from the IDs' string form.
         group_sizes = [len(group) for group in split_inputs(map(str, self.token_inputs))]
@@ -127,6 +131,11 @@ class EmbeddingRequest(EmbeddingBody):
         return [list(islice(remaining_inputs, size)) for size in group_sizes]
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
+        """Build OpenAI's response from the node's vectors, which are base64.
+
+        Inputs that are token IDs of OpenAI's cl100k_base tokenizer are embedded as the text that they stand for. The
+        field `exo_decoded_from_cl100k_base` lists the indexes of those inputs, if there are any.
+        """
         vectors = result.vectors if self.encoding_format == "base64" else map(decode_vector, result.vectors)
         return {
             "object": "list",

@@ -422,14 +422,16 @@ class CompletionSerializer(_ChoicesSerializer):
         if prompt is None:
             return []
         logprobs = self._prompt_logprobs.pop(choice, [])
-        if self._body.needs_scoring(prompt):
-            require_prompt_logprobs(logprobs)
+        if self._body.needs_scoring(prompt):  # The client asked for logprobs, or the prompt is token IDs.
+            require_prompt_logprobs(logprobs)  # Raises UsageError if the list is empty.
+        # For a prompt of token IDs, recover the text from the logprob entries, which each have their token's text.
         text = prompt if isinstance(prompt, str) else decode_prompt(logprobs)
         self._text_lengths[choice] += len(text)
         if self._body.logprobs is None:
             return [(text, None)]
         token_offsets = locate_tokens(text, logprobs)
-        logprob_lists = _format_completion_logprobs(logprobs, token_offsets) or {}  # Never empty, as checked above.
+        logprob_lists = _format_completion_logprobs(logprobs, token_offsets)
+        assert logprob_lists is not None, "the client asked for logprobs, so `require_prompt_logprobs` has checked them"
         for field in ("token_logprobs", "top_logprobs"):
             logprob_lists[field][0] = None  # Nothing predicts the first token.
         return [(text, logprob_lists)]

@@ -41,8 +41,9 @@ class Dispatcher:
         self._n_pending = n_pending
         self.n_done = index.n_rows - n_pending
         self.n_failed = 0
+        # Limits how many rows run at once. `_monitor` raises the limit when it finds ready replicas.
         self._window = trio.CapacityLimiter(1)
-        self._started_at = math.inf  # Until the first `run`.
+        self._started_at = math.inf  # `run` keeps its earliest start time here with `min`, so any time replaces this.
         self._last_progress_at = time.monotonic()
         self._wait_reason = ""
         self._warnings = set[str]()
@@ -72,7 +73,7 @@ class Dispatcher:
             monitors.cancel_scope.cancel()
 
     async def _monitor(self, model: str) -> None:
-        """Periodically resize the concurrency window for the ready replicas, show progress and sync the journal."""
+        """Periodically scale the limit on concurrent rows to the ready replicas, show progress and sync the journal."""
         last_reply_at = time.monotonic()
         while True:
             try:
@@ -83,7 +84,8 @@ class Dispatcher:
             else:
                 last_reply_at = time.monotonic()
                 n_ready = sum(item["status"] == "ready" for item in instances)
-                self._window.total_tokens = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
+                max_rows = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
+                self._window.total_tokens = max_rows  # This is a trio.CapacityLimiter, which calls its slots "tokens".
             self._show_progress()
             await trio.to_thread.run_sync(self._journal.sync)
             await trio.sleep(_POLL_SECONDS)

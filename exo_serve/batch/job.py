@@ -87,7 +87,7 @@ def _check_rows(
         if isinstance(row, BadDataError):  # The row could not be parsed.
             error: BadDataError | None = row
         else:
-            error = _index_row(file, row, builder, index, is_csv=is_csv)
+            error = _index_row(file, row, builder, index, writes_csv=is_csv)
             if is_csv and error is None:
                 columns.update(dict.fromkeys(row.fields))
         if error is not None:
@@ -104,9 +104,15 @@ def _check_rows(
     return list(columns)
 
 
-def _index_row(file: str, row: Row, builder: RequestBuilder, index: RowIndex, *, is_csv: bool) -> BadDataError | None:
-    """Build a row's request and add it to the index. Return the row's error if it is invalid."""
-    if is_csv and row.prompt is None:
+def _index_row(
+    file: str, row: Row, builder: RequestBuilder, index: RowIndex, *, writes_csv: bool
+) -> BadDataError | None:
+    """Build a row's request and add it to the index. Return the row's error if it is invalid.
+
+    Raises UsageError if the row is an OpenAI batch request and the output file is CSV.
+    """
+    is_openai_request = row.prompt is None  # Such a row has a whole request body instead of a prompt.
+    if writes_csv and is_openai_request:
         raise UsageError("OpenAI batch requests have no CSV output", f"exo batch {quote(file)} --out results.jsonl")
     model = builder.select_model(row)
     try:

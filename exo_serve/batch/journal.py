@@ -52,20 +52,21 @@ class Journal:
         self._size = 0
 
     def _is_batch_output(self) -> bool:
-        """Whether the file starts like our output: with a CSV header or a JSONL row key, perhaps partly written."""
+        """Whether the file starts like an output file of `exo batch`. Its first line may be only partly written."""
         if not self._path.is_file():
             return False
         with self._path.open("rb") as file:
             first_line = file.readline(1 << 20)
-        if self._columns is not None:
-            is_current_header = self._header.startswith(first_line)
-            # A header with other input columns still ends in the result columns.
-            return is_current_header or first_line.endswith(_format_csv(_RESULT_COLUMNS))
-        digits_start = len(_JSONL_START)
-        prefix = first_line[:digits_start]
-        digits = first_line[digits_start : digits_start + KEY_DIGITS]
-        is_digest = re.fullmatch(rb"[0-9a-f]*", digits) is not None  # Unlike a user's own IDs, such as `row_1`.
-        return _JSONL_START.startswith(prefix) and is_digest
+        is_csv = self._columns is not None
+        if is_csv:
+            matches_our_header = first_line == self._header[: len(first_line)]
+            # The header of an earlier run may have other input columns, but it still ends in the result columns.
+            return matches_our_header or first_line.endswith(_format_csv(_RESULT_COLUMNS))
+        # A JSONL record starts with `{"id": "row_` and a hash. The hash tells it from a user's own IDs, like `row_1`.
+        prefix = first_line[: len(_JSONL_START)]
+        row_hash = first_line[len(prefix) : len(prefix) + KEY_DIGITS]
+        matches_our_prefix = prefix == _JSONL_START[: len(prefix)]
+        return matches_our_prefix and re.fullmatch(rb"[0-9a-f]*", row_hash) is not None
 
     def close(self) -> None:
         self._file.close()

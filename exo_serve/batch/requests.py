@@ -55,18 +55,27 @@ class RowRequest(NamedTuple):
                 choice["sampling"]["seed"] = (choice["sampling"]["seed"] + index) % SEED_LIMIT
         return NodeRequest(request.method, choices)
 
-    def _apply_defaults(self, choice: Mapping[str, Any]) -> JsonObject:
-        """Fill the parameters that a choice omits or leaves empty with the command's options."""
-        explicit_params = {name: value for name, value in choice.items() if value != []}
+    def _apply_defaults(self, row_params: Mapping[str, Any]) -> JsonObject:
+        """Merge the command's options (`defaults`) with the RPC parameters that were converted from this row.
+
+        The row's parameters win, except that an empty list counts as unset.
+        """
+        explicit_params = {name: value for name, value in row_params.items() if value != []}
         params = self.defaults | explicit_params
-        if "sampling" in choice:
-            default_sampling = self.defaults["sampling"]
-            sampling = default_sampling | choice["sampling"]
-            row_sets_limit = any(self.body.get(name) is not None for name in ("max_tokens", "max_completion_tokens"))
-            if not row_sets_limit:  # The choice's limit is then only the API's default, so --max-tokens wins.
-                sampling |= drop_none(max_tokens=default_sampling.get("max_tokens"))
-            params["sampling"] = sampling
+        if "sampling" in row_params:
+            params["sampling"] = self._merge_sampling(row_params["sampling"])
         return params
+
+    def _merge_sampling(self, row_sampling: JsonObject) -> JsonObject:
+        """Merge the command's sampling options with the row's. The values that the row sets explicitly win."""
+        command_sampling = self.defaults["sampling"]
+        sampling: JsonObject = command_sampling | row_sampling
+        # If the row's request body has no token limit, `row_sampling` may still hold the API's default limit.
+        # The command's --max-tokens overrides that default.
+        body_has_limit = any(self.body.get(name) is not None for name in ("max_tokens", "max_completion_tokens"))
+        if not body_has_limit and command_sampling.get("max_tokens") is not None:
+            sampling["max_tokens"] = command_sampling["max_tokens"]
+        return sampling
 
     def format_result(self, key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
         """Build the output record of a finished row: in OpenAI's batch format if it has a `custom_id`, else flat.

@@ -134,7 +134,7 @@ def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -
         prompt = _PLACEHOLDER.sub(substitute, template or "{prompt}")
     except KeyError as error:  # `substitute` found no field for a name.
         return row_error(file, line, f"no value for {{{error.args[0]}}}; the row has: {', '.join(fields)[:200]}")
-    if not "".join(substituted_texts).strip():
+    if not "".join(substituted_texts).strip():  # The caller has checked that the template has a placeholder.
         return row_error(file, line, "the fields of the prompt are empty")
     return Row(line, fields, prompt)
 
@@ -201,10 +201,12 @@ def _read_csv(
 
 
 def _parse_header(file: str, line: int, cells: list[str]) -> list[str]:
+    """Return the column names, or raise BadDataError if a name repeats."""
     header = [name.strip() for name in cells]
     if repeated := [name for name in header if name and header.count(name) > 1]:
         raise row_error(file, line, f"the column {repeated[0]!a} appears twice")
-    while not header[-1]:  # Trailing delimiters add unnamed columns.
+    # Drop the unnamed columns that trailing delimiters add. The caller chose a line with the template's column names.
+    while not header[-1]:
         header.pop()
     return header
 

@@ -5,7 +5,7 @@ import shutil
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 
@@ -97,14 +97,12 @@ def _list_non_placement_options(host: Host, print_only: bool, api_key_file: Path
 
 def _run_session(host: Host, request: ModelRequest) -> int:
     """Start a node and place the model if needed, run the agent against a private server, and return its exit code."""
-    agent = request.agent
-    arguments = request.arguments
+    agent, arguments = request.agent, request.arguments
     program = shutil.which(agent.name)
     if program is None:
         raise NotFoundError(f"{agent.name} is not installed, or not on PATH", agent.install_command)
     # A dry run with a dummy backend reports invalid settings before a model is downloaded and loaded.
-    dummy_backend = Backend(url="", model=request.model, context_tokens=request.wanted_tokens)
-    agent.configure(dummy_backend, arguments, Path())
+    agent.configure(Backend(url="", model=request.model, context_tokens=request.wanted_tokens), arguments, Path())
     require_server_packages("exo launch")
     from exo_serve.launch.session import SessionContext, run_agent
 
@@ -114,22 +112,27 @@ def _run_session(host: Host, request: ModelRequest) -> int:
             request = _ask_for_model(host, client, request)
         model, instances = find_instances(client, request)
         instance = prepare_instance(host, client, replace(request, model=model), instances)
-        # The agent is given the preset's name or the instance's model ID, and the server maps that back to `model`.
-        is_preset = model == instance.get("preset") or model in instance.get("presets", ())
-        alias = model if is_preset else instance["model"]
         context_tokens = instance["context_tokens"]
-        info = _fetch_model_info(client, model, instance)
-        backend = _describe_backend(host, alias, context_tokens, info)
+        # The agent's requests name the model by `alias`, and the server maps `alias` back to `model`.
+        alias = _choose_alias(model, instance)
+        backend = _describe_backend(host, alias, context_tokens, _fetch_model_info(client, model, instance))
         # The server places the model again with these options if it is evicted during the session.
         placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(instance)}
-        server = SessionContext(host.async_client(), aliases={alias: model}, model=alias, placement=placement)
+        server_state = SessionContext(host.async_client(), aliases={alias: model}, model=alias, placement=placement)
 
         def configure(url: str, directory: Path) -> AgentSettings:
             return agent.configure(replace(backend, url=url), arguments, directory)
 
-        exit_code = run_agent(host, server, program, configure)
+        exit_code = run_agent(host, server_state, program, configure)
         _mention_saved_prefixes(host, client)  # Only now, because an agent may clear the screen when it starts.
         return exit_code
+
+
+def _choose_alias(model: str, instance: rpc.Instance) -> str:
+    """Return the model name to give the agent: `model` if it is a preset or short name, else the full model ID."""
+    # The reply to a placement has the one `preset` that was placed. A listing has all such names in `presets`.
+    is_preset = model == instance.get("preset") or model in instance.get("presets", ())
+    return model if is_preset else instance["model"]
 
 
 def _ask_for_model(host: Host, client: Client, request: ModelRequest) -> ModelRequest:
@@ -160,10 +163,17 @@ def _mention_saved_prefixes(host: Host, client: Client) -> None:
         host.console.hint(Hint(f"exo node {verb} --save-prefixes 20GB", explanation))
 
 
-def _query_node(
-    host: Host, request: ModelRequest
-) -> tuple[ModelRequest, rpc.Instance | None, rpc.ModelInfo, rpc.Server | None]:
-    """Return the request with its model resolved and, if available, its instance, its info and the local server."""
+class _NodeReport(NamedTuple):
+    """What the node knows about a launch. `instance` and `server` are None if there is no usable one."""
+
+    model: str
+    instance: rpc.Instance | None
+    model_info: rpc.ModelInfo
+    server: rpc.Server | None
+
+
+def _query_node(host: Host, request: ModelRequest) -> _NodeReport:
+    """Return the resolved name of the model and, if available, its instance, its info and the local server."""
     instance = None
     info = rpc.ModelInfo()
     server = None
@@ -178,7 +188,7 @@ def _query_node(
     except UnavailableError:
         if not request.model:  # With a model name, the script can be written without a node.
             raise
-    return request, instance, info, server
+    return _NodeReport(request.model, instance, info, server)
 
 
 def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) -> None:
@@ -186,35 +196,49 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
 
     Nothing is started. If the server or the model is not running, tell the user which commands would start them.
     """
-    request, instance, info, server = _query_node(host, request)
-    place_command = serve_command = ""
-    if server is None:
+    report = _query_node(host, request)
+    request = replace(request, model=report.model)  # Without --model, this fills in the placed model.
+    if report.server is None:
         url = f"http://{DEFAULT_LISTEN}"
-        key_option = ("--api-key-file", str(api_key_file)) if api_key_file else ()
-        serve_command = shlex.join(["exo", "serve", *key_option])
     else:
-        url = _get_local_url(server)
-        api_key_file = api_key_file or _get_key_file(host, server)
-    if instance is None:
-        model_max_tokens = info.get("context_length") or find_context_length(host, request.model)
-        request.check_context(model_max_tokens)
-        context_tokens = min(request.wanted_tokens, model_max_tokens or request.wanted_tokens)
+        url = _get_local_url(report.server)
+        api_key_file = api_key_file or _get_key_file(host, report.server)
+
+    setup_commands = list[str]()
+    if report.instance is None:
+        context_tokens = _choose_context_tokens(host, request, report.model_info)
         kv_option = ("--kv-bits", str(request.kv_bits)) if request.kv_bits else ()
-        place_command = shlex.join(["exo", "place", request.model, "--context", str(context_tokens), *kv_option])
+        setup_commands.append(shlex.join(["exo", "place", request.model, "--context", str(context_tokens), *kv_option]))
     else:
-        context_tokens = instance["context_tokens"]
+        context_tokens = report.instance["context_tokens"]
+    if report.server is None:
+        key_option = ("--api-key-file", str(api_key_file)) if api_key_file else ()
+        setup_commands.append(shlex.join(["exo", "serve", *key_option]))
 
-    backend = replace(_describe_backend(host, request.model, context_tokens, info), url=url)
-    if api_key_file is not None:
-        require_server_packages("--api-key-file")
-        from exo_serve.auth import read_keys
-
-        backend = replace(backend, api_key=read_keys(api_key_file)[0])
-    lines = format_script(request.agent, backend, request.arguments)
-    if missing_commands := " && ".join(filter(None, (place_command, serve_command))):
-        host.console.info(f"these settings need: {missing_commands}")
+    backend = _describe_backend(host, request.model, context_tokens, report.model_info)
+    api_key = backend.api_key if api_key_file is None else _read_first_key(api_key_file)
+    lines = format_script(request.agent, replace(backend, url=url, api_key=api_key), request.arguments)
+    if setup_commands:
+        host.console.info(f"these settings need: {' && '.join(setup_commands)}")
     for line in lines:
         host.console.data(line)
+
+
+def _choose_context_tokens(host: Host, request: ModelRequest, model_info: rpc.ModelInfo) -> int:
+    """Return the wanted context length, capped at the model's maximum if that is known.
+
+    Raises UsageError if the model's maximum, the agent's minimum and `--context` conflict.
+    """
+    model_max_tokens = model_info.get("context_length") or find_context_length(host, request.model)
+    request.check_context(model_max_tokens)
+    return min(request.wanted_tokens, model_max_tokens) if model_max_tokens else request.wanted_tokens
+
+
+def _read_first_key(api_key_file: Path) -> str:
+    require_server_packages("--api-key-file")
+    from exo_serve.auth import read_keys
+
+    return read_keys(api_key_file)[0]
 
 
 def _get_local_url(server: rpc.Server) -> str:

@@ -42,21 +42,29 @@ def _build_limits_env(backend: Backend) -> dict[str, str]:
 
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
-    """Point Claude Code at the backend with variables, and a settings file that includes the user's `--settings`."""
+    """Point Claude Code at the backend with environment variables and a `--settings` file.
+
+    The user's saved settings override the environment. So the variables are repeated in the file, which overrides both.
+    """
     routing_env = _build_routing_env(backend)
     limits_env = _build_limits_env(backend)
-    # Saved settings override the environment, so repeat the variables in a --settings file, which overrides both.
-    # Claude Code reads only the last --settings, so merge the user's into ours.
+    # Claude Code reads only the last --settings option, so the user's --settings must be merged into our file.
     user_settings, other_arguments = _extract_settings(arguments)
+    settings = _build_settings(user_settings, routing_env, limits_env)
+    path = directory / "settings.json"
+    # The last variable stops every settings file from selecting another provider, such as Bedrock.
+    variables = {**routing_env, **limits_env, "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1"}
+    return AgentSettings(variables, ("--settings", str(path), *other_arguments), {path: json.dumps(settings)})
+
+
+def _build_settings(user_settings: JsonObject, routing_env: dict[str, str], limits_env: dict[str, str]) -> JsonObject:
+    """Merge the user's settings with ours. The user may override the limits, but not the routing to the backend."""
     # Disable auto mode, in which a classifier model approves commands, so that Claude Code asks the user.
     defaults: JsonObject = {"env": limits_env, "disableAutoMode": "disable", "permissions": {"deny": []}}
     settings = merge_settings(defaults, user_settings)
-    settings = merge_settings(settings, {"env": routing_env})  # The user may change the limits, but not the routing.
+    settings = merge_settings(settings, {"env": routing_env})
     settings["permissions"]["deny"] = [*settings["permissions"]["deny"], "WebSearch"]  # It runs on Anthropic's servers.
-    path = directory / "settings.json"
-    # With this variable, no settings file can select a provider, even one that is not in `_PROVIDERS`.
-    variables = {**routing_env, **limits_env, "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1"}
-    return AgentSettings(variables, ("--settings", str(path), *other_arguments), {path: json.dumps(settings)})
+    return settings
 
 
 def _extract_settings(arguments: Sequence[str]) -> tuple[JsonObject, list[str]]:

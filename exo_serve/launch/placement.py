@@ -6,7 +6,7 @@ the node reports the limits that would, most precise cache first.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import NamedTuple, cast
 
 from exo_cli.api import (
     Client,
@@ -109,13 +109,22 @@ def _too_small_error(request: ModelRequest, max_tokens: int) -> UsageError:
 
 
 def _suggest_other_agent(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> list[str]:
-    """Return the launch command of the first agent whose minimum context fits one of `limits`, or [] if none does."""
+    """Return a list with the command that launches an agent that accepts one of `limits`, or [] if no agent does.
+
+    Each limit is the longest context that is possible with one KV cache precision. The first match wins.
+    """
     for limit in limits:
-        for other in AGENTS.values():
-            if limit["context_tokens"] >= other.min_context_tokens:
-                # The arguments were meant for the first agent.
-                return [replace(request, agent=other, arguments=(), **limit).format_command()]
+        for agent in AGENTS.values():
+            if limit["context_tokens"] >= agent.min_context_tokens:
+                # Drop the user's arguments, which were meant for the agent that the user asked for.
+                other_request = replace(request, agent=agent, arguments=())
+                return [_format_command_with_limit(other_request, limit)]
     return []
+
+
+def _format_command_with_limit(request: ModelRequest, limit: rpc.ContextLimit) -> str:
+    """Return the request's `exo launch` command, with `--context` and `--kv-bits` taken from `limit`."""
+    return replace(request, context_tokens=limit["context_tokens"], kv_bits=limit["kv_bits"]).format_command()
 
 
 def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc.Instance]]:
@@ -155,40 +164,61 @@ def _can_chat(item: rpc.Instance) -> bool:
 
 
 def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc.Instance | None) -> rpc.Instance:
-    """Place the model with the wanted context, falling back to a smaller limit each time the node refuses.
+    """Place the model with the wanted limit (a context length and a KV cache precision), or with a smaller one.
 
-    There is no fallback if the user gave `--context`. `existing` is a usable instance with less context than wanted,
-    and is returned unless a new one would have `_MIN_GAIN` times as much. Raises the refusal if nothing is usable.
+    When the node refuses a limit, it reports the limits that would fit. The best of those is tried next, unless the
+    user gave `--context`. If no limit is left to try, the node's error is raised.
+
+    `existing` is a placed instance that is usable but has less context than wanted. After a refusal, `existing` is
+    returned instead, unless the next limit has a much longer context.
     """
-    attempt: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
+    has_explicit_context = bool(request.context_tokens)
+    limit: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
     while True:  # Each refusal shortens the context or shrinks the cache.
         try:
-            gpu_limit = _shrink_to_fit_gpu(host, client, request, attempt)
-            return host.place(client, _build_params(request, gpu_limit))
-        except UsageError as error:  # The context may exceed the model's maximum.
-            max_tokens = error.details.get("context_length")
-            if not isinstance(max_tokens, int):  # The error is about something else.
+            params = _build_params(request, _shrink_to_fit_gpu(host, client, request, limit))
+            return host.place(client, params)
+        except (UsageError, InfeasibleError) as error:
+            refusal = _parse_refusal(error, request, limit)
+            if refusal is None:  # The error is not about the context length.
                 raise
-            if max_tokens < request.agent.min_context_tokens:
-                raise _too_small_error(request, max_tokens) from None
-            refusal: ExoError = error
-            cause = f"{request.model} supports only {max_tokens} tokens of context"
-            feasible_limits: list[rpc.ContextLimit] = [{"context_tokens": max_tokens, "kv_bits": attempt["kv_bits"]}]
-        except InfeasibleError as error:
-            refusal = error
-            cause = f"{attempt['context_tokens']} tokens of context do not fit in memory"
-            nearest_fits = cast("rpc.Nearest", error.details.get("nearest") or {})
-            feasible_limits = nearest_fits.get("contexts", [])
 
-        alternatives = [limit for limit in feasible_limits if limit != attempt]
-        fallback = None if request.context_tokens else _choose_limit(request, alternatives)
-        if existing and not _is_worth_reloading(existing, fallback):
-            host.console.info(f"warning: {cause}; using {existing['instance_id']}, with {existing['context_tokens']}")
+        other_limits = [other for other in refusal.feasible_limits if other != limit]
+        next_limit = None if has_explicit_context else _choose_limit(request, other_limits)
+        if existing and not _is_worth_reloading(existing, next_limit):
+            existing_label = f"{existing['instance_id']}, with {existing['context_tokens']}"
+            host.console.info(f"warning: {refusal.cause}; using {existing_label}")
             return existing
-        if fallback is None:
-            raise _explain_refusal(refusal, request, feasible_limits)
-        _warn_of_limit(host, cause, fallback)
-        attempt = fallback
+        if next_limit is None:
+            raise _explain_refusal(refusal.error, request, refusal.feasible_limits)
+        _warn_of_limit(host, refusal.cause, next_limit)
+        limit = next_limit
+
+
+class _Refusal(NamedTuple):
+    """The node's error for a placement, its cause in words, and the limits that would fit instead."""
+
+    error: ExoError
+    cause: str
+    feasible_limits: list[rpc.ContextLimit]
+
+
+def _parse_refusal(error: ExoError, request: ModelRequest, refused: rpc.ContextLimit) -> _Refusal | None:
+    """Describe why the node refused a context length: it exceeds the model's maximum, or does not fit in memory.
+
+    Return None for an unrelated usage error. Raises UsageError if the model's maximum is too short for the agent.
+    """
+    if isinstance(error, UsageError):
+        max_tokens = error.details.get("context_length")  # Present only if the model's maximum was exceeded.
+        if not isinstance(max_tokens, int):
+            return None
+        if max_tokens < request.agent.min_context_tokens:
+            raise _too_small_error(request, max_tokens) from None
+        cause = f"{request.model} supports only {max_tokens} tokens of context"
+        return _Refusal(error, cause, feasible_limits=[{"context_tokens": max_tokens, "kv_bits": refused["kv_bits"]}])
+    cause = f"{refused['context_tokens']} tokens of context do not fit in memory"
+    nearest_fits = cast("rpc.Nearest", error.details.get("nearest") or {})
+    return _Refusal(error, cause, feasible_limits=nearest_fits.get("contexts", []))
 
 
 def _is_worth_reloading(existing: rpc.Instance, limit: rpc.ContextLimit | None) -> bool:
@@ -239,22 +269,23 @@ def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> 
 
 
 def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> ExoError:
-    """Rebuild the node's placement error with `exo launch` commands as hints, one per limit that suits the agent.
+    """Rebuild the node's placement error, with hints that suggest `exo launch` commands that would fit.
 
-    If no limit does, suggest another agent or model. State the agent's minimum if the most precise limit is below it.
+    Each of `limits` is the longest context that fits with one KV cache precision. The most precise cache comes first,
+    so the contexts go from shortest to longest. If all are too short for the agent, suggest another agent or model.
     """
     if not limits:
         return error
     agent = request.agent
-    most_precise = limits[0]
-    longest = limits[-1]  # The least precise cache holds the most tokens.
+    shortest, longest = limits[0], limits[-1]
     suitable_limits = [limit for limit in limits if limit["context_tokens"] >= agent.min_context_tokens]
-    hints = [replace(request, **limit).format_command() for limit in suitable_limits]
+    hints = [_format_command_with_limit(request, limit) for limit in suitable_limits]
     message = error.message
-    if most_precise["context_tokens"] < agent.min_context_tokens:
+    if shortest["context_tokens"] < agent.min_context_tokens:
+        # The node's message may start with "--context: ", which would be out of place after the agent's minimum.
         message = f"{_describe_minimum(agent)}: {message.removeprefix('--context: ')}"
     if not hints:
-        hints = [*_suggest_other_agent(request, (most_precise, longest)), _FIT_HINT]
+        hints = [*_suggest_other_agent(request, (shortest, longest)), _FIT_HINT]
     return type(error)(message, *hints, code=error.code, details=error.details)
 
 

@@ -19,6 +19,7 @@ def format_script(agent: Agent, backend: Backend, arguments: Sequence[str]) -> l
         quoted_parts = [shlex.quote(part) if part else "" for part in parts]
         return '"$exo_dir"'.join(quoted_parts) or "''"
 
+    # Agents name their files only in arguments, never in variables, so the exports can precede `exo_dir=`.
     variables = {**bypass_proxies(), **settings.variables}
     lines = [f"export {name}={quote(value)}" for name, value in variables.items()]
     if settings.files:

@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from math import inf
 
 import psutil
 
@@ -64,23 +63,23 @@ def list_marked_processes(home_id: str | None) -> list[MarkedProcess]:
 
 
 def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int]) -> list[MarkedProcess]:
-    """Return the `marked` processes that belong to no live runner. `runner_pids` has those runners' PIDs by runner ID.
+    """Return the processes in `marked` that belong to no live runner.
 
-    A process belongs to a runner if it is in the runner's session. An engine may also start a helper in a separate
-    session, which belongs to the runner with its ID unless it is older: then an earlier attempt left it behind.
+    `marked` has the processes that carry a runner ID in their environment: runners and their children. `runner_pids`
+    maps the ID of each live runner to its PID.
     """
-    runner_sessions = set(runner_pids.values())  # Each runner leads a session, whose ID is its PID.
-    runner_started_at = dict.fromkeys(runner_pids, -inf)  # A runner that is not in `marked` keeps all its helpers.
-    runners = [candidate for candidate in marked if candidate.process.pid in runner_sessions]
-    for runner in runners:
-        runner_started_at[runner.runner_id] = runner.started_at
+    live_pids = set(runner_pids.values())
+    live_runners = [candidate for candidate in marked if candidate.process.pid in live_pids]
+    start_time_by_runner_id = {runner.runner_id: runner.started_at for runner in live_runners}
 
     def is_stray(process: MarkedProcess) -> bool:
-        if process.session_id in runner_sessions:
+        if process.session_id in live_pids:  # Each runner leads a session, so the session's ID is the runner's PID.
             return False
-        if process.runner_id not in runner_started_at:  # Its runner is gone.
-            return True
-        return process.started_at < runner_started_at[process.runner_id]  # An earlier attempt left it behind.
+        # A child may run in a separate session, so match it to a runner by the runner ID.
+        if process.runner_id in start_time_by_runner_id:
+            # A child that is older than the live runner was left behind by an earlier runner with the same ID.
+            return process.started_at < start_time_by_runner_id[process.runner_id]
+        return process.runner_id not in runner_pids
 
     return list(filter(is_stray, marked))
 

@@ -307,6 +307,8 @@ def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
         session_dir = f"/run/user/{os.getuid()}"
     has_session_dir = os.access(session_dir, os.W_OK)
     data = xdg_dir("XDG_DATA_HOME", ".local/share")
+    # All of a user's nodes use the same runtime directory. With `shares_runtime`, a node that has a custom data
+    # directory gets a socket name of its own there, which does not clash with the default node's.
     return Paths(
         data=data,
         cache=xdg_dir("XDG_CACHE_HOME", ".cache"),
@@ -321,15 +323,18 @@ def _linux_paths(environment: Mapping[str, str], temporary: Path) -> Paths:
 
 
 def _platform_paths(temporary: Path) -> Paths:
+    """Resolve the standard directories of a system other than Linux, such as macOS."""
     from platformdirs import PlatformDirs
 
     dirs = PlatformDirs(APP_NAME, appauthor=False)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+        warnings.simplefilter("ignore")  # platformdirs warns when it falls back on a default runtime directory.
         runtime = dirs.user_runtime_path
     if runtime.parent.name.startswith("runtime-"):
         # Without a session directory, platformdirs falls back on a `runtime-UID` folder that any user could own.
         runtime = temporary / f"{APP_NAME}-{os.getuid()}"
+    # All of a user's nodes use the same runtime directory. With `shares_runtime`, a node that has a custom data
+    # directory gets a socket name of its own there, which does not clash with the default node's.
     return Paths(
         data=dirs.user_data_path,
         cache=dirs.user_cache_path,

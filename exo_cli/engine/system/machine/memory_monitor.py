@@ -46,6 +46,8 @@ class MemoryMonitor:
 
     Where a driver cannot attribute memory to processes, the monitor falls back on a baseline: the memory that was free
     without this node's runners, when that was last known.
+
+    A runner is a process that serves a model. A discrete GPU is busy while a runner may use it, and idle otherwise.
     """
 
     def __init__(
@@ -74,16 +76,22 @@ class MemoryMonitor:
         return Host(host_id=self._host_id, free_bytes=free_bytes, runner_bytes=runner_bytes)
 
     def _max_bytes_outside_rss(self, runner: RunnerProcess, resident_bytes: int) -> int:
-        """Return the most RAM that a runner's reservation lets it hold without its RSS showing it.
+        """Return an upper bound on the RAM that a runner uses beyond its RSS, which is `resident_bytes`.
 
-        Except on macOS, RSS omits the buffers of an integrated GPU, and the RAM that a driver pins for a discrete one.
+        RSS omits the buffers of an integrated GPU, and the RAM that any GPU's driver pins. The bound assumes that the
+        runner stays within the memory that is reserved for it.
         """
-        device_bytes = runner.device_bytes or {}
-        gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in device_bytes and gpu.vendor not in ("", "Apple")]
-        if not gpus:
+        reserved_bytes_by_gpu = runner.device_bytes or {}
+        reserved_ram_bytes = runner.host_bytes
+        # On macOS, `resident_bytes` already includes GPU memory. A GPU of unknown vendor ("") is not counted either.
+        skipped_vendors = ("Apple", "")
+        runner_gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in reserved_bytes_by_gpu]
+        counted_gpus = [gpu for gpu in runner_gpus if gpu.vendor not in skipped_vendors]
+        if not counted_gpus:
             return 0
-        integrated_bytes = sum(device_bytes[gpu.device_id] for gpu in gpus if gpu.shares_ram)
-        max_pinned_bytes = max(0, runner.host_bytes - resident_bytes)
+        integrated_bytes = sum(reserved_bytes_by_gpu[gpu.device_id] for gpu in counted_gpus if gpu.shares_ram)
+        # Any reserved RAM that RSS does not show may be pinned.
+        max_pinned_bytes = max(0, reserved_ram_bytes - resident_bytes)
         return integrated_bytes + max_pinned_bytes
 
     def read_devices(
@@ -92,24 +100,28 @@ class MemoryMonitor:
         """Return each GPU with its free memory and the memory that `runners` use on it.
 
         `has_mlx_gpu` says whether MLX has a GPU backend. `shared_bytes` caps the size of a GPU that shares host RAM.
+        This may run nvidia-smi. It also records which GPUs are busy, so that the next call can tell that a runner has
+        just exited. The driver may not have freed that runner's memory yet.
         """
         gpus = self.inventory.gpus
         mlx_gpu = find_mlx_gpu(gpus) if has_mlx_gpu else None
-        # These are the discrete GPUs that MLX or llama.cpp can drive. One is busy while a runner may use it.
-        usable_cards = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
+        # The discrete GPUs that MLX or llama.cpp can drive.
+        usable_gpus = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
         previous_busy_ids = self._busy_gpu_ids
-        self._busy_gpu_ids = {gpu.device_id for gpu in usable_cards if any(runner.uses(gpu) for runner in runners)}
-        nvidia_cards = [gpu for gpu in usable_cards if gpu.uuid]  # Only NVIDIA cards have a UUID.
-        self._query_nvidia(nvidia_cards, previous_busy_ids)
+        self._busy_gpu_ids = {gpu.device_id for gpu in usable_gpus if any(runner.uses(gpu) for runner in runners)}
+        nvidia_gpus = [gpu for gpu in usable_gpus if gpu.uuid]  # Only NVIDIA GPUs have a UUID.
+        self._query_nvidia(nvidia_gpus, previous_busy_ids)
 
         devices = []
         for gpu in gpus:
-            if gpu.shares_ram:  # `read_host` accounts for its use. A size of 0 is unknown.
-                memory_bytes = free_bytes = min(gpu.memory_bytes or shared_bytes, shared_bytes)
-                runner_bytes = 0
+            if gpu.shares_ram:
+                has_known_size = gpu.memory_bytes != 0
+                memory_bytes = min(gpu.memory_bytes, shared_bytes) if has_known_size else shared_bytes
+                free_bytes, runner_bytes = memory_bytes, 0  # `read_host` reports its usage, as part of the RAM.
             else:
                 memory_bytes = gpu.memory_bytes
-                gpu_runners = [runner for runner in runners if runner.uses(gpu) and gpu in usable_cards]
+                is_usable = gpu in usable_gpus
+                gpu_runners = [runner for runner in runners if runner.uses(gpu)] if is_usable else []
                 was_busy = gpu.device_id in previous_busy_ids
                 free_bytes, runner_bytes = self._read_usage(gpu, gpu_runners, was_busy=was_busy)
             devices.append(
@@ -128,20 +140,27 @@ class MemoryMonitor:
             )
         return tuple(devices)
 
-    def _query_nvidia(self, cards: Sequence[Gpu], previous_busy_ids: set[str]) -> None:
-        """Store nvidia-smi's figures in `_last_query` if one of `cards` is busy or a query is due. Else clear them."""
+    def _query_nvidia(self, gpus: Sequence[Gpu], previous_busy_ids: set[str]) -> None:
+        """Update `_last_query` from nvidia-smi, on every call while one of `gpus` is busy, and otherwise rarely.
+
+        A call that skips the query clears the old figures, and keeps only the time of the last query.
+        """
         now = self._clock()
-        last_queried_at = self._last_query.queried_at
-        self._last_query = _NvidiaSample(last_queried_at)  # Drop the stale figures.
-        is_busy = any(card.device_id in self._busy_gpu_ids for card in cards)
-        # A query keeps idle cards awake, so ask rarely, and never while all are suspended.
-        is_awake = any(not is_suspended(card.pci_address, self._root) for card in cards)
-        is_settled = not previous_busy_ids  # A GPU that was just busy may not have freed its memory yet.
-        is_idle_query_due = is_awake and is_settled and now - last_queried_at >= IDLE_QUERY_SECONDS
-        if is_busy or is_idle_query_due:
-            free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
-            process_bytes = read_process_bytes(self._root) if is_busy else {}
-            self._last_query = _NvidiaSample(now, free_bytes, process_bytes)
+        is_busy = any(gpu.device_id in self._busy_gpu_ids for gpu in gpus)
+        if not is_busy and not self._is_idle_query_due(gpus, previous_busy_ids, now):
+            self._last_query = _NvidiaSample(queried_at=self._last_query.queried_at)
+            return
+        free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
+        process_bytes = read_process_bytes(self._root) if is_busy else {}
+        self._last_query = _NvidiaSample(now, free_bytes, process_bytes)
+
+    def _is_idle_query_due(self, gpus: Sequence[Gpu], previous_busy_ids: set[str], now: float) -> bool:
+        """Return whether to run nvidia-smi although all `gpus` are idle."""
+        if all(is_suspended(gpu.pci_address, self._root) for gpu in gpus):  # A query would wake them.
+            return False
+        if previous_busy_ids:  # If a runner has just exited, nvidia-smi may still report its memory as used.
+            return False
+        return now - self._last_query.queried_at >= IDLE_QUERY_SECONDS
 
     def _read_usage(self, gpu: Gpu, runners: Sequence[RunnerProcess], *, was_busy: bool) -> tuple[int, int]:
         """Return the free bytes of a discrete GPU, and the bytes that `runners` use on it.

@@ -112,7 +112,7 @@ def describe_oom_kill(samples: Iterable[Mapping[str, int]], root: Path = ROOT) -
 
 
 def _read_tightest_limit(cgroups: Iterable[Path]) -> int:
-    # cgroup v1 counts a kill only in the victim's own cgroup, although the limit may be an ancestor's.
+    """Return the lowest memory limit in bytes among `cgroups` and their ancestors, or `_NO_LIMIT_BYTES` if none."""
     directories = {directory for cgroup in cgroups for directory in (cgroup, *cgroup.parents)}
     limit_files = (directory / name for directory in directories for name in ("memory.max", "memory.limit_in_bytes"))
     limits = filter(None, map(read_int, limit_files))  # Skip the files that are missing or say "max".

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from importlib.metadata import EntryPoint, entry_points
 
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
-from exo_cli.engine.core.placement.engines import AUTO, ENGINES, reads_model_files
+from exo_cli.engine.core.placement.engines import AUTO, ENGINES
 
 ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
 _ENGINE_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
@@ -42,9 +42,11 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 def validate_engine(engine: str) -> str | None:
     """Return an error message if the spec `engine` (`name[:argument]`) is unknown on this machine, else None."""
     name, _, argument = engine.partition(":")
-    is_test_engine = bool(argument) and not reads_model_files(name)  # `scripted:ARGUMENT`, which loads no model
+    is_test_engine = name == "scripted" and argument != ""
     if is_test_engine or engine in (AUTO, "llamacpp", "mlx"):
         return None
-    if name not in ENGINES and name in discover_engine_plugins():
+    # `ENGINES` also has internal engines, such as mlx-embedding. A plugin cannot take the name of any of them.
+    is_built_in = name in ENGINES
+    if not is_built_in and name in discover_engine_plugins():
         return None
     return f"unknown engine {engine!a} (known: {AUTO}, llamacpp, mlx)"
