@@ -261,6 +261,6 @@ def _emit_formula(
             source, byte_offsets = node.operands
             byte_offset = load(pointers[byte_offsets.input_index], mx.int64, lanes=_SCALAR)
             return read(source, byte_offset)
-        return round_to(FUNCTIONS[node.name](*map(emit, node.operands)), node.dtype)
+        return round_to(FUNCTIONS[str(node.name)](*map(emit, node.operands)), node.dtype)
 
     return emit(formula)
