@@ -56,10 +56,13 @@ def select_tile_size(positions: int) -> int:
 def compile_matmul(weight_format: WeightFormat, tile_size: int) -> CompiledKernel:
     """Compile `out = x @ W.T` for W [O, I], float32 x [P, I] and out [P, O], `tile_size` positions at a time.
 
-    The kernel takes pointers to W, its scales, its biases, x and out, then the number of rows to compute, I, P and O.
-    Results are bitwise identical for all tile sizes. With size 0, the kernel instead dequantizes W into out [O, I].
+    The kernel takes five pointers: W, its scales, its biases, x and out. It then takes four integers: the number of W's
+    rows to compute, I, P and O. Results are bitwise identical for all tile sizes.
+    A `tile_size` of 0 is a special case: that kernel multiplies nothing, and only dequantizes W into out [O, I].
     """
-    return compile_kernel(5, 4, lambda function: _MatmulEmitter(function, weight_format, tile_size).emit())
+    return compile_kernel(
+        n_pointers=5, n_integers=4, emit_body=lambda function: _MatmulEmitter(function, weight_format, tile_size).emit()
+    )
 
 
 @cache
@@ -199,16 +202,17 @@ def rms_norm(x: mx.array, weight: mx.array, eps: float) -> mx.array:
 
 @cache
 def compile_swiglu() -> CompiledKernel:
-    """Compile SwiGLU. The kernel takes the gate, x, out and their length."""
+    """Compile SwiGLU, `out = gate * x / (1 + exp(-gate))`. The kernel takes the gate, x, out and their length."""
 
-    @jit(3, 1)
+    @jit(n_pointers=3, n_integers=1)
     def kernel(emitter: Emitter) -> None:
-        gates, x, out = emitter.pointers
-        with emitter.loop(emitter.integers[0], LANES) as index:
-            gate = (gates + index).load(LANES)
+        gate_pointer, x_pointer, out_pointer = emitter.pointers
+        [length] = emitter.integers
+        with emitter.loop(length, step=LANES) as index:
+            gate = (gate_pointer + index).load(LANES)
             # exp2 clamps to the float32 range; the sigmoid saturates well before that.
             exp_neg_gate = (gate * (-1 / math.log(2))).exp2()
-            (out + index).store(gate * (x + index).load(LANES) / (exp_neg_gate + 1.0))
+            (out_pointer + index).store(gate * (x_pointer + index).load(LANES) / (exp_neg_gate + 1.0))
 
     return kernel
 

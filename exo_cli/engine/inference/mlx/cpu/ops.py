@@ -123,10 +123,15 @@ def _rope_cos_sin(
 
 
 def inverse_frequencies(dims: int, base_or_freqs: Any) -> Array:
-    """Return RoPE's angle per position, [dims / 2], for a base or for MLX's `freqs` array as float32 bytes."""
+    """Return RoPE's angle per position for each of the `dims / 2` pairs of features.
+
+    If `base_or_freqs` is a number, it is the base, and pair i gets `base ** (-2 * i / dims)`. Otherwise it is MLX's
+    float32 `freqs` array as bytes, and pair i gets `1 / freqs[i]`. Callers pass bytes because they need a cache key.
+    """
     if isinstance(base_or_freqs, bytes):
         return 1 / np.frombuffer(base_or_freqs, np.float32)
-    exponents: Array = np.arange(dims // 2, dtype=np.float32) * np.float32(-math.log(base_or_freqs) / (dims // 2))
+    n_pairs = dims // 2
+    exponents: Array = np.arange(n_pairs, dtype=np.float32) * np.float32(-math.log(base_or_freqs) / n_pairs)
     return np.exp(exponents, out=exponents)
 
 

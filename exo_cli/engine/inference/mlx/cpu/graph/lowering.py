@@ -13,7 +13,11 @@ from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, Ope
 
 
 class Lowering:
-    """The `calls` that compute a graph's `output` from its `inputs`, and update the recurrent states."""
+    """The `calls` that compute a graph's `output` from its `inputs`, and update the recurrent states.
+
+    The graph reads the *old* recurrent states and computes the *new* ones, which then overwrite the old ones.
+    A *projection* is a matmul with a layer's weights. Projections of the same input are merged into one call.
+    """
 
     def __init__(self, graph: Graph) -> None:
         """Turn the graph's nodes into `calls`, followed by the calls that store the new recurrent states.
@@ -25,21 +29,17 @@ class Lowering:
         self.calls = self._schedule.calls
         self.inputs = [View.allocate(shape, dtype) for _name, shape, dtype in graph.inputs]
         self._values: dict[str, Value] = dict(zip(_list_names(graph.inputs), self.inputs, strict=True))
-        self._projections_by_inputs: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
-        self._overwritable_states: set[str] = set()  # The names of old states that may be updated in place.
-        new_states = [state for state in graph.new_states if state is not None]  # A cache's unused slots are None.
+        old_states = [state for state in graph.old_states if state is not None]  # A cache's unused slots are None.
+        new_states = [state for state in graph.new_states if state is not None]
+        nodes, use_counts = _drop_unused_nodes(graph.nodes, results=[graph.output, *new_states])
+        self._projections_by_inputs = _group_projections(nodes)
         self._new_state_names = set(_list_names(new_states))
-        self._use_counts = Counter(_list_names([graph.output, *new_states]))  # `_drop_unused` adds the uses by nodes.
+        # If only one node reads an old state, that node may update the state in place.
+        self._overwritable_states = {name for name in _list_names(old_states) if use_counts[name] == 1}
 
-        nodes = self._drop_unused(graph.nodes)
-        self._group_projections(nodes)
         state_views = self._allocate_states()
         self._bind_old_states(state_views)
-        for node in nodes:
-            # Projections that share an input are all lowered together with the first of them, so skip the later ones.
-            output_name, _shape, _dtype = node.outputs[0]
-            if output_name not in self._values:
-                self._lower(node)
+        self._lower_nodes(nodes)
         # The output must not share memory with a state, because `_store_states` overwrites the states.
         self.output = self._to_temporary_buffer(self._get_value(graph.output))
         self._store_states(state_views)
@@ -56,13 +56,11 @@ class Lowering:
         return views
 
     def _bind_old_states(self, state_views: Sequence[View | None]) -> None:
-        """Make the graph read each old recurrent state from its view, and note which states can be updated in place."""
+        """Make the graph read each old recurrent state from its view."""
         for old_state, view in zip(self._graph.old_states, state_views, strict=True):
             if old_state is not None and view is not None:
                 name, _shape, _dtype = old_state
                 self._values[name] = view
-                if self._use_counts[name] == 1:  # A state's only reader may overwrite it.
-                    self._overwritable_states.add(name)
 
     def _store_states(self, states: Sequence[View | None]) -> None:
         """Copy each new state to its view, unless it was computed there."""
@@ -73,26 +71,13 @@ class Lowering:
         for source, target in safe_stores:
             self._schedule.store(source, target)
 
-    def _drop_unused(self, nodes: Sequence[Node]) -> list[Node]:
-        """Return the nodes that have side effects or contribute to the graph's results.
-
-        `_use_counts` must already contain the names of the results. This method adds the inputs of every kept node.
-        """
-        kept = []
-        for node in reversed(nodes):
-            advances_kv_cache = node.cache_index is not None
-            is_collective = node.operation is not None and node.operation.is_collective
-            # The walk is backward, so every use of this node's outputs has already been counted.
-            is_output_used = any(name in self._use_counts for name, _shape, _dtype in node.outputs)
-            if advances_kv_cache or is_collective or is_output_used:
-                kept.append(node)
-                self._use_counts.update(_list_names(node.inputs))
-        return kept[::-1]
-
-    def _group_projections(self, nodes: Sequence[Node]) -> None:
+    def _lower_nodes(self, nodes: Sequence[Node]) -> None:
+        """Schedule the nodes in order, skipping each projection that was merged into an earlier projection's call."""
         for node in nodes:
-            if isinstance(node.operation, Projection):
-                self._projections_by_inputs[tuple(node.inputs)].append(node)
+            output_name, _shape, _dtype = node.outputs[0]
+            is_already_scheduled = output_name in self._values
+            if not is_already_scheduled:
+                self._lower(node)
 
     def _get_value(self, variable: Variable) -> Value:
         """Return the value of an array. One that no node has computed is a constant of the graph."""
@@ -159,6 +144,29 @@ class Lowering:
                 outputs[output_index] = inputs[input_index]
         self.calls.append(Call(operation, inputs, outputs, node.cache_index))  # The index names a KV cache to advance.
         return outputs
+
+
+def _drop_unused_nodes(nodes: Sequence[Node], results: Sequence[Variable]) -> tuple[list[Node], Counter[str]]:
+    """Return the nodes that have side effects or contribute to `results`, and each array's number of uses by name."""
+    kept = []
+    use_counts = Counter(_list_names(results))
+    for node in reversed(nodes):
+        advances_kv_cache = node.cache_index is not None
+        is_collective = node.operation is not None and node.operation.is_collective
+        # The walk is backward, so every use of this node's outputs has already been counted.
+        is_output_used = any(name in use_counts for name, _shape, _dtype in node.outputs)
+        if advances_kv_cache or is_collective or is_output_used:
+            kept.append(node)
+            use_counts.update(_list_names(node.inputs))
+    return kept[::-1], use_counts
+
+
+def _group_projections(nodes: Sequence[Node]) -> dict[tuple[Variable, ...], list[Node]]:
+    projections_by_inputs: defaultdict[tuple[Variable, ...], list[Node]] = defaultdict(list)
+    for node in nodes:
+        if isinstance(node.operation, Projection):
+            projections_by_inputs[tuple(node.inputs)].append(node)
+    return projections_by_inputs
 
 
 def _list_names(variables: Sequence[Variable]) -> list[str]:

@@ -1,4 +1,9 @@
-"""The weight matmuls and embedding lookups of a program. Matmuls on the same input run as one operation."""
+"""The weight matmuls and embedding lookups of a program. Matmuls on the same input run as one operation.
+
+A *task* is one call of a kernel on the thread pool. A *temporary* is a buffer for an intermediate result.
+The buffer of a dense matmul's input x has three parts: the float32 values, padding up to whole tiles of positions, and
+room for converted copies of x. Those copies serve the kernels that read x as int8 or bfloat16.
+"""
 
 import itertools
 import math
@@ -66,19 +71,20 @@ class _ActivationConversion(RangeOperation):
     def plan_ranges(self, inputs: Sequence[Array], outputs: Sequence[Array], split: Split) -> list[Array]:
         """Return an array of thread-pool tasks for each format, with one task for each range of elements in `split`.
 
-        The converted values go to the output. If there is no output, they go to spare room at the end of x's buffer.
+        The converted copies of x go to the output. If there is no output, they go to the last part of x's own buffer.
         """
         [x] = inputs
         positions, columns = x.shape
         x_address = x.ctypes.data
         if outputs:
-            out_address = outputs[0].ctypes.data
-        else:  # The spare room starts after x has been padded to whole tiles of positions.
-            out_address = x_address + _FLOAT_BYTES * matmul.padded_positions(positions) * columns
-        [all_tasks], _converted_addresses = matmul.plan_conversion(
-            self._matrices, positions, x_address, scratch_address=out_address, bounds=split.list_bounds()
+            copies_address = outputs[0].ctypes.data
+        else:
+            copies_address = x_address + _FLOAT_BYTES * matmul.padded_positions(positions) * columns
+        task_arrays, _ = matmul.plan_conversion(
+            self._matrices, positions, x_address, copies_address, bounds=split.list_bounds()
         )
-        return list(all_tasks.reshape(len(self.formats), split.n_ranges, -1))
+        [all_tasks] = task_arrays  # A single array lists the tasks of one format after another, with a row per task.
+        return list(all_tasks.reshape(len(self.formats), split.n_ranges, -1))  # [format, range, fields of a task]
 
 
 class _Lookup(Operation):
@@ -89,6 +95,8 @@ class _Lookup(Operation):
         return f"Lookup {self._matrix.describe()}"
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        """Return one step: a function that looks up the embeddings of the indices each time the program runs."""
+        # These reshapes are views, so `look_up` reads each run's indices and writes to the real output buffer.
         indices = inputs[0].reshape(-1)
         out = outputs[0].reshape(-1, self._matrix.columns)
 
@@ -141,19 +149,17 @@ def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: i
     """Schedule the matmul of x [..., columns] with the operation's matrices, and return the result [..., width]."""
     positions = math.prod(x.shape[:-1])
     columns = x.shape[-1]
-    x_view = schedule.evaluate(x)
-    if not (x_view.buffer.is_temporary and x_view.fills_buffer):  # Only a whole temporary buffer can be padded.
-        x_view = schedule.copy(x_view)
+    x = schedule.evaluate(x)
+    can_grow_buffer = x.buffer.is_temporary and x.fills_buffer
+    flat_x = (x if can_grow_buffer else schedule.copy(x)).reshape((positions, columns))
     out = View.allocate((*x.shape[:-1], width), mx.float32)
-    # The kernels process whole tiles of positions, so pad both buffers. x's buffer also gets room for converted copies.
-    _pad_buffer(x_view.buffer, total_floats=matmul.input_floats(positions, columns))
+    # Grow both buffers to whole tiles of positions. `input_floats` also counts the room for the converted copies of x.
+    _pad_buffer(flat_x.buffer, total_floats=matmul.input_floats(positions, columns))
     _pad_buffer(out.buffer, total_floats=matmul.padded_positions(positions) * width)
-    flat_x = x_view.reshape((positions, columns))
     conversion = _ActivationConversion(operation.matrices)
-    if conversion.formats:  # Some kernels read x as int8 or bfloat16 instead of float32.
-        # A conversion that has no outputs writes its copies into the padding of x's buffer.
-        schedule.calls.append(Call(conversion, [flat_x], outputs=[]))
-    schedule.calls.append(Call(operation, [flat_x], [out]))
+    if conversion.formats:  # The matmul needs converted copies of x. They go into x's own buffer, not to an output.
+        schedule.calls.append(Call(conversion, inputs=[flat_x], outputs=[]))
+    schedule.calls.append(Call(operation, inputs=[flat_x], outputs=[out]))
     return out
 
 
@@ -165,25 +171,23 @@ def _pad_buffer(buffer: Buffer, total_floats: int) -> None:
 def _flatten_expert_inputs(
     schedule: Schedule, x: Value, indices: Value, out_rows_shape: tuple[int, ...]
 ) -> tuple[View, View]:
-    """Flatten the inputs of an MoE matmul to contiguous x [positions, columns] and uint32 indices [positions, top_k].
+    """Flatten an MoE matmul's inputs to contiguous x [n_rows, columns] and uint32 indices [n_rows, experts_per_row].
 
-    `out_rows_shape` is the output's shape without its last axis. For [B, L] tokens with K experts each, that shape is
-    [B, L, K, 1], `indices` is [B, L, K], and x has one of two shapes:
-
-        [B, L, 1, 1, columns]: A token's experts share one row of x, so top_k is K.
-        [B, L, K, 1, columns]: Each expert has its own row of x, so top_k is 1.
+    For [B, L] tokens with K experts each, `indices` is [B, L, K] and `out_rows_shape` is [B, L, K, 1].
     """
-    token_shape, experts_per_token = out_rows_shape[:-2], out_rows_shape[-2]
-    experts_share_row = x.shape[-3:-1] == (1, 1)
-    top_k = experts_per_token if experts_share_row else 1
-    x_rows_per_token = 1 if experts_share_row else experts_per_token
-    full_x = schedule.broadcast(x, (*token_shape, x_rows_per_token, *x.shape[-2:]))
+    token_shape, experts_per_token = out_rows_shape[:-2], out_rows_shape[-2]  # [B, L] and K
+    if x.shape[-3:-1] == (1, 1):  # x is [B, L, 1, 1, columns], so a token's K experts share one row.
+        rows_per_token, experts_per_row = 1, experts_per_token
+    else:  # x is [B, L, K, 1, columns], so each expert has its own row.
+        rows_per_token, experts_per_row = experts_per_token, 1
+    row_shape = x.shape[-2:]  # [1, columns]
+    full_x = schedule.broadcast(x, (*token_shape, rows_per_token, *row_shape))
     full_indices = schedule.broadcast(schedule.reshape(indices, (*indices.shape, 1)), out_rows_shape)
     if full_indices.dtype != mx.uint32:
         full_indices = schedule.apply("AsType", mx.uint32, full_indices)
-    positions = math.prod(out_rows_shape) // top_k
-    flat_x = schedule.contiguous(full_x).reshape((positions, x.shape[-1]))
-    return flat_x, schedule.contiguous(full_indices).reshape((positions, top_k))
+    n_rows = math.prod(out_rows_shape) // experts_per_row
+    flat_x = schedule.contiguous(full_x).reshape((n_rows, x.shape[-1]))
+    return flat_x, schedule.contiguous(full_indices).reshape((n_rows, experts_per_row))
 
 
 def _project_experts(schedule: Schedule, operation: Projection, x: Value, indices: Value, width: int) -> View:

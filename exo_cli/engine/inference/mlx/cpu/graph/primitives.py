@@ -1,13 +1,14 @@
 """Each supported MLX primitive, other than the elementwise ones, in terms of a `Schedule`.
 
 A rule takes the schedule, the node and its input values. The node's arguments are in the order of MLX's export.
+A `Value` is either a `View`, which is a strided array in memory, or an elementwise expression that is not yet computed.
 """
 
 import itertools
 import math
 from collections.abc import Callable
 from functools import reduce
-from typing import Any
+from typing import Any, cast
 
 import mlx.core as mx
 import numpy as np
@@ -151,16 +152,20 @@ def _scatter_axis(schedule: Schedule, node: Node, x: Value, indices: Value, upda
 
 
 def _matmul(schedule: Schedule, node: Node, a: Value, b: Value) -> Value:
-    """Schedule `a @ b`. Use the matmul kernels if b is a weight, or else multiply elementwise and sum over K."""
-    if (kernel_result := project_constant(schedule, a, b)) is not None:
+    """Schedule `a @ b` for a [..., M, K] and b [..., K, N]."""
+    kernel_result = project_constant(schedule, a, weights=b)  # None unless the matmul kernels can take b as a weight.
+    if kernel_result is not None:
         return kernel_result
-    products_shape = (*a.shape, b.shape[-1])  # a is [..., M, K] and b is [..., K, N], so this is [..., M, K, N].
-    expanded_a = schedule.broadcast(schedule.reshape(a, (*a.shape, 1)), products_shape)
-    b_view = schedule.evaluate(b)  # Only an evaluated value has strides, which are tested below.
-    expanded_b = schedule.broadcast(schedule.reshape(b_view, (*b.shape[:-2], 1, *b.shape[-2:])), products_shape)
+    # Otherwise multiply elementwise, and then sum over K.
+    products_shape = (*a.shape, b.shape[-1])  # [..., M, K, N]
+    a_shape = (*a.shape, 1)  # [..., M, K, 1]
+    b_shape = (*b.shape[:-2], 1, *b.shape[-2:])  # [..., 1, K, N]
+    expanded_a = schedule.broadcast(schedule.reshape(a, a_shape), products_shape)
+    b = schedule.evaluate(b)  # Compute b into memory, because its strides decide how to sum.
+    expanded_b = schedule.broadcast(schedule.reshape(b, b_shape), products_shape)
     products = schedule.apply("Multiply", mx.float32, expanded_a, expanded_b)
     k_axis, last_axis = len(products_shape) - 2, len(products_shape) - 1
-    is_b_contiguous_along_k = isinstance(expanded_b, View) and expanded_b.strides[k_axis] == 1
+    is_b_contiguous_along_k = cast("View", expanded_b).strides[k_axis] == 1
     if is_b_contiguous_along_k:  # Kernels vectorize along the last axis, so move K there.
         swapped = schedule.transpose(products, [*range(k_axis), last_axis, k_axis])  # [..., M, N, K]
         total = schedule.reduce("Add", swapped, last_axis)

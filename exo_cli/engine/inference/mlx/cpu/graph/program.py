@@ -1,4 +1,11 @@
-"""Give a lowered graph's temporaries their memory, plan its operations, and run them on the thread pool."""
+"""Give a lowered graph's temporaries their memory, plan its operations, and run them on the thread pool.
+
+A *call* is an operation with its arguments, and a *temporary* is a buffer for an intermediate result. *Planning* turns
+a call into *steps*, which are Python functions or batches of native tasks with the raw addresses of the call's buffers.
+A *binding* pairs the index of a layer's KV cache with a function that advances that cache by the new positions.
+An *executable* is all the bindings and steps of a program, ready to run. Each prompt cache keeps its recurrent states
+at different addresses, so a program with recurrent states needs a separate executable for each prompt cache.
+"""
 
 import bisect
 import copy
@@ -45,12 +52,8 @@ class _Planned(NamedTuple):
     steps: list[Step]
 
 
-class _LinkedProgram(NamedTuple):
-    """A program linked to one set of recurrent state buffers.
-
-    A run calls the `bindings`, which advance the KV caches, and then the `functions`. `planned` keeps alive what the
-    tasks point to.
-    """
+class _Executable(NamedTuple):
+    """The bindings and functions that run a program. `planned` keeps alive the arrays that the tasks point to."""
 
     planned: list[_Planned]
     bindings: list[CacheBinding]
@@ -66,26 +69,24 @@ class GraphProgram:
     """
 
     def __init__(self, graph: Graph, arena: Arena) -> None:
-        """Lower, fuse and plan the graph's operations. Raises CaptureError if the graph cannot be replayed."""
+        """Plan the graph's calls, with their temporaries in `arena`. Raises CaptureError for an unsupported graph."""
         lowering = Lowering(graph)
         self.calls = fuse_calls(lowering.calls)
-        self._other_rank_bindings = graph.deferred  # Functions that advance the caches of other ranks' layers.
         self.inputs = lowering.inputs
         self.output = lowering.output
-        self._state_specs = tuple(map(_get_state_spec, graph.new_states))
+        self._other_rank_bindings = graph.deferred  # The bindings of the layers that run on other ranks.
+
         self.offsets, self.arena_bytes = _assign_offsets(self.calls, self.inputs, self.output)
         self.memory = arena.reserve(self.arena_bytes + _ARENA_SLACK_BYTES)
-        # Map each temporary buffer to the slice of `self.memory` that starts at the buffer's offset.
-        self._memories = {buffer: self.memory[offset:] for buffer, offset in self.offsets.items()}
+        self._memory_by_buffer = {buffer: self.memory[offset:] for buffer, offset in self.offsets.items()}
         self._input_arrays = [self._to_array(view) for view in self.inputs]
         self._output_array = self._to_array(self.output)
-        # Calls that touch a recurrent state are planned again for each cache. Planning them now, on placeholder
-        # memory, raises any CaptureError before the first run. The spec of an unused cache slot is None.
-        placeholders = [None if spec is None else _allocate_placeholder(*spec) for spec in self._state_specs]
-        self._planned = [self._plan(call, placeholders) for call in self.calls]
-        # Linking turns the plans into runnable functions. It needs the addresses of any recurrent states, so a graph
-        # that has such states is linked later, in `run`.
-        self._link = None if self._state_specs else self._link_program(state_memory=())
+
+        self._state_specs = tuple(map(_get_state_spec, graph.new_states))  # Shapes and dtypes, or None if absent.
+        # The real recurrent states are not known until `run`. Plan on dummy states, to raise any CaptureError now.
+        dummy_states = [None if spec is None else _allocate_placeholder(*spec) for spec in self._state_specs]
+        self._planned = [self._plan(call, dummy_states) for call in self.calls]
+        self._stateless_executable = None if self._state_specs else self._build_executable(state_memory=())
 
     @property
     def steps(self) -> list[list[Step]]:
@@ -101,50 +102,47 @@ class GraphProgram:
     ) -> mx.array:
         """Run the program on `inputs`, advance the caches, and return a copy of the output.
 
-        `leaves` lists the caches of all layers, and `recurrent` lists those that hold recurrent states. `states` has
-        the writable buffers of those states, if any exist yet. The first `n_fillers` input positions are padding.
+        `leaves` has the cache of every layer, and `recurrent` is the subset of `leaves` that holds recurrent states.
+        `states` is the writable storage of that subset, if it has any yet. The first `n_fillers` positions are padding.
         """
         for target, source in zip(self._input_arrays, inputs, strict=True):
             target[...] = source
-        program = self._get_linked_program(recurrent, states)
-        for cache_index, advance_cache in program.bindings:
+        executable = self._prepare_executable(recurrent_caches=recurrent, state_buffers=states)
+        for cache_index, advance_cache in executable.bindings:  # Make room for the keys that the functions will append.
             advance_cache(leaves[cache_index], n_fillers)
-        for function in program.functions:
+        for function in executable.functions:
             function()
         return from_numpy(self._output_array, self.output.dtype)
 
-    def _get_linked_program(self, recurrent_caches: Sequence[Any], buffers: StateBuffers | None) -> _LinkedProgram:
-        """Return this program *linked*, which means that its tasks have the addresses of the caches' recurrent states.
+    def _prepare_executable(self, recurrent_caches: Sequence[Any], state_buffers: StateBuffers | None) -> _Executable:
+        """Return the executable for these caches, first moving their states into writable buffers if necessary."""
+        if self._stateless_executable is not None:  # Without recurrent states, one executable serves all caches.
+            return self._stateless_executable
+        if state_buffers is None or state_buffers.specs != self._state_specs:
+            state_buffers = StateBuffers(recurrent_caches, self._state_specs)  # This replaces the caches' states.
+        executables_by_program = state_buffers.links
+        executable: _Executable | None = executables_by_program.get(self)
+        if executable is None:
+            executable = self._build_executable(state_buffers.memory)
+            executables_by_program[self] = executable
+        return executable
 
-        If the states' `buffers` are missing or have the wrong shapes, new buffers are installed in the caches.
-        """
-        if self._link is not None:  # `__init__` has already linked the program, because it has no recurrent states.
-            return self._link
-        if buffers is None or buffers.specs != self._state_specs:
-            buffers = StateBuffers(recurrent_caches, self._state_specs)
-        linked: _LinkedProgram | None = buffers.links.get(self)  # The buffers cache every program linked to them.
-        if linked is None:
-            linked = self._link_program(buffers.memory)
-            buffers.links[self] = linked
-        return linked
-
-    def _link_program(self, state_memory: Sequence[Any]) -> _LinkedProgram:
-        """Assemble the functions that run this program with its recurrent states at `state_memory`, one array each.
-
-        A plan contains raw addresses, so each call that touches a recurrent state is planned again.
-        """
+    def _build_executable(self, state_memory: Sequence[Any]) -> _Executable:
+        """Build an executable that keeps the recurrent states in `state_memory`, which has one array per state."""
         plans = []
         bindings = []
         for call, initial_plan in zip(self.calls, self._planned, strict=True):
-            plan = self._plan(call, state_memory) if state_memory and _touches_state(call) else initial_plan
+            needs_new_addresses = bool(state_memory) and _touches_state(call)
+            plan = self._plan(call, state_memory) if needs_new_addresses else initial_plan
             plans.append(plan)
-            if call.cache_index is not None:  # The call uses a KV cache, which `bind` must advance before each run.
-                bindings.append(CacheBinding(call.cache_index, plan.operation.bind))
+            if call.cache_index is not None:  # The call uses a KV cache.
+                bindings.append(CacheBinding(call.cache_index, function=plan.operation.bind))
+        bindings += self._other_rank_bindings  # The caches of layers that run on other ranks must advance too.
         functions = _join_native_steps([step for plan in plans for step in plan.steps])
         collectives = [plan.operation for plan in plans if plan.operation.is_collective]
         if collectives:  # All collectives record errors in one shared status, so one `finish` raises any error.
             functions.append(collectives[-1].finish)
-        return _LinkedProgram(plans, bindings + self._other_rank_bindings, functions)
+        return _Executable(plans, bindings, functions)
 
     def _plan(self, call: Call, states: Sequence[Any]) -> _Planned:
         operation = copy.copy(call.operation) if _touches_state(call) else call.operation
@@ -156,9 +154,9 @@ class GraphProgram:
         buffer = view.buffer
         if buffer.state_index is not None:
             return view.to_numpy(states[buffer.state_index])
-        if buffer.source is not None and buffer not in self._memories:
-            self._memories[buffer] = np.ascontiguousarray(numpy_view(buffer.source))
-        return view.to_numpy(self._memories[buffer])
+        if buffer.source is not None and buffer not in self._memory_by_buffer:
+            self._memory_by_buffer[buffer] = np.ascontiguousarray(numpy_view(buffer.source))
+        return view.to_numpy(self._memory_by_buffer[buffer])
 
 
 def _join_native_steps(steps: Sequence[Step]) -> list[Callable[[], None]]:
@@ -186,26 +184,33 @@ def _touches_state(call: Call) -> bool:
 
 
 def _assign_offsets(calls: Sequence[Call], inputs: Sequence[View], output: View) -> tuple[dict[Buffer, int], int]:
-    """Allocate the temporaries first-fit, reusing memory after its last use. Return their offsets and total size."""
-    views_by_step = [inputs, *([*call.inputs, *call.outputs] for call in calls), [output]]
-    last_use = {view.buffer: step for step, views in enumerate(views_by_step) for view in views}
+    """Allocate the temporary buffers first-fit, reusing dead buffers' memory. Return the offsets and total size."""
     offsets: dict[Buffer, int] = {}
-    live: list[tuple[int, int, int]] = []  # The (start, end, last use) of the blocks in use, sorted by start.
+    live: list[tuple[int, int, int]] = []  # The (start, end, last use) of each buffer in use, sorted by start.
     total_bytes = 0
-    for step, views in enumerate(views_by_step):
-        live = [(start, end, last) for start, end, last in live if last >= step]
-        for view in views:
-            buffer = view.buffer
-            if not buffer.is_temporary or buffer in offsets:
-                continue
-            size = buffer.size_bytes + buffer.padding_bytes
-            start = _find_first_gap(live, size)
-            offsets[buffer] = start
-            alignment_padding = -size % _ALIGNMENT_BYTES
-            end = start + size + alignment_padding
-            bisect.insort(live, (start, end, last_use[buffer]))
-            total_bytes = max(total_bytes, end)
+    for buffer, (first_use, last_use) in _find_lifetimes(calls, inputs, output).items():
+        live = [(start, end, live_until) for start, end, live_until in live if live_until >= first_use]
+        size = buffer.size_bytes + buffer.padding_bytes
+        start = _find_first_gap(live, size)
+        offsets[buffer] = start
+        alignment_padding = -size % _ALIGNMENT_BYTES
+        end = start + size + alignment_padding
+        bisect.insort(live, (start, end, last_use))
+        total_bytes = max(total_bytes, end)
     return offsets, total_bytes
+
+
+def _find_lifetimes(calls: Sequence[Call], inputs: Sequence[View], output: View) -> dict[Buffer, tuple[int, int]]:
+    """Return the times of each temporary's first and last use, in order of first use."""
+    views_of_each_call = [[*call.inputs, *call.outputs] for call in calls]
+    views_by_time = [inputs, *views_of_each_call, [output]]  # The inputs are written first, and the output read last.
+    lifetimes: dict[Buffer, tuple[int, int]] = {}
+    for time, views in enumerate(views_by_time):
+        for view in views:
+            if view.buffer.is_temporary:
+                first_use, _ = lifetimes.get(view.buffer, (time, time))
+                lifetimes[view.buffer] = first_use, time
+    return lifetimes
 
 
 def _find_first_gap(blocks: Sequence[tuple[int, int, int]], size: int) -> int:

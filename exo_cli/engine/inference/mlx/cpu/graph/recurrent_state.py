@@ -38,13 +38,13 @@ class StateBuffers:
     def __init__(self, leaves: Sequence[Any], specs: Sequence[StateSpec]) -> None:
         """Replace the states of the layer caches in `leaves` with writable copies.
 
-        `specs` has the shape and type of each copy, one cache after another. A missing state starts as zeros, unless
-        its spec is None too.
+        `specs` has the shape and dtype of every state of the first cache, then of the second cache, and so on.
+        A state whose spec is None becomes None. Any other state that does not exist yet starts as zeros.
         """
         self.specs = tuple(specs)
         self.is_private = True  # False once other code may share the copies. Programs must then stop writing them.
         self.is_padded = False  # Whether any cache has arrays that describe the padding of a batch.
-        # Maps each program to a version of that program whose tasks have the addresses of these copies.
+        # Each program caches an executable here, in which the addresses of these copies are hard-coded.
         self.links: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
         self.memory: list[Any] = []  # A NumPy view of each copy.
         self._arrays: list[mx.array | None] = []
@@ -54,7 +54,7 @@ class StateBuffers:
             mx.eval(old_states)
             copies = [_copy(state, next(remaining_specs)) for state in old_states]
             set_states(layer_cache, copies)
-            # `.cache` is mlx-lm's list of states. Wrap the list so that `find` and snapshots can reach this object.
+            # `.cache` is mlx-lm's list of states. Give the list a reference back to this object.
             layer_cache.cache = _WatchedStates(layer_cache.cache, owner=self)
             self.is_padded |= layer_cache.left_padding is not None or layer_cache.lengths is not None
             self._arrays += copies
@@ -77,7 +77,7 @@ class StateBuffers:
 
 
 class _WatchedStates(list[Any]):
-    """A cache's list of states that knows their `StateBuffers`, so that snapshots and restores keep those buffers."""
+    """A cache's list of states, whose `owner` is their `StateBuffers`. Programs hold the addresses of these arrays."""
 
     def __init__(self, states: Sequence[mx.array | None], owner: StateBuffers) -> None:
         super().__init__(states)
@@ -85,20 +85,22 @@ class _WatchedStates(list[Any]):
         self._buffers = tuple(states)
 
     def __deepcopy__(self, _memo: object) -> list[Any]:
-        """Return a snapshot of the states as a plain list, which later updates in place do not affect.
-
-        If the batch is padded, this also forbids further writes to the buffers. The cache's `left_padding` and
-        `lengths` arrays are outside this list, so a deep copy of the cache shares their memory with the original.
-        """
-        state_buffers = self.owner
-        if state_buffers.is_padded:
-            state_buffers.is_private = False  # This makes `_is_writable` False from now on.
-        if self._is_writable():  # The states may be overwritten later, so copy them at once, through NumPy.
+        """Return a snapshot of the states as a plain list, which later updates in place do not affect."""
+        if self.owner.is_padded:
+            # A padded batch also has `left_padding` or `lengths` arrays outside this list. `deepcopy` shares their
+            # memory with the snapshot. To protect the snapshot, forbid programs to write any of the owner's arrays.
+            self.owner.is_private = False
+        elif self._is_writable():  # A program may overwrite the states later, so copy them at once, through NumPy.
             return [None if state is None else from_numpy(numpy_view(state), state.dtype) for state in self]
-        return [None if state is None else mx.array(state) for state in self]  # MLX's lazy copy is enough.
+        # No program will write the states again, so MLX's lazy copy is enough.
+        return [None if state is None else mx.array(state) for state in self]
 
     def overwrite(self, states: list[Any]) -> list[Any]:
-        """Copy `states` into this list's buffers and return it. If that is not possible, return `states`."""
+        """Restore `states`, in place if possible. Return the list that the caller must then store in the cache.
+
+        If this list's arrays are writable and match `states` in shape and dtype, they get the values, and the result is
+        `self`. Otherwise nothing is copied, and the result is `states`.
+        """
         if not self._is_writable() or describe(states) != describe(self):
             return states
         mx.eval(states)

@@ -1,9 +1,9 @@
 """Replace a model's forward passes with programs, each captured at the first call with its shapes.
 
-A call that cannot be captured takes the *ordinary path*: the model's own Python code. So does every call of a method
-whose programs disagree with that path in a first comparison. A small model takes longer to capture than to prefill a
-short prompt, so its prompts share programs: *fillers*, which are padding positions in front, round their lengths up.
-`README.md` describes the passes.
+To *capture* a call is to trace it and compile the trace into a native *program*. To *replay* is to run that program.
+A call that cannot be captured runs the model's own Python code. So does every call of a method whose programs disagree
+with that code in a first check. A small model takes longer to capture than to prefill a short prompt, so its prompts
+are padded on the left to lengths that share programs. `README.md` describes the compiler's passes.
 """
 
 import dataclasses
@@ -62,7 +62,12 @@ class _CheckedStep(NamedTuple):
 
 
 class ModelReplayer:
-    """Captures the methods of a `Stage` or `GenericModel`, in place. The model must already use the CPU kernels."""
+    """Makes a model replay programs. The model must already use the CPU kernels.
+
+    The *adapter* is the `Stage` or `GenericModel` through which exo calls the mlx-lm model. It has a *forward method*
+    for prefill, one for decode, and perhaps one for hidden states. A `Forward` is such a method in traceable form. It
+    takes the caches and a list of `arrays`: first the tokens or hidden states, and then any image inputs.
+    """
 
     def __init__(self, adapter: Any, model: Any, all_reduce: SocketAllReduce | None = None) -> None:
         self._adapter = adapter
@@ -88,21 +93,21 @@ class ModelReplayer:
     def install(self) -> None:
         """Wrap the adapter's forward methods and output head so that they replay programs.
 
-        On a CPU without float16 instructions, report that as a fallback and wrap nothing.
+        Programs need float16 instructions. On a CPU without them, report a fallback and wrap nothing.
         """
         cpu_supports_float16 = converts_float16()
         if not cpu_supports_float16:
             self._report(CaptureError("this CPU cannot convert to float16"))
             return
-        if not self._options.captures:
-            # The user has turned capture off, so log that without showing a fallback in the runner's status.
-            # The methods are still wrapped, so that all ranks use the same all-reduce.
+        is_capture_enabled = self._options.captures
+        if not is_capture_enabled:
+            # Log the user's choice, but go on. The wrappers also install exo's all-reduce, which the other ranks use.
             self._report(CaptureError(f"{NO_CAPTURE_VARIABLE} is set"), is_fallback=False)
-        decode = self._wrap_layers("forward_tokens")
-        prefill = self._wrap_layers("forward_prompt")
+        decode = self._wrap_forward_method("forward_tokens")
+        prefill = self._wrap_forward_method("forward_prompt")
         self._decode_methods[prefill] = decode  # A prompt of one position can use the decode method's programs.
         if hasattr(self._adapter, "forward_hidden"):
-            self._wrap_layers("forward_hidden")
+            self._wrap_forward_method("forward_hidden")
         if isinstance(self._adapter, Stage):
             self._wrap_head("compute_logits")
 
@@ -122,99 +127,100 @@ class ModelReplayer:
         self._method_names[forward] = name  # Debug dumps of the method's programs carry this name.
         setattr(self._adapter, name, replacement)
 
-    def _wrap_layers(self, name: str) -> Forward:
-        """Make the adapter's forward method `name` replay programs. Return the original method as a `Forward`.
+    def _wrap_forward_method(self, name: str) -> Forward:
+        """Make the adapter's forward method `name` replay programs. Return the original method in traceable form."""
+        original_method: Callable[[mx.array, PromptCache], mx.array] = getattr(self._adapter, name)
+        traceable_method = self._make_traceable(original_method)
 
-        The model reads image inputs from the attribute `image_inputs`, but a trace sees only arguments. So
-        `replacement` turns the attribute into arguments, and `forward` turns the arguments back into the attribute.
-        """
-        method: Callable[[mx.array, PromptCache], mx.array] = getattr(self._adapter, name)
-
-        def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
-            x, *image_arrays = arrays
-            self._adapter.image_inputs = ImageInputs(*image_arrays) if image_arrays else None
-            return method(x, caches)
-
-        def replacement(x: mx.array, caches: PromptCache) -> mx.array:
+        def wrapper(x: mx.array, caches: PromptCache) -> mx.array:
             if self._is_running_model:  # Another wrapped method is calling this one.
-                return method(x, caches)
+                return original_method(x, caches)
             image_inputs = self._adapter.image_inputs
             image_arrays = [getattr(image_inputs, field) for field in _IMAGE_FIELDS] if image_inputs else []
             try:
-                return self._dispatch(forward, [x, *image_arrays], caches)
+                return self._dispatch(traceable_method, [x, *image_arrays], caches)
             finally:  # Image inputs apply to a single forward pass.
                 self._adapter.image_inputs = None
 
-        self._method_names[forward] = name  # The name labels debug dumps, and tells `_replay` which calls are prefills.
-        setattr(self._adapter, name, replacement)
+        self._method_names[traceable_method] = name
+        setattr(self._adapter, name, wrapper)
+        return traceable_method
+
+    def _make_traceable(self, method: Callable[[mx.array, PromptCache], mx.array]) -> Forward:
+        """Return a version of a forward method that takes image inputs as arguments, which a trace requires."""
+
+        def forward(arrays: Sequence[Any], caches: PromptCache) -> mx.array:
+            x, *image_arrays = arrays
+            self._adapter.image_inputs = ImageInputs(*image_arrays) if image_arrays else None  # `method` reads this.
+            return method(x, caches)
+
         return forward
 
     def _dispatch(self, forward: Forward, arrays: Sequence[Any], caches: PromptCache) -> mx.array:
-        """Run the method `forward` as a program if possible, or else run the model's own Python code.
-
-        A method's first call tests whether its programs match the model. A method that fails is never replayed.
-        """
+        """Run the method `forward` as a program if possible, or else run the model's own Python code."""
         x = arrays[0]  # The tokens or hidden states.
         sequence_length = x.shape[1]
-        if sequence_length == 1:  # On one position, the decode method can stand in for the prefill method.
-            forward = self._decode_methods.get(forward, forward)
-        was_tested = forward in self._matches_model
-        if self._options.captures and not was_tested:  # The test records its result in `_matches_model`.
-            self._check_method(forward, example=x, has_caches=bool(caches))
-        if self._matches_model.get(forward, False):
-            out = self._replay(forward, arrays, caches, self._sum_across_ranks)
+        # A prefill of one position is the same as a decode step, so it can use the decode method's programs.
+        method = self._decode_methods.get(forward, forward) if sequence_length == 1 else forward
+        is_capture_enabled = self._options.captures
+        if is_capture_enabled and self._programs_match_model(method, example=x, has_caches=bool(caches)):
+            out = self._replay(method, arrays, caches, self._sum_across_ranks)  # None if no program can run this call.
             if out is not None:
                 rank_timer.mark_collectives_timed()  # Tell the timer that the program has timed all its all-reduces.
                 return out
         with self._running_model(self._sum_across_ranks):  # The model uses our all-reduce instead of MLX's.
-            return forward(arrays, caches)
+            return method(arrays, caches)
 
-    def _check_method(self, forward: Forward, example: mx.array, *, has_caches: bool) -> None:
-        """Record whether a method's programs match the ordinary path, over one call and two decode steps after it."""
-        decode = self._decode_methods.get(forward, forward)
-        steps = forward, decode, decode
-        self._matches_model[forward] = self._check_against_model(steps, example, has_caches=has_caches)
-        if self._matches_model[forward]:  # The decode method was part of the check, so it needs none of its own.
-            self._matches_model.setdefault(decode, True)
-        if self._is_sharded:  # The check's programs skip all-reduces, so real calls must not use them.
+    def _programs_match_model(self, method: Forward, example: mx.array, *, has_caches: bool) -> bool:
+        """Return whether a method's programs give the same results as the model's own code. Check only once."""
+        if method in self._matches_model:
+            return self._matches_model[method]
+        # Check three calls in a row. Prefill is followed by two decode steps, and any other method just repeats.
+        next_method = self._decode_methods.get(method, method)
+        is_match = self._check_against_model([method, next_method, next_method], example, has_caches=has_caches)
+        self._matches_model[method] = is_match
+        if is_match:  # The check has also covered `next_method`.
+            self._matches_model.setdefault(next_method, True)
+        if self._is_sharded:  # The check has cached programs that skip all-reduces, so they cannot serve real calls.
             self._programs.clear()
+        return is_match
 
     @contextmanager
-    def _running_model(self, sum_ranks: Callable[..., mx.array]) -> Iterator[None]:
-        """Mark the model's own code as running, with `sum_ranks` in place of MLX's all-reduce."""
+    def _running_model(self, all_reduce_fn: Callable[..., mx.array]) -> Iterator[None]:
+        """Mark the model's own code as running, with `all_reduce_fn` in place of MLX's all-reduce."""
         self._is_running_model = True
         try:
-            with patches.replace_temporarily(mx.distributed, "all_sum", sum_ranks):
+            with patches.replace_temporarily(mx.distributed, "all_sum", all_reduce_fn):
                 yield
         finally:
             self._is_running_model = False
 
     def _replay(
-        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Callable[..., mx.array]
+        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, all_reduce_fn: Callable[..., mx.array]
     ) -> mx.array | None:
         """Run a call's program and return its output, capturing the program first if these shapes are new.
 
         Return None, without advancing the caches, if the capture failed or the layers' caches have different offsets.
         The caller must then run the model's own code.
         """
-        leaves = list(iter_leaf_caches(caches))
-        recurrent_caches, kv_offsets = _find_recurrent_caches_and_kv_offsets(leaves)
-
-        # Left-pad a text prompt, so that similar lengths share a program. Images bring their own positions, and
-        # recurrent layers cannot ignore padding.
+        layer_caches = list(iter_leaf_caches(caches))
+        recurrent_caches, kv_offsets = _find_recurrent_caches_and_kv_offsets(layer_caches)
+        n_pad_tokens = 0
         is_text_prompt = self._method_names[forward] == "forward_prompt" and not _has_images(arrays)
-        can_pad = is_text_prompt and not recurrent_caches
-        n_pad_tokens = self._count_pad_tokens(arrays[0].shape, n_layers=len(leaves)) if can_pad else 0
-        if n_pad_tokens:
-            arrays = [mx.pad(arrays[0], [(0, 0), (n_pad_tokens, 0)])]
+        if is_text_prompt and not recurrent_caches:  # Recurrent layers cannot ignore padding.
+            [tokens] = arrays
+            n_pad_tokens = self._count_pad_tokens(tokens.shape, n_layers=len(layer_caches))
+            if n_pad_tokens:  # Pad on the left, so that similar lengths share a program.
+                arrays = [mx.pad(tokens, [(0, 0), (n_pad_tokens, 0)])]
 
-        # Programs update recurrent states in place, in these buffers. If there are none yet, `run` creates them.
-        state_buffers = StateBuffers.find(recurrent_caches)
-        key = forward, describe(arrays), tuple(map(type, leaves)), _describe_states(recurrent_caches, state_buffers)
+        state_buffers = StateBuffers.find(recurrent_caches)  # Programs update the recurrent states in these buffers.
+        input_specs, cache_types = describe(arrays), tuple(map(type, layer_caches))
+        state_specs = _describe_states(recurrent_caches, state_buffers)
+        key = forward, input_specs, cache_types, state_specs
         if key in self._programs:
             program = self._programs.pop(key)
         else:
-            program = self._capture(forward, arrays, caches, sum_ranks)
+            program = self._capture(forward, arrays, caches, all_reduce_fn)
         self._programs[key] = program  # Reinsert at the end, because `_programs` is an LRU cache.
 
         # A program computes the RoPE positions of all layers from a single offset.
@@ -222,11 +228,8 @@ class ModelReplayer:
             if state_buffers is not None:  # The model's own code will share the buffers, so forbid updates in place.
                 state_buffers.is_private = False
             return None
-        offset = kv_offsets[0] if kv_offsets else 0
-        mx.eval(arrays, offset)  # An error during NumPy's implicit evaluation would abort the process.
-        inputs = [numpy_view(array) for array in arrays if array is not None]
-        padded_offset = np.asarray(offset) - n_pad_tokens  # The padding takes the positions before the first token.
-        return program.run([*inputs, padded_offset], leaves, recurrent_caches, state_buffers, n_pad_tokens)
+        inputs = _to_program_inputs(arrays, kv_offsets, n_pad_tokens)
+        return program.run(inputs, layer_caches, recurrent_caches, states=state_buffers, n_fillers=n_pad_tokens)
 
     def _count_pad_tokens(self, shape: Sequence[int], n_layers: int) -> int:
         """Return how many padding tokens to add to prompts of `shape` [batch, length].
@@ -246,13 +249,13 @@ class ModelReplayer:
         return -length % length_step
 
     def _capture(
-        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, sum_ranks: Callable[..., mx.array]
+        self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, all_reduce_fn: Callable[..., mx.array]
     ) -> GraphProgram | None:
         """Trace a call and build its program. Report the reason and return None if that fails."""
         was_collecting = gc.isenabled()
         gc.disable()  # A capture creates enough objects for several collections, and almost no cycles.
         try:
-            with self._running_model(sum_ranks):  # `sum_ranks` replaces MLX's all-reduce during the trace.
+            with self._running_model(all_reduce_fn):  # `all_reduce_fn` replaces MLX's all-reduce during the trace.
                 graph = trace(forward, arrays, caches)
             program = GraphProgram(push_down_slice(graph), self._arena)
         except Exception as error:  # Models fail in any way on arrays without values.
@@ -268,60 +271,59 @@ class ModelReplayer:
         return program
 
     def _evict_programs(self) -> None:
-        """Drop the least recently used programs to make room for one, and any that pin a large, replaced arena."""
-        kept = []
-        for key, program in self._programs.items():
-            if program is not None:
-                has_stale_arena = program.memory is not self._arena.memory
-                if has_stale_arena and program.memory.size > _MAX_STALE_ARENA_BYTES:
-                    continue
-            kept.append((key, program))
+        """Drop the programs that waste memory, and then the least recently used ones until one more program fits."""
+        kept = [(key, program) for key, program in self._programs.items() if not self._pins_large_stale_arena(program)]
         max_kept = _MAX_PROGRAMS - 1
         self._programs = dict(kept[-max_kept:])  # The most recently used programs come last.
 
-    def _check_against_model(self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool) -> bool:
-        """Return whether programs can replace the model's own code when the methods in `steps` run in turn.
+    def _pins_large_stale_arena(self, program: GraphProgram | None) -> bool:
+        """Return whether a program keeps alive large scratch memory that the shared arena has since reallocated."""
+        if program is None:  # None marks a failed capture, which has no memory.
+            return False
+        return program.memory is not self._arena.memory and program.memory.size > _MAX_STALE_ARENA_BYTES
 
-        The outputs must match on random inputs, and the model must keep no state outside its caches. A failure is
-        reported.
+    def _check_against_model(self, methods: Sequence[Forward], example: mx.array, *, has_caches: bool) -> bool:
+        """Return whether programs can replace the model's own code when `methods` run in turn. Report why if not.
+
+        The outputs must match on random inputs, and the model must keep no state outside its caches. Rounding alone
+        exceeds the tolerance on some inputs, so a mismatch is retried with other inputs.
         """
         for attempt in range(_CHECK_ATTEMPTS):
-            results = self._run_programs_and_model(steps, example, has_caches=has_caches, seed=attempt)
+            results = self._run_programs_and_model(methods, example, has_caches=has_caches, seed=attempt)
             if results is None:
                 return False
-            # Require a match in only one of the last two steps. A near tie in an MoE router can spoil any single step,
-            # but state that a program misses spoils all later steps.
             comparisons = [
-                compare_arrays(step.program_output, step.model_output, _CHECK_TOLERANCE) for step in results[-2:]
+                compare_arrays(result.program_output, result.model_output, _CHECK_TOLERANCE) for result in results[-2:]
             ]
             best, worst = sorted(comparisons, key=lambda comparison: comparison.error)
-            has_match = not best.reason  # `reason` says why a comparison failed, and is None if it passed.
-            is_finite = not math.isinf(worst.error)
-            if has_match and is_finite:
-                return self._check_attributes_unchanged(before=results[-2], after=results[-1])
-            if not is_finite:  # Rounding cannot explain an infinite error, so do not retry with other inputs.
+            if math.isinf(worst.error):  # Rounding cannot explain an infinite error, so do not retry.
                 break
+            # It is enough that either of the last two results matches. A near tie in an MoE router can spoil a single
+            # result, whereas a program that fails to update some state spoils both.
+            if best.reason is None:  # Only a mismatch has a reason.
+                return self._check_attributes_unchanged(before=results[-2], after=results[-1])
         self._report(CaptureError(f"a program differs from the model: {worst.reason}"))
         return False
 
     def _run_programs_and_model(
-        self, steps: Sequence[Forward], example: mx.array, *, has_caches: bool, seed: int
+        self, methods: Sequence[Forward], example: mx.array, *, has_caches: bool, seed: int
     ) -> list[_CheckedStep] | None:
-        """Run each method in `steps` as a program and as the model's own code, on random inputs like `example`.
+        """Run each method as a program and as the model's own code, on random inputs like `example`.
 
+        Each result has both outputs and the model's attributes, in which the caller looks for state outside the caches.
         Report the reason and return None if a program cannot run.
         """
         program_caches = self._create_plain_caches() if has_caches else []
         model_caches = self._create_plain_caches() if has_caches else []
         results = []
-        for forward, x in zip(steps, _create_inputs(example, seed), strict=True):
-            with self._running_model(sum_ranks=self._skip_all_reduce):  # Other ranks take no part in this test.
-                model_output = forward([x], model_caches).astype(mx.float32)
+        for method, x in zip(methods, _create_inputs(example, seed), strict=True):
+            with self._running_model(all_reduce_fn=self._skip_all_reduce):  # Other ranks take no part in this test.
+                model_output = method([x], model_caches).astype(mx.float32)
                 mx.eval(model_output)  # This also evaluates constants that the model built lazily.
-            program_output = self._replay(forward, [x], program_caches, sum_ranks=self._skip_all_reduce)
-            if program_output is None:
-                # `_replay` reports a failed capture itself. The only other cause of None is unequal cache lengths.
-                if not self.failures:
+            program_output = self._replay(method, [x], program_caches, all_reduce_fn=self._skip_all_reduce)
+            if program_output is None:  # Either the capture failed, or the layers' caches have different lengths.
+                has_reported_failure = bool(self.failures)  # A failed capture has already reported its own reason.
+                if not has_reported_failure:
                     self._report(CaptureError("the caches of its layers have different lengths"))
                 return None
             results.append(_CheckedStep(program_output, model_output, _list_attributes(self._model)))
@@ -375,6 +377,14 @@ def _are_offsets_unequal(offsets: list[Any]) -> bool:
     if not offsets or not isinstance(offsets[0], int):
         return False
     return offsets.count(offsets[0]) != len(offsets)
+
+
+def _to_program_inputs(arrays: Sequence[Any], kv_offsets: Sequence[Any], n_pad_tokens: int) -> list[Any]:
+    """Return a call's arrays in NumPy, followed by the position at which the padded input starts in the sequence."""
+    offset = kv_offsets[0] if kv_offsets else 0  # All layers have the same offset.
+    mx.eval(arrays, offset)  # An error during NumPy's implicit evaluation would abort the process.
+    inputs = [numpy_view(array) for array in arrays if array is not None]
+    return [*inputs, np.asarray(offset) - n_pad_tokens]
 
 
 def _describe_states(recurrent_caches: Sequence[Any], buffers: StateBuffers | None) -> tuple[StateSpec, ...]:

@@ -1,8 +1,8 @@
-"""Kernels that process strided arrays row by row. A *layout* is a list of tuples: first a shape [..., depth, width],
-then each array's strides in bytes. A *row* is one [depth, width] block, and the *outer axes* enumerate the rows. The
-depth is 1, except in a kernel that reduces an axis other than the last. That axis is then the depth.
+"""Kernels that process strided arrays row by row.
 
-Shapes are run-time arguments, so a new length compiles nothing.
+A *layout* is a list of tuples: first a shape [..., depth, width], then each array's strides in bytes. A *row* is one
+[depth, width] block, and the *outer axes* enumerate the rows. The depth is 1, except in a kernel that reduces an axis
+other than the last. That axis is then the depth. Shapes are run-time arguments, so a new length compiles nothing.
 """
 
 import math
@@ -185,29 +185,37 @@ def _plan_template(
 ) -> tuple[Array, int]:
     """Plan a row kernel's tasks with null pointers, which the caller fills in. Each task gets a range of rows.
 
-    Return one flat array, which holds the tasks and then the layout that they read, and the number of tasks.
+    Return (template, number of tasks). The template is one flat array: the tasks, followed by the layout.
     """
-    shape, *array_strides = layout
-    *outer_axes, depth_axis, width_axis = _layout_to_axes(layout)
-    if split is None:  # Divide the rows evenly, among as many tasks as are worthwhile.
+    axes = _layout_to_axes(layout)
+    if split is not None:  # `split` gives each task a range of elements, whose length is a multiple of `split.unit`.
+        *outer_axes, depth_axis, width_axis = _narrow_rows(axes, split.unit)  # Now every range consists of whole rows.
+        row_bounds = split.list_bounds() // width_axis.size
+    else:  # Divide the rows evenly, among as many tasks as are worthwhile.
+        *outer_axes, depth_axis, width_axis = axes
         n_rows = math.prod(axis.size for axis in outer_axes)
-        most_tasks = min(n_rows, math.prod(shape) // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
-        n_tasks = max(1, most_tasks) if threads > 1 else 1
-        row_bounds = Split(size=n_rows, unit=1, n_ranges=n_tasks).list_bounds()
-    else:  # `split` gives each task a range of elements, whose length is a multiple of `split.unit`.
-        piece_width = math.gcd(width_axis.size, split.unit)
-        if piece_width < width_axis.size:  # A range may end inside a row, so cut the rows into narrower rows.
-            piece_strides = tuple(stride * piece_width for stride in width_axis.strides)
-            outer_axes.append(_Axis(width_axis.size // piece_width, piece_strides))
-            width_axis = _Axis(piece_width, width_axis.strides)
-        row_bounds = split.list_bounds() // width_axis.size  # From elements to rows.
+        n_elements = n_rows * depth_axis.size * width_axis.size
+        max_tasks = min(n_rows, n_elements // _MIN_TASK_ELEMENTS, _TASKS_PER_THREAD * threads)
+        n_tasks = max(1, max_tasks) if threads > 1 else 1
+        row_bounds = np.arange(n_tasks + 1) * n_rows // n_tasks  # Each task's first row, and then `n_rows`.
 
-    n_arrays = len(array_strides)
+    n_arrays = len(width_axis.strides)
     stored_layout = np.array(_axes_to_layout([*_merge_outer_axes(outer_axes, n_arrays), depth_axis, width_axis]))
     null_pointers = [0] * (n_arrays + 1)  # One for each array, and one for the stored layout.
     first_rows, row_counts = row_bounds[:-1], np.diff(row_bounds)
     tasks = build_tasks(kernel, *null_pointers, first_rows, row_counts)
     return np.concatenate([tasks.reshape(-1), stored_layout.reshape(-1)]), len(tasks)
+
+
+def _narrow_rows(axes: list[_Axis], unit: int) -> list[_Axis]:
+    """Cut rows into pieces whose width divides `unit`. With a unit of 64, shape [8, 1, 96] becomes [8, 3, 1, 32]."""
+    *outer_axes, depth_axis, width_axis = axes
+    piece_width = math.gcd(width_axis.size, unit)
+    if piece_width >= width_axis.size:
+        return axes
+    piece_strides = tuple(stride * piece_width for stride in width_axis.strides)
+    piece_axis = _Axis(size=width_axis.size // piece_width, strides=piece_strides)
+    return [*outer_axes, piece_axis, depth_axis, _Axis(size=piece_width, strides=width_axis.strides)]
 
 
 def _merge_outer_axes(axes: Sequence[_Axis], n_arrays: int) -> list[_Axis]:

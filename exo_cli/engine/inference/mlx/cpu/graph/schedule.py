@@ -118,14 +118,16 @@ class Schedule:
         return View.of_constant(mx.array(number, dtype)).broadcast(shape)
 
     def reduce(self, reduction: str, value: Value, axis: int) -> Value:
-        """Reduce an axis to size 1, with a function from `REDUCTION_IDENTITIES`."""
-        if value.dtype not in FLOAT_TYPES or not value.shape[axis]:
+        """Reduce an axis to size 1 with a function such as "Add". Raises CaptureError for non-floats or empty axes."""
+        if value.dtype not in FLOAT_TYPES or value.shape[axis] == 0:
             raise CaptureError("only floats are reduced")
         if value.shape[axis] == 1:
             return value
-        if not list_views([value]):  # The kernel takes the shape from its first input, and literals have none.
+        has_only_literals = not list_views([value])
+        if has_only_literals:  # The kernel takes its shape from an input array, so turn the literals into an array.
             value = self.evaluate(value)
-        return self.store(value, View.allocate(replace_axis(value.shape, axis, 1), value.dtype), reduction, axis)
+        out = View.allocate(replace_axis(value.shape, axis, size=1), value.dtype)
+        return self.store(value, target=out, reduction=reduction, axis=axis)
 
     def argsort(self, value: Value, axis: int) -> Value:
         """Return the indices that sort floats along an axis, which is moved to the end for the row kernel."""
@@ -163,10 +165,11 @@ class Schedule:
 
 
 def _has_too_many_inputs(operands: Sequence[Value], n_functions: int) -> bool:
-    """Return whether an expression with these operands and `n_functions` in all reads too many arrays for a kernel."""
-    max_kernel_inputs = MAX_ARRAYS - 1  # The kernel's other array is its output.
-    # A function has up to three operands. Each further function replaces one input with up to three, adding two.
-    max_expression_inputs = 3 + 2 * (n_functions - 1)
-    if max_expression_inputs <= max_kernel_inputs:  # There is no need to walk the expression.
+    """Return whether a new expression on `operands` would have more input arrays than one kernel can take."""
+    input_limit = MAX_ARRAYS - 1  # One of the kernel's arrays is its output.
+    # The expression is a tree of `n_functions` nodes with up to 3 children each, and its input arrays are leaves.
+    max_leaves = 2 * n_functions + 1
+    if max_leaves <= input_limit:  # There is no need to walk the tree.
         return False
-    return len(list_views(operands)) > max_kernel_inputs
+    input_arrays = list_views(operands)
+    return len(input_arrays) > input_limit

@@ -54,7 +54,11 @@ class CacheBinding(NamedTuple):
 
 
 class TracedKVCache:
-    """Stands in for the KV cache at `index`. `offset` is an input of the trace."""
+    """Stands in for `real`, the KV cache at `index` among the layers' caches. `offset` is an input of the trace.
+
+    Before each replay, the real cache must be advanced by the new positions. If the trace *binds* an operation such as
+    attention to this cache, that operation advances it. A layer that runs on another rank uses `defer` instead.
+    """
 
     is_trimmable = None  # Marks a cache among a layer's arguments.
 
@@ -62,12 +66,12 @@ class TracedKVCache:
         self.cache_type = type(get_plain_cache(real))
         self.index = index
         self.offset = offset
-        self.level_bits = getattr(real, "level_bits", 0)  # The bits per value of a quantized cache, or 0 for any other.
+        self.level_bits = getattr(real, "level_bits", 0)  # The quantization's bit width, or 0 if unquantized.
         if self.cache_type.__name__ not in KV_CACHE_TYPES:
             raise CaptureError(f"{self.cache_type.__name__} is not supported")
-        self.deferred: list[CacheBinding] = []  # Functions to call on the real cache before each replay of the trace.
+        self.deferred: list[CacheBinding] = []  # The callbacks that `defer` has registered.
         self.fetched: tuple[CachedArray, CachedArray] | None = None  # What `update_and_fetch` returned, once called.
-        self.is_bound = False  # Whether a traced operation, such as attention, appends to this cache.
+        self.is_bound = False  # Whether the trace has bound an operation to this cache.
 
     def make_mask(self, _length: int, window_size: int | None = None, **_options: Any) -> CausalMask:
         return CausalMask(window_size)

@@ -2,6 +2,10 @@
 
 A native operation appears in the graph as a `Depends` primitive whose outputs are placeholders. Its inputs are those
 placeholders, the operation's number, the operation's inputs, and arrays that must be computed before it.
+
+The model runs on *stand-ins* for its caches. A stand-in KV cache stores nothing in `update_and_fetch`. It returns two
+`CachedArray`s, whose `new` arrays are this pass's keys and values, and remembers that pair as `fetched`. The real
+append is left to a native operation such as attention. A cache `is_bound` once such an operation has been recorded.
 """
 
 import itertools
@@ -144,9 +148,9 @@ class _Recorder:
 
     def __init__(self) -> None:
         self._operations: list[_RecordedOperation] = []
-        self._last_side_effect: list[mx.array] = []
+        self._last_side_effect_outputs: list[mx.array] = []
         """A list with one output of the latest cache update or all-reduce. It is empty until the first of those."""
-        self._pending_states: list[mx.array] = []
+        self._just_stored_states: list[mx.array] = []
         """The recurrent states that the model has stored in its caches since the last native operation."""
         self.state_specs: tuple[StateSpec, ...] = ()  # The shape and type of each recurrent state after the pass.
         self.deferred: list[CacheBinding] = []  # Functions to call on the real caches before each replay.
@@ -154,33 +158,34 @@ class _Recorder:
     def run(
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, offset: mx.array, states: Sequence[Any]
     ) -> list[mx.array]:
-        """Run the forward pass on stand-ins for the caches, and fill in `self.state_specs` and `self.deferred`.
+        """Run `forward` on `arrays` and on stand-ins for the caches. Fill in `self.state_specs` and `self.deferred`.
 
-        Return the arrays to export: the output, the new recurrent states, and an output of the last operation that has
-        a side effect. Without that last array, MLX would drop cache updates whose results are unused.
-
+        Return the arrays to export: the output, the new recurrent states, and an output of the last cache update or
+        all-reduce. Without that last array, MLX would drop cache updates whose results are unused.
         Raises CaptureError if the model updates a KV cache without attending to it.
         """
-        unassigned_states = iter(states)
-        stand_ins: list[Any] = []
-        for index, leaf in enumerate(iter_leaf_caches(caches)):
-            if is_recurrent(leaf):
-                leaf_states = [next(unassigned_states) for _ in get_states(leaf)]
-                # `record` needs to know which states the model has stored, so collect them in `_pending_states`.
-                stand_ins.append(create_recurrent_stand_in(leaf, leaf_states, on_store=self._pending_states.append))
-            else:
-                stand_ins.append(TracedKVCache(leaf, index, offset))
+        stand_ins = self._create_stand_ins(caches, kv_offset=offset, recurrent_states=states)
         output = forward(arrays, replace_leaves(caches, iter(stand_ins)))
-
         for kv_cache in itertools.filterfalse(is_recurrent, stand_ins):
             called_update_and_fetch = kv_cache.fetched is not None
-            recorded_attention_stores_keys = kv_cache.is_bound
-            if called_update_and_fetch and not recorded_attention_stores_keys:
+            if called_update_and_fetch and not kv_cache.is_bound:  # No operation would append the new keys.
                 raise CaptureError("a cache is updated outside attention")
             self.deferred += kv_cache.deferred  # Functions to call on the real cache before each replay.
-        new_states = [state for leaf in stand_ins if is_recurrent(leaf) for state in get_states(leaf)]
+        new_states = [state for cache in stand_ins if is_recurrent(cache) for state in get_states(cache)]
         self.state_specs = describe(new_states)
-        return [output, *(state for state in new_states if state is not None), *self._last_side_effect]
+        return [output, *(state for state in new_states if state is not None), *self._last_side_effect_outputs]
+
+    def _create_stand_ins(self, caches: PromptCache, kv_offset: mx.array, recurrent_states: Sequence[Any]) -> list[Any]:
+        """Return a stand-in for each layer's cache. The recurrent caches take their `recurrent_states` in order."""
+        remaining_states = iter(recurrent_states)
+        stand_ins: list[Any] = []
+        for index, cache in enumerate(iter_leaf_caches(caches)):
+            if is_recurrent(cache):
+                states = [next(remaining_states) for _ in get_states(cache)]
+                stand_ins.append(create_recurrent_stand_in(cache, states, on_store=self._just_stored_states.append))
+            else:
+                stand_ins.append(TracedKVCache(cache, index, kv_offset))
+        return stand_ins
 
     def record(
         self, operation: Operation, inputs: Sequence[mx.array], outputs: Sequence[ArraySpec], cache: Any
@@ -191,22 +196,22 @@ class _Recorder:
         """
         has_side_effect = cache is not None or operation.is_collective
         placeholders = [mx.broadcast_to(_zero(dtype), shape) for shape, dtype in outputs]
-        # The first dependency is a constant with the operation's index, from which `parse` later finds the operation.
-        dependencies = [_encode_index(len(self._operations)), *inputs]
-        if has_side_effect:  # Side effects keep their order, because each depends on the previous one.
-            dependencies += self._last_side_effect
-        # A recurrent state that the model has just stored may be a slice of a large array. Depending on the state makes
-        # the program copy it out now, so that the large array's memory can be reused.
-        dependencies += self._pending_states
+        operation_number = _encode_index(len(self._operations))  # This constant identifies the operation in the export.
+        dependencies = [operation_number, *inputs]
+        if has_side_effect:  # Run after the previous side effect, so that side effects keep their order.
+            dependencies += self._last_side_effect_outputs
+        # A recurrent state may be a slice of a large array. Have such states copied out before this operation runs, so
+        # that the large array's memory can be reused.
+        dependencies += self._just_stored_states
         results: list[mx.array] = mx.depends(placeholders, dependencies)
 
         cache_index = None if cache is None else cache.index
         self._operations.append(_RecordedOperation(operation, len(inputs), cache_index))
-        self._pending_states.clear()
+        self._just_stored_states.clear()
         if has_side_effect:
-            self._last_side_effect = results[:1]
+            self._last_side_effect_outputs = results[:1]  # One output is enough to depend on.
         if cache is not None:
-            cache.is_bound = True  # Note that a recorded operation appends to this cache.
+            cache.is_bound = True
         return results
 
     def parse(self, event: dict[str, Any], constants: dict[str, mx.array]) -> Node:
@@ -281,8 +286,9 @@ def _rope(
     offset: Any,
     freqs: Any = None,
 ) -> mx.array:
-    """Record RoPE on x [B, ..., L, D]. `rotations` caches the cosines and sines, which the layers share."""
-    mx.eval(freqs)  # Raises if `freqs` depend on the position. NumPy's implicit evaluation would abort instead.
+    """Record `mx.fast.rope` on x [B, ..., L, D]. `rotations` caches the cosines and sines, which the layers share."""
+    mx.eval(freqs)  # Evaluate first, because an error during NumPy's implicit evaluation would abort the process.
+    # The frequencies are given either by `base` or by `freqs`. The cache key must be hashable, so `freqs` become bytes.
     base_or_freqs = base if freqs is None else np.asarray(freqs.astype(mx.float32)).tobytes()
     length = x.shape[-2]
     key = id(offset), x.ndim, length, dims, scale, base_or_freqs
@@ -291,35 +297,36 @@ def _rope(
         rotations[key] = offset, cos_and_sin  # Keep `offset` alive, so that no other object gets its `id`.
     _, (cosines, sines) = rotations[key]
     inputs = [x.astype(mx.float32), cosines, sines]
-    operation = RowOperation(f"RoPE dims={dims} interleaved={traditional}", compile_rope(dims, interleaved=traditional))
+    interleaved = traditional  # MLX's "traditional" RoPE rotates pairs of adjacent features.
+    operation = RowOperation(f"RoPE dims={dims} interleaved={interleaved}", compile_rope(dims, interleaved=interleaved))
     [out] = apply(operation, inputs, [(x.shape, mx.float32)])
     return out.astype(x.dtype)
 
 
 def _compute_rotations(
-    offset: Any, ndim: int, length: int, dims: int, scale: float, base_or_freqs: Any
+    offset: Any, n_axes: int, length: int, n_features: int, scale: float, base_or_freqs: Any
 ) -> tuple[mx.array, mx.array]:
-    """Return RoPE's cosines and sines for `length` positions from `offset`, shaped to broadcast over `ndim` axes."""
-    starts = mx.array(offset).astype(mx.float32).reshape(-1, *[1] * (ndim - 1))
-    positions = starts + mx.arange(length, dtype=mx.float32)[:, None]
-    angles = positions * scale * mx.array(inverse_frequencies(dims, base_or_freqs))
+    """Return RoPE's cosines and sines for `length` positions from `offset`, which is a scalar or one per batch row.
+
+    The results have `n_axes` axes. The shapes in the comments are for 4 axes, and B is 1 for a scalar offset.
+    """
+    unit_axes = [1] * (n_axes - 1)
+    starts = mx.array(offset).astype(mx.float32).reshape(-1, *unit_axes)  # [B, 1, 1, 1]
+    positions = starts + mx.arange(length, dtype=mx.float32)[:, None]  # [B, 1, length, 1]
+    angles = positions * scale * mx.array(inverse_frequencies(n_features, base_or_freqs))  # [..., n_features / 2]
     return mx.cos(angles), mx.sin(angles)
 
 
 def _attention(
     queries: mx.array, keys: Any, values: Any, *, scale: float, mask: Any = None, sinks: mx.array | None = None
 ) -> mx.array:
-    """Replace MLX's attention in a trace: record one operation that appends to a KV cache and then attends to it.
+    """Record attention to a KV cache. The first layer that attends to a cache also appends the new keys and values.
 
-    In a trace, a cache's `update_and_fetch` returns two `CachedArray`s and remembers that pair as `fetched`. A
-    `CachedArray` holds only this pass's positions, in `new`. Raises CaptureError unless `keys` and `values` are that
-    pair and the mask is causal.
+    Raises CaptureError unless `keys` and `values` come straight from `update_and_fetch` and the mask is causal.
     """
     is_from_cache = isinstance(keys, CachedArray) and keys.cache.fetched == (keys, values)
     if not is_from_cache or not isinstance(mask, CausalMask):
         raise CaptureError("attention does not take its keys, values and mask straight from a cache")
-    # Several layers may share one cache. `is_bound` is set once the first of them has appended the new positions.
-    is_already_appended = keys.cache.is_bound
     return cached_attention(
         queries,
         keys.new,
@@ -328,6 +335,6 @@ def _attention(
         scale=scale,
         window=mask.window,
         sinks=sinks,
-        is_shared=is_already_appended,  # With `is_shared`, the operation only reads the cache.
+        is_shared=keys.cache.is_bound,  # True if an earlier layer has already appended to this cache.
         is_chunked=mask.is_chunked,
     )

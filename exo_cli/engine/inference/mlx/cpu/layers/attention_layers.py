@@ -25,17 +25,20 @@ def attend(
 ) -> mx.array:
     """Append new keys and values to a layer's cache, if it has one, and return the attention output.
 
-    During a graph capture, both steps are recorded as one `cached_attention`, which needs the cache's symbolic mask.
+    With `is_latent` (DeepSeek's MLA), `keys` serve as both keys and values, and `values` are the RoPE keys.
+    During a graph capture, the append and the attention are recorded as one operation.
     """
-    if capture.record is not None:
-        if not hasattr(mask, "window"):
+    is_capturing_graph = capture.record is not None
+    if is_capturing_graph:
+        is_mask_from_cache = hasattr(mask, "window")  # A traced cache describes its causal mask by a window size.
+        if not is_mask_from_cache:
             raise CaptureError("attention with a mask that is not the cache's own")
         return cached_attention(
             queries, keys, values, layer_cache, scale=scale, window=mask.window, softcap=softcap, is_latent=is_latent
         )
     if layer_cache is not None:
         keys, values = layer_cache.update_and_fetch(keys, values)
-    if is_latent:  # The keys are also the values, and `values` holds the RoPE keys.
+    if is_latent:
         return attention(queries, keys, keys, scale=scale, mask=mask, softcap=softcap, rope_keys=values)
     return attention(queries, keys, values, scale=scale, mask=mask, softcap=softcap, rope_keys=None)
 

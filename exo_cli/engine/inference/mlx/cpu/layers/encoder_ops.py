@@ -215,10 +215,11 @@ def _compile_linear() -> CompiledKernel:
 def _compile_gelu(is_exact: bool) -> CompiledKernel:
     """Compile GELU, exactly or with the tanh approximation. The kernel takes x, out and their length."""
 
-    @jit(2, 1)
+    @jit(n_pointers=2, n_integers=1)
     def kernel(emitter: Emitter) -> None:
         source, out = emitter.pointers
-        with emitter.loop(emitter.integers[0], _LANES) as index:
+        [length] = emitter.integers
+        with emitter.loop(length, step=_LANES) as index:
             x = (source + index).load(_LANES)
             result = _emit_exact_gelu(x) if is_exact else _emit_tanh_gelu(x)
             (out + index).store(result)

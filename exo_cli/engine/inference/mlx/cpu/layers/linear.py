@@ -94,16 +94,18 @@ class _MatmulFuser:
         return matmul((follower,), input_rows)[0]
 
     def _multiply_leader(self, leader: WeightMatrix, x: mx.array) -> Array:
-        """Multiply a new input by `leader` and its followers. Return the leader's result, and keep the others."""
+        """Multiply a new input by `leader` and its followers. Return the leader's result, and cache the others."""
         self._input, self._input_rows = x, np.asarray(x.astype(mx.float32)).reshape(-1, leader.columns)
-        # A result that is still in `_precomputed` was never asked for. Stop fusing its matrix with the previous leader.
-        previous_followers = self._followers_by_leader[self._leader]
-        previous_followers[:] = [follower for follower in previous_followers if follower not in self._precomputed]
-
+        self._drop_unused_followers()  # This prunes the followers of the previous leader.
         self._leader = leader
         fused = (leader, *self._followers_by_leader[leader])
         self._precomputed = dict(zip(fused, matmul(fused, self._input_rows), strict=True))
         return self._precomputed.pop(leader)
+
+    def _drop_unused_followers(self) -> None:
+        """Stop fusing the latest leader with each follower whose precomputed result was never asked for."""
+        followers = self._followers_by_leader[self._leader]
+        self._followers_by_leader[self._leader] = [matrix for matrix in followers if matrix not in self._precomputed]
 
 
 class ModuleMatmul:
@@ -128,15 +130,10 @@ class ModuleMatmul:
 
         x is [..., 1, 1, I] if the K experts of a position share one input, and [..., K, 1, I] if each has its own.
         """
-        leading_shape, position_shape = x.shape[:-3], x.shape[-3:]  # [...] and [1 or K, 1, I]
-        inputs_per_position = x.shape[-3]
-        if indices.shape[:-1] != leading_shape:  # DeepSeek V4.1 has one row of indices for all positions, so repeat it.
-            common_shape = np.broadcast_shapes(indices.shape, (*leading_shape, inputs_per_position))
-            indices = mx.broadcast_to(indices, common_shape)
-        experts_per_input = indices.shape[-1] if inputs_per_position == 1 else 1
-        # Give x the same leading axes as `indices`, and then flatten both to one row per input.
-        inputs = mx.broadcast_to(x.astype(mx.float32), (*indices.shape[:-1], *position_shape))
-        input_rows = np.asarray(inputs).reshape(-1, self.matrix.columns)
+        x, indices = _broadcast_leading_axes(x.astype(mx.float32), indices)
+        experts_share_input = x.shape[-3] == 1
+        experts_per_input = indices.shape[-1] if experts_share_input else 1
+        input_rows = np.asarray(x).reshape(-1, self.matrix.columns)
         experts_by_input = np.asarray(indices).reshape(-1, experts_per_input)
         out = grouped_matmul.gather_matmul(self.matrix, input_rows, experts_by_input)
         return mx.array(out.reshape(*indices.shape, 1, -1))
@@ -144,6 +141,15 @@ class ModuleMatmul:
     def gather_rows(self, indices: mx.array) -> mx.array:
         """Look up the weight rows (embeddings) at `indices` [...] and return [..., I]."""
         return mx.array(self.matrix.dequantize_rows(np.asarray(indices).reshape(-1)).reshape(*indices.shape, -1))
+
+
+def _broadcast_leading_axes(x: mx.array, indices: mx.array) -> tuple[mx.array, mx.array]:
+    """Broadcast x [..., 1 or K, 1, I] and expert `indices` [..., K] so that both have the same leading axes `...`."""
+    if indices.shape[:-1] != x.shape[:-3]:  # For example, DeepSeek V4.1 has one row of indices for all positions.
+        inputs_shape = x.shape[:-2]  # [..., 1 or K], which lines up with the axes of `indices`.
+        indices = mx.broadcast_to(indices, np.broadcast_shapes(indices.shape, inputs_shape))
+    leading_shape = indices.shape[:-1]
+    return mx.broadcast_to(x, (*leading_shape, *x.shape[-3:])), indices
 
 
 def _linear_forward(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:

@@ -73,14 +73,18 @@ def mamba_scan(
     mask: mx.array | None = None,
     lengths: mx.array | None = None,
 ) -> Any:
-    """Compute mlx-lm's `ssm_attn`, in which `log_rate`, `k`, `q` and `skip` are A_log, B, C and D."""
-    if lengths is not None:  # Only mlx-lm's own batching pads on the right.
+    """Compute mlx-lm's `ssm_attn`, and return the output and the new state.
+
+    `log_rate`, `k`, `q` and `skip` are the parameters that Mamba-2 calls `A_log`, `B`, `C` and `D`.
+    """
+    is_right_padded = lengths is not None
+    if is_right_padded:  # The kernel cannot stop at each sequence's length, so use mlx-lm's implementation.
         return _mlx_ssm(x, log_rate, k, q, skip, dt, dt_bias, state, time_step_limit, mask, lengths)
     dt = import_model_module("ssm").compute_dt(dt, dt_bias, time_step_limit)
     if mask is not None:  # A time step of 0 leaves the state unchanged.
         dt = mx.where(mask[..., None], dt, 0)
     decay = mx.exp(-mx.exp(log_rate) * dt)[..., None]
-    out, state = _scan(q, k, x, decay, dt, state, is_delta=False)
+    out, state = _scan(q, k, v=x, decay=decay, beta=dt, state=state, is_delta=False)
     return out.astype(x.dtype) + x * skip[:, None], state
 
 

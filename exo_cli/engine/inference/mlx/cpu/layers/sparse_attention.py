@@ -1,14 +1,16 @@
 """DeepSeek Sparse Attention (DeepSeek V3.2, GLM-5): an indexer selects the K cached positions that a query attends to.
 
 A query's score for a key is `sum over heads of weight * relu(query . key)`. Equal scores go to the earlier position.
-A query's selected latents and RoPE keys are gathered from the cache into a contiguous buffer, its *copies*. The query
-then attends to its copies as if it decoded alone. Its *bounds* are four integers that locate its keys in a cache.
-Shapes: B = batch size, L = new positions, H = heads, D = features.
+A query's selected keys (each a latent and a RoPE key) are *gathered* from the cache into a contiguous buffer. The query
+then attends to its gathered keys as if it decoded alone. To limit scratch memory, the B * L queries are processed in
+*chunks*. A query's *bounds* locate its keys in a cache: (first key, end of the keys, capacity, start of the sequence).
+Shapes: B = batch size, L = new positions, H = heads, D = features, K = `top_k`.
 
-A *task* is one call of a kernel, and a *round* is a set of tasks that run in parallel. `build_tasks` makes a round from
-the kernel's arguments: an array has one value per task, and an integer is shared by all tasks. A kernel's only pointer
-argument is a *table* with the address and strides of its arrays, and `StridedArray(emitter, i)` is the i-th array.
-In a kernel, `a.at_least(b)` is the maximum, `a.at_most(b)` the minimum, and `a.replace(c, b)` is `b if c else a`.
+A *task* is one call of a kernel, and a `Step` is a set of tasks that run in parallel. `build_tasks` makes a step from
+the kernel's arguments: an array has one value per task, and an integer is shared by all tasks. `index_grid(a, b)`
+returns two flat arrays that list every pair of an item of a and an item of b. A kernel's only pointer argument is a
+*table* with the address and strides of its arrays, and `StridedArray(emitter, i)` is the i-th array.
+In a kernel, `a.at_least(b)` is the maximum and `a.at_most(b)` the minimum.
 """
 
 import math
@@ -34,31 +36,30 @@ from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, descr
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import ArraySpec, Step, apply, capture
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks, pool
 from exo_cli.engine.inference.mlx.cpu.sdpa.attention import AttentionOperation, KeyRanges
-from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind, where
 from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import CachedAttention
 
-_SELECTING_QUERIES, _ATTENDING_QUERIES = 32, 4
-"""The queries handled at once, which bounds the memory for their scores, and for their copies and partial results."""
-_TILE_KEYS, _TASK_COPIES, _TASKS_PER_THREAD = 4, 128, 4
+_SELECTION_CHUNK_SIZE, _ATTENTION_CHUNK_SIZE = 32, 4
+_TILE_KEYS, _KEYS_PER_GATHER_TASK, _TASKS_PER_THREAD = 4, 128, 4
 _MAX_LANES, _MIN_INT32 = 16, -(1 << 31)
 _QUERIES, _HEAD_WEIGHTS, _SELECTED_OUT, _BOUNDS, _SCORES, _INDEXER_KEYS = 0, 1, 2, 4, 5, 6
 """Rows of `_Selection.table`, through which its kernels find their arrays. Bounds are each query's range of keys."""
-_SELECTED_IN, _COPIES, _COPY_BOUNDS, _LATENTS, _ROPE_KEYS = 1, 5, 6, 8, 11
+_SELECTED_IN, _GATHERED_KEYS, _GATHERED_BOUNDS, _LATENTS, _ROPE_KEYS = 1, 5, 6, 8, 11
 """Rows of `_SparseAttention.table`, which has its `_BOUNDS` in the same row."""
 _N_BOUNDS = 4
-_ONLY_KV_HEAD = 0  # The caches and the copies all have a single KV head.
+_ONLY_KV_HEAD = 0  # The caches and the gathered keys all have a single KV head.
 _UNUSED_OUTPUT: ArraySpec = ((1,), mx.int32)
 
 
 def has_sparse_kernels(leaf: Any) -> bool:
-    """Return whether the sparse kernels can read `leaf`, which is an indexer's KV cache. They need float16 keys."""
+    """Return whether an indexer's KV cache `leaf` and this CPU both support float16, as the sparse kernels require."""
     is_capturing_graph = capture.record is not None
-    if is_capturing_graph:  # Graphs are captured only for models with float16 caches, on CPUs that support float16.
+    if is_capturing_graph:  # Graph capture has the same two requirements, so they are already met.
         return True
     keys = getattr(leaf, "keys", None)
     will_store_float16 = getattr(leaf, "is_float16", False)  # An empty cache has no keys yet, and only this flag.
     is_float16_cache = will_store_float16 if keys is None else keys.dtype == mx.float16
-    return is_float16_cache and converts_float16()  # The CPU must also have instructions to convert float16.
+    return is_float16_cache and converts_float16()
 
 
 def install_indexer(indexer: Any) -> None:
@@ -117,36 +118,39 @@ def attend_to_selected(
 
 def _describe_attention_scratch(kind: AttentionKind, n_queries: int, top_k: int) -> list[ArraySpec]:
     """Return the shapes and types of the scratch buffers of `_SparseAttention`, which hold one chunk of queries."""
-    chunk_size = min(_ATTENDING_QUERIES, n_queries)
-    # `output_specs` reads only the batch size, heads and length of its queries. Each query is a sequence of length 1.
-    example_queries = mx.zeros((chunk_size, kind.group_size, 1, 1))
-    _out_spec, partial_results_spec = _CopyAttention(kind, top_k).output_specs(example_queries)
-    copies_spec = (chunk_size, 1, top_k, kind.query_width), mx.float16
-    copy_bounds_spec = (chunk_size, 1, _N_BOUNDS), mx.int32
-    return [partial_results_spec, copies_spec, copy_bounds_spec]
+    chunk_size = min(_ATTENTION_CHUNK_SIZE, n_queries)
+    n_heads = kind.group_size  # All heads share one KV head.
+    n_kv_heads = 1
+    length = 1  # Each query attends as a separate sequence of one position.
+    dummy_queries = mx.zeros((chunk_size, n_heads, length, 1))  # Only the sizes of the first three axes matter.
+    _out_spec, partial_results_spec = _GatheredAttention(kind, top_k).output_specs(dummy_queries)
+    gathered_keys_spec = (chunk_size, n_kv_heads, top_k, kind.query_width), mx.float16
+    gathered_bounds_spec = (chunk_size, length, _N_BOUNDS), mx.int32
+    return [partial_results_spec, gathered_keys_spec, gathered_bounds_spec]
 
 
 def _capture_dummy_keys(indexer_cache: Any) -> None:
-    """During a graph capture, record the append of dummy keys to the indexer cache of a layer that has no indexer.
+    """Make the graph being captured advance a layer's indexer cache, even if the layer has no indexer.
 
-    Such a layer reuses an earlier layer's selection. It stores dummy keys and values of width 1, so that its indexer
-    cache stays as long as its latent cache.
+    A layer without an indexer reuses an earlier layer's selection. The layer still passes dummy keys and values of
+    width 1 to its indexer cache, so that this cache stays as long as its latent cache.
     """
-    if indexer_cache.is_bound:  # The graph already appends to this cache, so the layer has an indexer of its own.
+    graph_already_advances_cache = indexer_cache.is_bound
+    if graph_already_advances_cache:  # The layer has an indexer.
         return
-    # During a capture, `update_and_fetch` only remembers its arguments, as the `new` arrays in `fetched`.
+    # During a capture, `update_and_fetch` stores nothing. It only keeps the dummy keys and values in `fetched`.
     keys, values = (array.new for array in indexer_cache.fetched)
-    unused_queries = keys
-    append = _CacheReader(_describe_indexer_cache(width=1))  # Without a subclass, this operation only appends.
-    append.run([unused_queries, keys, values], indexer_cache, out_spec=_UNUSED_OUTPUT)
+    unused_queries = keys  # The operation below requires queries and an output, but only appends to the cache.
+    operation = _CacheReader(_describe_indexer_cache(width=1))
+    operation.run([unused_queries, keys, values], indexer_cache, out_spec=_UNUSED_OUTPUT)
 
 
 class _CacheReader(CachedAttention):
-    """Appends keys and values to a KV cache. Subclasses then read the cache, in the rounds of their `plan_attention`.
+    """Appends keys and values to a KV cache. Subclasses then read the cache, in the steps of their `plan_attention`.
 
     The inputs are the queries, the new keys and values [B, 1, L, *], and optionally one more array, which
     `plan_attention` gets after the queries. `bind` puts the cache's keys in the fourth row from the end of `table`, and
-    its values in the last.
+    its values in the last. `CachedAttention` expects three outputs first: the result, scratch, and each query's bounds.
     """
 
     accepts_strides = False
@@ -160,20 +164,24 @@ class _CacheReader(CachedAttention):
     def run(
         self, inputs: Sequence[mx.array], cache: Any, out_spec: ArraySpec, scratch_specs: Sequence[ArraySpec] = ()
     ) -> mx.array:
-        """Apply this operation to a KV cache, and return its result, whose shape and type are `out_spec`."""
-        new_keys = inputs[1]
-        batch_size, _, length, _ = new_keys.shape
+        """Plan and run this operation on a KV cache, and return its result, whose shape and type are `out_spec`."""
+        _queries, new_keys, *_ = inputs
+        batch_size, _n_kv_heads, length, _width = new_keys.shape
         arrays = [array if array.dtype == mx.int32 else array.astype(mx.float32) for array in inputs]
-        # The base class writes each query's bounds to the third output, so a scratch buffer or a dummy must be second.
-        second_spec, *later_specs = scratch_specs or [_UNUSED_OUTPUT]
+        first_scratch_spec, *other_scratch_specs = scratch_specs or [_UNUSED_OUTPUT]  # One scratch array is required.
         bounds_spec = (batch_size, length, _N_BOUNDS), mx.int32
-        return apply(self, arrays, [out_spec, second_spec, bounds_spec, *later_specs], cache)[0]
+        output_specs = [out_spec, first_scratch_spec, bounds_spec, *other_scratch_specs]
+        outputs = apply(operation=self, inputs=arrays, outputs=output_specs, cache=cache)
+        return outputs[0]  # The other outputs are scratch.
 
     def plan_attention(
         self, queries: Array, extra: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
-        self.table = describe_arrays(queries, extra, *outputs, None, *kv)
+        self._build_table(queries, extra, outputs, *kv)
         return []
+
+    def _build_table(self, queries: Array, extra: Array | None, outputs: Sequence[Array], *kv: Array | None) -> None:
+        self.table = describe_arrays(queries, extra, *outputs, None, *kv)
 
 
 class _Selection(_CacheReader):
@@ -185,21 +193,22 @@ class _Selection(_CacheReader):
     def plan_attention(
         self, queries: Array, weights: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
-        """Plan two rounds for each chunk of queries: the first scores their keys, and the second picks the top K."""
-        super().plan_attention(queries, weights, outputs, visible, *kv)  # This only lists the arrays in `self.table`.
+        """Plan the selection, which takes the place of attention: score each chunk's keys, and then pick the top K."""
+        self._build_table(queries, weights, outputs, *kv)  # `kv` stands for the cache's key and value arrays.
         batch_size, length, _, _ = queries.shape
         top_k = outputs[0].shape[2]
         n_queries = batch_size * length
-        rounds: list[Step] = []
-        for first_query in range(0, n_queries, _SELECTING_QUERIES):
-            chunk = range(first_query, min(first_query + _SELECTING_QUERIES, n_queries))
-            rounds += [self._plan_scores(queries, chunk, top_k), self._plan_top_k(chunk, length, top_k)]
-        return rounds
+        steps: list[Step] = []
+        for first_query in range(0, n_queries, _SELECTION_CHUNK_SIZE):
+            chunk = range(first_query, min(first_query + _SELECTION_CHUNK_SIZE, n_queries))
+            steps += [self._plan_scores(queries, chunk, top_k), self._plan_top_k(chunk, length, top_k)]
+        return steps
 
     def _plan_scores(self, queries: Array, chunk: range, top_k: int) -> Step:
-        """Plan a task for each query of a chunk and each split of its keys. `chunk` indexes the B * L queries."""
+        """Plan the tasks that score the keys of a chunk's queries. They skip any query with `top_k` keys or fewer."""
         _, length, n_features, n_heads = queries.shape
-        n_splits = math.ceil(_TASKS_PER_THREAD * pool.thread_count / len(chunk))
+        n_splits = math.ceil(_TASKS_PER_THREAD * pool.thread_count / len(chunk))  # Tasks that share a query's keys.
+        # These four arrays have one value per task. `chunk` numbers each query as `sequence * length + position`.
         indices_in_chunk, splits = index_grid(range(len(chunk)), range(n_splits))
         sequences, positions = divmod(chunk.start + indices_in_chunk, length)
         kernel = _compile_scores(n_features, n_heads)
@@ -222,7 +231,7 @@ class _Selection(_CacheReader):
 @cache
 def _allocate_scores(capacity: int) -> tuple[Array, Array]:
     """Return the scores that all layers share, and their row of a table. Only the pages in use take memory."""
-    scores = np.empty((_SELECTING_QUERIES, capacity + _MAX_LANES), np.int32)
+    scores = np.empty((_SELECTION_CHUNK_SIZE, capacity + _MAX_LANES), np.int32)
     return scores, describe_arrays(scores)[0]
 
 
@@ -252,18 +261,19 @@ def _compile_scores(n_features: int, n_heads: int) -> CompiledKernel:
         start = n_keys * split // n_splits
         end = n_keys * (split + 1) // n_splits
         with emitter.when(top_k.less_than(n_keys)), emitter.loop_between(start, end, step=_TILE_KEYS) as tile_start:
-            # Convert a tile of keys to float32 in scratch memory. A partial tile repeats the split's last key.
+            # Score `_TILE_KEYS` keys at once. If fewer keys remain, repeat the last key.
             indices = [(tile_start + offset).at_most(end - 1) for offset in range(_TILE_KEYS)]
-            tile_keys = [emitter.scratch + offset * n_features for offset in range(_TILE_KEYS)]
-            with emitter.loop(n_features, step=lanes) as feature:
-                for index, key in zip(indices, tile_keys, strict=True):
-                    (key + feature).store((keys.at(sequence, _ONLY_KV_HEAD, first_key + index) + feature).load(lanes))
-            lane_sums_by_key = _emit_head_sums(emitter, query, weights, tile_keys, n_features, n_heads)
+            float32_keys = [emitter.scratch + offset * n_features for offset in range(_TILE_KEYS)]
+            with emitter.loop(n_features, step=lanes) as feature:  # Convert the keys to float32, in scratch memory.
+                for index, float32_key in zip(indices, float32_keys, strict=True):
+                    target = float32_key + feature
+                    source = keys.at(sequence, _ONLY_KV_HEAD, first_key + index) + feature
+                    target.store(source.load(lanes))
+            lane_sums_by_key = _emit_head_sums(emitter, query, weights, float32_keys, n_features, n_heads)
             for index, lane_sums in zip(indices, lane_sums_by_key, strict=True):
-                score = lane_sums.value.reduce(operator.add)  # Add up the lanes.
-                # Store an int32 that sorts like the float: the same bits, with the magnitude flipped if negative.
-                bits = score.view(INT, lanes=0)  # 0 lanes means a scalar.
-                (scores + index).store(bits.replace(bits.less_than(0), bits ^ 0x7FFFFFFF))
+                # Store an int32 that sorts like the float score: the same bits, with the magnitude flipped if negative.
+                bits = lane_sums.value.reduce(operator.add).view(INT, lanes=0)  # 0 lanes means a scalar.
+                (scores + index).store(where(bits.less_than(0), if_true=bits ^ 0x7FFFFFFF, if_false=bits))
 
     return kernel
 
@@ -271,18 +281,18 @@ def _compile_scores(n_features: int, n_heads: int) -> CompiledKernel:
 def _emit_head_sums(
     emitter: Emitter, query: Pointer, weights: Pointer, keys: Sequence[Pointer], n_features: int, n_heads: int
 ) -> list[Variable]:
-    """Emit the sum over heads of `weight * relu(query . key)` for each key, as a vector of partial sums."""
-    lanes = vector_lanes(n_heads)
-    n_groups = n_heads // lanes  # Heads are handled in groups, with one head in each SIMD lane.
-    unroll = 2 if n_groups % 2 == 0 else 1  # Unroll the loop to two groups per iteration, if the groups pair up.
+    """Emit each key's score, the sum over heads of `weight * relu(query . key)`, as a vector of partial sums."""
+    lanes = vector_lanes(n_heads)  # A group of heads fills one SIMD vector, with one head in each lane.
+    heads_per_iteration = 2 * lanes if n_heads % (2 * lanes) == 0 else lanes  # Take two groups at once if possible.
     totals = [emitter.accumulator(lanes) for _ in keys]
-    with emitter.loop(n_heads, step=unroll * lanes) as first_head:
-        group_starts = [first_head + group * lanes for group in range(unroll)]
-        dots_by_key = _emit_dot_products(emitter, query, keys, group_starts, n_features, n_heads)
-        for total, dots in zip(totals, dots_by_key, strict=True):
-            for group_start, dot in zip(group_starts, dots, strict=True):
+    with emitter.loop(n_heads, step=heads_per_iteration) as first_head:
+        group_starts = [first_head + offset for offset in range(0, heads_per_iteration, lanes)]
+        dots_by_key = _emit_dot_products(emitter, query, keys, group_starts, n_features, n_heads)  # [key][group]
+        for total, dots_by_group in zip(totals, dots_by_key, strict=True):
+            for group_start, dot in zip(group_starts, dots_by_group, strict=True):
                 relu = dot.value.at_least(0.0)
-                total.value = relu.multiply_add((weights + group_start).load(lanes), total.value)
+                group_weights = (weights + group_start).load(lanes)
+                total.value = relu.multiply_add(group_weights, total.value)  # total += relu * group_weights
     return totals
 
 
@@ -345,12 +355,13 @@ def _find_kth_highest(emitter: Emitter, scores: Pointer, n_scores: Value, top_k:
     least K scores are still at or above the new threshold.
     """
     threshold = Variable(Value(emitter.builder, INT(_MIN_INT32)))
-    step = Variable(Value(emitter.builder, INT(_MIN_INT32)))  # The unsigned 2**31 has the same bits as `_MIN_INT32`.
+    step = Variable(Value(emitter.builder, INT(_MIN_INT32)))  # Read as unsigned, these bits are 2**31.
     with emitter.loop(32):
-        candidate = threshold.value + step.value
-        n_at_or_above = _count_above(emitter, scores, n_scores, threshold=candidate - 1)
+        candidate = threshold.value + step.value  # int32 addition wraps around, so the first candidate is 0.
+        just_below_candidate = candidate - 1
+        n_at_or_above = _count_above(emitter, scores, n_scores, threshold=just_below_candidate)
         is_too_high = n_at_or_above.less_than(top_k)
-        threshold.value = candidate.replace(is_too_high, threshold.value)  # Keep the old threshold if too high.
+        threshold.value = where(is_too_high, if_true=threshold.value, if_false=candidate)
         step.value >>= 1  # A `Value` shifts as an unsigned integer.
     return threshold
 
@@ -373,86 +384,85 @@ def _store_top_positions(
             n_ties_left.value -= is_tie.convert("zext", LONG)
 
 
-class _CopyAttention(AttentionOperation):
-    """Attention to a query's K copied latents. Its key splits are capped, since empty ones only take scratch space."""
+class _GatheredAttention(AttentionOperation):
+    """Attention to a query's K gathered keys. Its key splits are capped, since empty ones only take scratch space."""
 
     def __init__(self, kind: AttentionKind, top_k: int) -> None:
         super().__init__(kind, 1)
-        self._n_parts = min(self._n_parts, 1 << ((top_k - 1) // _TASK_COPIES).bit_length())
+        self._n_parts = min(self._n_parts, 1 << ((top_k - 1) // _KEYS_PER_GATHER_TASK).bit_length())
 
 
 class _SparseAttention(_CacheReader):
     """Attention to selected positions. It takes queries [B, L, H, D], latents, RoPE keys and the selection [B, L, K].
 
     Its outputs are the result, scratch for the decode kernel's partial results, each query's bounds in the cache, the
-    copies of one chunk of queries [chunk size, 1, K, D], and the bounds of those copies.
+    gathered keys of one chunk of queries [chunk size, 1, K, D], and the bounds of those keys.
     """
 
     def plan_attention(
         self, queries: Array, selected: Array | None, outputs: Sequence[Array], visible: KeyRanges, *kv: Array | None
     ) -> list[Step]:
-        """For each chunk of queries, plan a round that gathers their copies, and rounds that attend to the copies."""
-        super().plan_attention(queries, selected, outputs, visible, *kv)  # This only lists the arrays in `self.table`.
-        out, partial_results, _cache_bounds, copies, copy_bounds = outputs
+        """For each chunk of queries, plan a step that gathers the selected keys, and then the attention to them."""
+        self._build_table(queries, selected, outputs, *kv)  # The gather kernel finds these arrays in the table.
+        out, partial_results, _cache_bounds, gathered_keys, gathered_bounds = outputs
         kind = self.kind
-        length = queries.shape[1]
         # Each of the B * L queries becomes a sequence of one position, as if it decoded alone.
-        queries = queries.reshape(-1, kind.group_size, 1, kind.query_width)
-        out = out.reshape(-1, 1, *out.shape[2:])
-        chunk_size, _, top_k, _ = copies.shape
-        latents = copies[..., : kind.key_width]
-        rope_keys = copies[..., kind.key_width :]
-        copied_kv = latents, latents, rope_keys  # The latents are both keys and values.
-        no_bias = no_sinks = None
-        visible_copies: KeyRanges = copy_bounds, no_bias
+        flat_queries = queries.reshape(-1, kind.group_size, 1, kind.query_width)  # [B * L, H, 1, D]
+        flat_out = out.reshape(-1, 1, *out.shape[2:])
+        chunk_size, _, top_k, _ = gathered_keys.shape
+        latents = gathered_keys[..., : kind.key_width]
+        rope_keys = gathered_keys[..., kind.key_width :]
+        gathered_kv = latents, latents, rope_keys  # The latents are both keys and values.
+        bias = sinks = None  # Ordinary attention can take a score bias and attention sinks, but this one has neither.
+        key_ranges: KeyRanges = gathered_bounds, bias
         self._attentions: list[AttentionOperation] = []  # Kept alive, because tasks point to their tables.
-        rounds: list[Step] = []
-        for first_query in range(0, len(queries), chunk_size):
+        steps: list[Step] = []
+        for first_query in range(0, len(flat_queries), chunk_size):
             chunk = slice(first_query, first_query + chunk_size)
-            rounds.append(self._plan_copies(first_query, len(queries[chunk]), length, top_k))
-            attention = _CopyAttention(kind, top_k)
+            chunk_queries, chunk_outputs = flat_queries[chunk], (flat_out[chunk], partial_results)
+            steps.append(self._plan_gather(first_query, len(chunk_queries), query_length=queries.shape[1], top_k=top_k))
+            attention = _GatheredAttention(kind, top_k)
             self._attentions.append(attention)
-            chunk_outputs = out[chunk], partial_results
-            rounds += attention.plan_attention(queries[chunk], no_sinks, chunk_outputs, visible_copies, *copied_kv)
-        return rounds
+            steps += attention.plan_attention(chunk_queries, sinks, chunk_outputs, key_ranges, *gathered_kv)
+        return steps
 
-    def _plan_copies(self, first_query: int, n_queries: int, length: int, top_k: int) -> Step:
-        """Plan tasks that each gather up to `_TASK_COPIES` copies for one of the `n_queries` queries of a chunk."""
-        indices_in_chunk, starts = index_grid(range(n_queries), range(0, top_k, _TASK_COPIES))
-        sequences, positions = divmod(first_query + indices_in_chunk, length)
-        kernel = _compile_copy(self.kind.key_width, self.kind.rope_width)
-        return build_tasks(kernel, buffer_address(self.table), sequences, positions, indices_in_chunk, top_k, starts)
+    def _plan_gather(self, first_query: int, n_queries: int, query_length: int, top_k: int) -> Step:
+        """Plan tasks that each gather a range of the K selected keys, for one of the `n_queries` queries of a chunk."""
+        # These four arrays have one value per task. Each query is numbered as `sequence * query_length + position`.
+        indices_in_chunk, range_starts = index_grid(range(n_queries), range(0, top_k, _KEYS_PER_GATHER_TASK))
+        sequences, positions = divmod(first_query + indices_in_chunk, query_length)
+        kernel = _compile_gather(self.kind.key_width, self.kind.rope_width)
+        table_address = buffer_address(self.table)
+        return build_tasks(kernel, table_address, sequences, positions, indices_in_chunk, top_k, range_starts)
 
 
 @cache
-def _compile_copy(latent_width: int, rope_width: int) -> CompiledKernel:
-    """Compile a kernel that gathers a query's selected latents and RoPE keys from the cache into the `copies` buffer.
-
-    That buffer has room for K keys for each query of a chunk. One task copies up to `_TASK_COPIES` of a query's
-    selected keys, beginning at index `task_start` of the selection.
-    """
+def _compile_gather(latent_width: int, rope_width: int) -> CompiledKernel:
+    """Compile a kernel that gathers up to `_KEYS_PER_GATHER_TASK` of a query's selected keys, from `range_start` on."""
 
     @jit(n_pointers=1, n_integers=5)
     def kernel(emitter: Emitter) -> None:
-        sequence, position, index_in_chunk, top_k, task_start = emitter.integers
+        sequence, position, index_in_chunk, top_k, range_start = emitter.integers
         selected = StridedArray(emitter, _SELECTED_IN, "int32")
         cache_bounds = StridedArray(emitter, _BOUNDS, "int32")
-        copy_bounds = StridedArray(emitter, _COPY_BOUNDS, "int32")
-        copies, latents, rope_keys = (StridedArray(emitter, i, "int16") for i in (_COPIES, _LATENTS, _ROPE_KEYS))
+        gathered_bounds = StridedArray(emitter, _GATHERED_BOUNDS, "int32")
+        gathered_keys = StridedArray(emitter, _GATHERED_KEYS, "int16")  # The float16 features are copied as raw bits.
+        latents = StridedArray(emitter, _LATENTS, "int16")
+        rope_keys = StridedArray(emitter, _ROPE_KEYS, "int16")
         first_key, n_keys = _load_key_range(cache_bounds, sequence, position)
         n_selected = n_keys.at_most(top_k)
-        is_first_task = task_start.less_than(1)
-        with emitter.when(is_first_task):
-            # The attention kernel will read the copies like a cache. Describe it as K slots, filled from slot 0.
-            first_slot = sequence_start = emitter.integer(0)
-            end_slot, capacity = n_selected, top_k
-            for field, value in enumerate((first_slot, end_slot, capacity, sequence_start)):
-                (copy_bounds.at(index_in_chunk) + field).store(value.convert("trunc", INT))
-        with emitter.loop_between(task_start, n_selected.at_most(task_start + _TASK_COPIES)) as index:
+        is_first_task = range_start.less_than(1)
+        with emitter.when(is_first_task):  # Store the bounds with which attention will read the gathered keys.
+            zero = emitter.integer(0)
+            bounds = zero, n_selected, top_k, zero  # first key, end of the keys, capacity, start of the sequence
+            for field, value in enumerate(bounds):
+                (gathered_bounds.at(index_in_chunk) + field).store(value.convert("trunc", INT))
+        with emitter.loop_between(range_start, n_selected.at_most(range_start + _KEYS_PER_GATHER_TASK)) as index:
             cache_index = first_key + (selected.at(sequence, position) + index).load().convert("zext", LONG)
-            # A copy is the latent followed by the RoPE key, at two bytes per feature.
-            for array, offset, width in ((latents, 0, latent_width), (rope_keys, latent_width, rope_width)):
-                target = copies.at(index_in_chunk, _ONLY_KV_HEAD, index) + offset
-                target.copy_from(array.at(sequence, _ONLY_KV_HEAD, cache_index), size_bytes=emitter.integer(2 * width))
+            n_features_copied = 0  # A gathered key is the latent followed by the RoPE key, at two bytes per feature.
+            for source, width in ((latents, latent_width), (rope_keys, rope_width)):
+                target = gathered_keys.at(index_in_chunk, _ONLY_KV_HEAD, index) + n_features_copied
+                target.copy_from(source.at(sequence, _ONLY_KV_HEAD, cache_index), size_bytes=emitter.integer(2 * width))
+                n_features_copied += width
 
     return kernel

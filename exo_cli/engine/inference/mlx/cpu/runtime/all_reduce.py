@@ -40,6 +40,7 @@ from exo_cli.engine.inference.mlx.parallel.channels import derive_hop_keys, spli
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
 from exo_cli.engine.system import ring_sockets
 
+_ERRNO, _WAITED_NANOSECONDS = range(2)  # The fields of `_status`.
 _EXCHANGE_IR = f"""
 declare i64 @send(i32, ptr, i64, i32)
 declare i64 @recv(i32, ptr, i64, i32)
@@ -160,11 +161,11 @@ class SocketAllReduce:
     def __init__(self, rank: int, size: int, incoming: socket.socket, outgoing: socket.socket) -> None:
         """Take ownership of the non-blocking connections from the previous rank and to the next."""
         self._rank = rank
-        self._size = size
+        self._n_ranks = size
         self._incoming = incoming
         self._outgoing = outgoing
-        self._status = np.zeros(2, np.int64)  # errno, and nanoseconds waited
-        self._scratch = cache(aligned_zeros)
+        self._status = np.zeros(2, np.int64)  # The tasks write two fields here: `_ERRNO` and `_WAITED_NANOSECONDS`.
+        self._get_scratch = cache(aligned_zeros)  # Allocates one array for each length, and then reuses that array.
         self._spin_nanoseconds = round(1e9 * tensor_channel.select_spin_seconds())
 
     @classmethod
@@ -195,27 +196,36 @@ class SocketAllReduce:
 
     def is_efficient(self, size_bytes: int) -> bool:
         """Return whether to prefer this to MLX's ring, which sends fewer bytes among three or more ranks."""
-        return self._size == 2 or size_bytes <= tensor_channel.MAX_GATHER_BYTES
+        return self._n_ranks == 2 or size_bytes <= tensor_channel.MAX_GATHER_BYTES
 
     def plan(self, buffer: Array) -> list[Array]:
-        """Return the rounds of tasks that replace a contiguous vector with its sum over all ranks."""
-        rank = self._rank
-        rounded_size = 1 << (buffer.size - 1).bit_length()  # A power of two, so that similar sizes share a buffer.
-        scratch = self._scratch(self._size * rounded_size)
-        vectors = list(scratch[: self._size * buffer.size].reshape(self._size, -1))  # One for each rank.
-        vectors[rank] = buffer
-        # Pass every rank's vector around the ring. Each hop forwards the vector that the last one received.
+        """Return the rounds of tasks that replace the contiguous vector `buffer` with its sum over all ranks."""
+        length = buffer.size
+        rounded_length = 1 << (length - 1).bit_length()  # A power of two, so that similar lengths share scratch memory.
+        scratch = self._get_scratch(self._n_ranks * rounded_length)
+        vectors_by_rank = list(scratch[: self._n_ranks * length].reshape(self._n_ranks, -1))
+        vectors_by_rank[self._rank] = buffer
+        return self._plan_all_gather(vectors_by_rank) + self._plan_sum_into_own_vector(vectors_by_rank)
+
+    def _plan_all_gather(self, vectors_by_rank: list[Array]) -> list[Array]:
+        """Return the rounds that pass all vectors around the ring. Each hop forwards the vector that arrived last."""
         rounds = []
-        for hop in range(self._size - 1):
-            source_rank = rank - hop  # A negative index wraps around the ring.
-            rounds += self._plan_hop(source=vectors[source_rank], target=vectors[source_rank - 1])
-        # Add the vectors in rank order. The running sum starts in vector 0, and must end in `buffer`.
-        total = vectors[0]
-        for other in range(1, self._size):
-            addend = vectors[other]
-            if other == rank:  # Move the sum to `buffer`. Swapping the operands does not change the result.
-                total, addend = addend, total
-            rounds.append(plan_function("Add", [total, addend], total))
+        for hop in range(self._n_ranks - 1):
+            sent = vectors_by_rank[self._rank - hop]  # A negative index wraps around the ring.
+            received = vectors_by_rank[self._rank - hop - 1]
+            rounds += self._plan_hop(sent, received)
+        return rounds
+
+    def _plan_sum_into_own_vector(self, vectors_by_rank: list[Array]) -> list[Array]:
+        """Return the rounds that add the vectors in rank order, and leave the sum in this rank's vector."""
+        rounds = []
+        total = vectors_by_rank[0]
+        for rank, vector in enumerate(vectors_by_rank[1:], start=1):
+            if rank == self._rank:  # From here on, accumulate in this rank's vector.
+                rounds.append(plan_function("Add", [vector, total], out=vector))
+                total = vector
+            else:
+                rounds.append(plan_function("Add", [total, vector], out=total))
         return rounds
 
     def _plan_hop(self, source: Array, target: Array) -> list[Array]:
@@ -232,11 +242,11 @@ class SocketAllReduce:
         return [build_tasks(_compile_exchange(), *arguments)]
 
     def finish(self) -> float:
-        """Return the seconds spent exchanging data since the last call. Raises OSError if a sum is invalid."""
-        error, nanoseconds = map(int, self._status)
+        """Raise OSError if an exchange has failed. Otherwise return the seconds spent waiting, and reset that timer."""
+        error, nanoseconds = int(self._status[_ERRNO]), int(self._status[_WAITED_NANOSECONDS])
         if error:
             raise OSError(error, os.strerror(error))
-        self._status[1] = 0
+        self._status[_WAITED_NANOSECONDS] = 0
         return nanoseconds / 1e9
 
     def close(self) -> None:
@@ -290,26 +300,24 @@ class _AllSum(Operation):
         self._group = group
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        """Plan the native all-reduce if there is one and it is efficient at this size, or else call the group's own.
-
-        The group's own all-reduce runs in Python. `finish` runs first, to raise any error from earlier native sums.
-        """
+        """Plan the sum with the first of these that applies: native tasks, a `TensorChannel`'s Python code, or MLX."""
         [x] = inputs
         [out] = outputs
         if self._all_reduce is not None and self._all_reduce.is_efficient(x.nbytes):
             # The all-reduce works in place, so copy x to `out` first. A cast from float32 to float32 is a plain copy.
             copy = plan_function("AsType", [x], out)
             return [copy, *self._all_reduce.plan(out.reshape(-1))]
+        raise_earlier_errors = self.finish  # An earlier native sum may have failed, so check before sending more data.
         if isinstance(self._group, tensor_channel.TensorChannel):
-            return [self.finish, self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
+            return [raise_earlier_errors, self._group.plan_all_reduce(x.reshape(-1), out.reshape(-1))]
 
         def sum_with_mlx() -> None:
             with rank_timer.waiting():
-                total = tensor_channel.all_sum(mx.array(x), group=self._group)  # For an MLX group, this calls MLX.
+                total = tensor_channel.all_sum(mx.array(x), group=self._group)  # This forwards to MLX's `all_sum`.
                 mx.eval(total)
             out[...] = np.asarray(total)
 
-        return [self.finish, sum_with_mlx]
+        return [raise_earlier_errors, sum_with_mlx]
 
     def finish(self) -> None:
         if self._all_reduce is not None:

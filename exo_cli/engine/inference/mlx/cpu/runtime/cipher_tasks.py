@@ -14,6 +14,9 @@ from exo_cli.engine.inference.mlx.parallel.tensor_channel import TAG_BYTES, Ciph
 
 _EVP_CTRL_GCM_GET_TAG, _EVP_CTRL_GCM_SET_TAG = 0x10, 0x11
 _TASK_FUNCTIONS = ("EVP_CipherInit_ex", "EVP_CipherUpdate", "EVP_CipherFinal_ex", "EVP_CIPHER_CTX_ctrl")
+_TASK_ARGS = ("status", "context", "nonce", "source", "target", "size", *_TASK_FUNCTIONS)
+_ARG_TYPES_IR = ", ".join("i64" if name == "size" else "ptr" for name in _TASK_ARGS)
+_UNPACK_ARGS_IR = "\n  ".join(f"%{name} = extractvalue %Args %args, {index}" for index, name in enumerate(_TASK_ARGS))
 
 
 @cache
@@ -27,34 +30,37 @@ def load_openssl() -> ctypes.CDLL | None:
     return library if all(hasattr(library, name) for name in _TASK_FUNCTIONS) else None
 
 
-@cache
-def _compile(*, seals: bool) -> TaskFunction:
-    """Compile a task that encrypts a message if `seals`, or else decrypts it, and advances the nonce.
-
-    The task takes the address of an error code (`status`), OpenSSL's cipher context, the nonce, the source, the target,
-    the plaintext size, and the addresses of OpenSSL's functions. The authentication tag follows the ciphertext.
-    """
-    tag_command = _EVP_CTRL_GCM_GET_TAG if seals else _EVP_CTRL_GCM_SET_TAG
+def _generate_final_calls(*, encrypts: bool) -> str:
+    """Return the LLVM IR that finalizes a message, and gets its authentication tag or sets the tag to verify."""
+    tag_command = _EVP_CTRL_GCM_GET_TAG if encrypts else _EVP_CTRL_GCM_SET_TAG
     tag_call = f"%tag_ok = call i32 %EVP_CIPHER_CTX_ctrl(ptr %context, i32 {tag_command}, i32 {TAG_BYTES}, ptr %tag)"
     final_call = "%final_ok = call i32 %EVP_CipherFinal_ex(ptr %context, ptr %scratch, ptr %written)"
     # Encryption gets the tag after finalizing. Decryption sets the tag first, because finalizing verifies the tag.
-    last_calls = "\n  ".join([final_call, tag_call] if seals else [tag_call, final_call])
-    names = "status", "context", "nonce", "source", "target", "size", *_TASK_FUNCTIONS
-    unpack = "\n  ".join(f"%{name} = extractvalue %Args %args, {index}" for index, name in enumerate(names))
+    return "\n  ".join([final_call, tag_call] if encrypts else [tag_call, final_call])
+
+
+@cache
+def _compile_cipher_task(*, encrypts: bool) -> TaskFunction:
+    """Compile a task that encrypts or decrypts a message, and advances the nonce.
+
+    `_UNPACK_ARGS_IR` defines the task's arguments: %status (the address of an error code), OpenSSL's cipher %context,
+    the %nonce, the %source, the %target, the plaintext's %size, and a pointer to each %EVP_ function of OpenSSL.
+    """
+    ciphertext = "%target" if encrypts else "%source"  # The authentication tag is stored right after the ciphertext.
     return compile_task(f"""
-%Args = type {{ptr, ptr, ptr, ptr, ptr, i64, ptr, ptr, ptr, ptr}}
+%Args = type {{{_ARG_TYPES_IR}}}
 define void @task(ptr %args_ptr, ptr %scratch) {{
   %written = alloca i32
   %args = load %Args, ptr %args_ptr
-  {unpack}
+  {_UNPACK_ARGS_IR}
   %length = trunc i64 %size to i32
-  %tag = getelementptr i8, ptr {"%target" if seals else "%source"}, i64 %size
+  %tag = getelementptr i8, ptr {ciphertext}, i64 %size
   ; Set only the nonce. The nulls keep the context's cipher, engine and key, and -1 keeps its direction.
   %init_ok = call i32 %EVP_CipherInit_ex(ptr %context, ptr null, ptr null, ptr null, ptr %nonce, i32 -1)
   atomicrmw add ptr %nonce, i64 1 monotonic
   %update_ok = call i32 %EVP_CipherUpdate(ptr %context, ptr %target, ptr %written, ptr %source, i32 %length)
   ; These two calls define %final_ok and %tag_ok. Each OpenSSL function returns 1 on success.
-  {last_calls}
+  {_generate_final_calls(encrypts=encrypts)}
   %started = and i32 %init_ok, %update_ok
   %finished = and i32 %final_ok, %tag_ok
   %all = and i32 %started, %finished
@@ -75,7 +81,7 @@ class NativeCipher:
 
     def __init__(self, library: ctypes.CDLL, cipher: Cipher, *, seals: bool) -> None:
         self._cipher = cipher
-        self._task = _compile(seals=seals)
+        self._task = _compile_cipher_task(encrypts=seals)
         self._context = library.EVP_CIPHER_CTX_new()
         self._functions = [ctypes.cast(library[name], ctypes.c_void_p).value or 0 for name in _TASK_FUNCTIONS]
         context = ctypes.c_void_p(self._context)

@@ -114,12 +114,12 @@ class AttentionOperation(Operation):
         return build_tasks(kernel, table_address, sequences, positions, first_heads, end_heads, self._n_parts, length)
 
     def _plan_prefill(self, table_address: int, batch_size: int, n_heads: int, length: int) -> Step:
-        """Plan tasks that each take a range of one sequence's queries that share a KV head."""
+        """Plan tasks that each take a range of queries. A task's queries all belong to one sequence and one KV head."""
         min_tasks = _TASKS_PER_THREAD * pool.thread_count
-        # Divide a sequence's queries among `min_tasks` tasks, rounding up to a multiple of `_QUERY_MULTIPLE`.
-        n_multiples = math.ceil(n_heads * length / (min_tasks * _QUERY_MULTIPLE))
-        queries_per_task = min(n_multiples * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
-        queries_per_kv_head = length * self.kind.group_size
+        queries_per_sequence = length * n_heads  # Each position has one query per head.
+        even_share = math.ceil(queries_per_sequence / min_tasks)
+        queries_per_task = min(math.ceil(even_share / _QUERY_MULTIPLE) * _QUERY_MULTIPLE, MAX_TASK_QUERIES)
+        queries_per_kv_head = length * self.kind.group_size  # `group_size` query heads share each KV head.
         task_starts = range(0, queries_per_kv_head, queries_per_task)
         first_queries, sequences, kv_heads = index_grid(task_starts, range(batch_size), range(self.n_kv_heads))
         query_counts = np.minimum(queries_per_task, queries_per_kv_head - first_queries)
@@ -154,26 +154,29 @@ def attention(
     softcap: float = 0.0,
     rope_keys: mx.array | None = None,
 ) -> mx.array:
-    """Compute `mx.fast.scaled_dot_product_attention` in float32.
+    """Compute `mx.fast.scaled_dot_product_attention`. The result is float32, even for float16 keys and values.
 
     `sinks` [H] are scores that join the softmax without a value. A `softcap` limits the scores to
-    `softcap * tanh(scores / softcap)`. `rope_keys` are the last features of the keys.
+    `softcap * tanh(scores / softcap)`. `rope_keys` act as if they were concatenated to `keys` along the last axis.
     """
     kv = [keys, values] if rope_keys is None else [keys, values, rope_keys]
-    dtype = "float16" if all(array.dtype == mx.float16 for array in kv) else "float32"
+    kv_dtype = "float16" if all(array.dtype == mx.float16 for array in kv) else "float32"
     rope_width = 0 if rope_keys is None else rope_keys.shape[3]
-    group_size = queries.shape[1] // keys.shape[1]
-    kind = AttentionKind(group_size, keys.shape[3], rope_width, values.shape[3], dtype, scale, softcap)
-    return _attend(kind, queries, [array.astype(getattr(mx, dtype)) for array in kv], mask, sinks)
+    heads_per_kv_head = queries.shape[1] // keys.shape[1]
+    key_width, value_width = keys.shape[3], values.shape[3]
+    kind = AttentionKind(heads_per_kv_head, key_width, rope_width, value_width, kv_dtype, scale, softcap)
+    return _attend(kind, queries, [array.astype(getattr(mx, kv_dtype)) for array in kv], mask, sinks)
 
 
 def quantized_attention(
     queries: mx.array, keys: QuantizedArray, values: QuantizedArray, *, scale: float, mask: Any, sinks: mx.array | None
 ) -> mx.array:
     """Compute `attention` on a quantized cache. The queries and the result have the cache's Hadamard rotation."""
-    group_size = queries.shape[1] // keys.shape[1]
-    key_width, rope_width, value_width = keys.shape[3], 0, values.shape[3]
-    kind = AttentionKind(group_size, key_width, rope_width, value_width, "int8", scale, bits=keys.bits)
+    heads_per_kv_head = queries.shape[1] // keys.shape[1]
+    key_width, value_width = keys.shape[3], values.shape[3]
+    rope_width = 0  # There is no separate array of RoPE keys.
+    kv_dtype = "int8"  # The kernels read bytes, each of which holds one 8-bit value or two 4-bit values.
+    kind = AttentionKind(heads_per_kv_head, key_width, rope_width, value_width, kv_dtype, scale, bits=keys.bits)
     return _attend(kind, queries, [keys.words, values.words, keys.scales, values.scales], mask, sinks)
 
 
