@@ -52,7 +52,7 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
     if "kv_lora_rank" in config:
         _read_latent_attention(metadata, config)
     else:
-        _read_head_sizes(metadata, config, architecture)
+        _configure_standard_attention(metadata, config, architecture)
     for key, value in architecture.required.items():
         metadata.require(key, value)
     for key in architecture.ignored_keys:
@@ -63,11 +63,11 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
     return config
 
 
-def _read_head_sizes(metadata: GgufMetadata, config: Config, architecture: GgufArchitecture) -> None:
-    """Check that values have the size of keys, and that RoPE covers whole heads or else record which part."""
+def _configure_standard_attention(metadata: GgufMetadata, config: Config, architecture: GgufArchitecture) -> None:
+    """Check the head sizes in the header against `config`, and add `partial_rotary_factor` to `config` if needed."""
     head_dim = config["head_dim"]
-    metadata.require("attention.value_length", head_dim)
-    if architecture.has_partial_rope:
+    metadata.require("attention.value_length", head_dim)  # Raises if the header states a size other than `head_dim`.
+    if architecture.has_partial_rope:  # RoPE may rotate only a part of each head.
         config["partial_rotary_factor"] = metadata.get_number("rope.dimension_count", head_dim) / head_dim
     else:
         metadata.require("rope.dimension_count", head_dim)

@@ -54,8 +54,8 @@ EXACT_FORMATS = {
     **{name: Format(bits, is_exact=True) for name, bits in _EXACT_BITS.items()},
     "MXFP4": Format(4, mode="mxfp4", is_exact=True),
 }
-# By size. Two bits would add as much error as the coarsest types have.
-_LOSSY_FORMATS = [Format(bits, group_size) for bits in (3, 4, 5, 6, 8) for group_size in (128, 64, 32)]
+# Two bits would add as much error as the coarsest types have.
+_LOSSY_FORMATS_BY_SIZE = [Format(bits, group_size) for bits in (3, 4, 5, 6, 8) for group_size in (128, 64, 32)]
 
 
 def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_bytes: int) -> Mapping[Source, Format]:
@@ -84,15 +84,16 @@ def select_formats(n_weights: Counter[Source], other_stored_bytes: int, other_by
     return select(MAX_GROWTH)
 
 
-def _select_format(source: Source, growth: float) -> Format:
-    """Return the exact format if it is small enough, else the largest lossy one within `growth`, else the smallest."""
-    stored_bits = source.type.bits_per_weight
+def _select_format(source: Source, max_size_ratio: float) -> Format:
+    """Return the most precise format that takes at most `max_size_ratio` times the bits of the GGUF type `source`.
+
+    If every format is too large, return the smallest one.
+    """
+    gguf_bits = source.type.bits_per_weight
     exact = EXACT_FORMATS.get(source.type.name)
-    exact_growth = max(growth, MAX_GROWTH)  # A tighter `growth` does not rule out an exact format.
-    if exact and exact.bits_per_weight <= exact_growth * stored_bits:
+    ratio_limit_if_exact = max(max_size_ratio, MAX_GROWTH)  # An exact format may always grow as much as the model may.
+    if exact and exact.bits_per_weight <= ratio_limit_if_exact * gguf_bits:
         return exact
-    lossy_formats = [lossy for lossy in _LOSSY_FORMATS if source.columns % lossy.group_size == 0]
-    for lossy in reversed(lossy_formats):
-        if lossy.bits_per_weight <= growth * stored_bits:
-            return lossy
-    return lossy_formats[0]
+    smallest_first = [lossy for lossy in _LOSSY_FORMATS_BY_SIZE if source.columns % lossy.group_size == 0]
+    small_enough = [lossy for lossy in smallest_first if lossy.bits_per_weight <= max_size_ratio * gguf_bits]
+    return small_enough[-1] if small_enough else smallest_first[0]

@@ -160,27 +160,27 @@ class _Reader:
         return self._read_array(full_array=full_array)
 
     def _read_array(self, *, full_array: bool) -> object:
-        """Read an array. Return a list if `full_array` is set, and otherwise only the summary (length, maximum).
-
-        An array with a flag for each layer is always returned as a list. The maximum of a string array is None.
-        """
+        """Read an array. Return a list if `full_array` is set, and otherwise usually a summary (length, maximum)."""
         element_type = self.read_scalar("I")
         count = self.read_scalar("Q")
         if element_type in _SCALAR_FORMATS:
-            fmt = _SCALAR_FORMATS[element_type]
-            start = self.skip(count * struct.calcsize("<" + fmt))
-            is_layer_flags = element_type == _BOOL and count <= _MAX_LAYERS
-            if full_array or is_layer_flags:
-                return list(struct.unpack_from(f"<{count}{fmt}", self.head, start))
-            # Only settings that vary by layer need the maximum, so the rest of a longer array is ignored.
-            leading_values = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{fmt}", self.head, start)
-            return (count, max(leading_values, default=None))
-        has_too_many_strings = count > self.strings_left  # All arrays of a header share one limit, to bound the work.
-        if element_type != _STRING or has_too_many_strings:
+            is_layer_flags = element_type == _BOOL and count <= _MAX_LAYERS  # Per-layer flags are never summarized.
+            return self._read_numbers(_SCALAR_FORMATS[element_type], count, as_list=full_array or is_layer_flags)
+        # The only other supported elements are strings. Their number is limited per header, to bound the work.
+        if element_type != _STRING or count > self.strings_left:
             raise ValueError(f"the GGUF header has an unsupported array of {count} values of type {element_type}")
         self.strings_left -= count
         strings = self._scan_strings(count, decode=full_array)
-        return strings if full_array else (count, None)
+        return strings if full_array else (count, None)  # Strings have no maximum.
+
+    def _read_numbers(self, fmt: str, count: int, *, as_list: bool) -> object:
+        """Read `count` values in the `struct` format `fmt`, as a list or as (count, maximum of the leading values)."""
+        start = self.skip(count * struct.calcsize("<" + fmt))
+        if as_list:
+            return list(struct.unpack_from(f"<{count}{fmt}", self.head, start))
+        # Callers use the maximum only for arrays that have one value per layer, so `_MAX_LAYERS` values are enough.
+        leading_values = struct.unpack_from(f"<{min(count, _MAX_LAYERS)}{fmt}", self.head, start)
+        return (count, max(leading_values, default=None))
 
     def _scan_strings(self, count: int, *, decode: bool) -> list[str]:
         """Advance past `count` strings, each preceded by its 8-byte length. Return them if `decode` is set, or else [].
@@ -326,26 +326,21 @@ def is_causal(header: Header) -> bool:
 
 
 def read_pooling(headers: Sequence[Header]) -> Pooling | None:
-    """Return the pooling of an embedding or reranking model, or None for any other model.
-
-    A causal model must state its pooling. An encoder with a classifier reranks if that has one label, and is otherwise
-    unsupported. A BERT that states nothing gets mean pooling.
-    """
+    """Return the pooling of a supported embedding or reranking model, or None for any other model."""
     metadata = headers[0].metadata
     architecture = str(metadata.get("general.architecture"))
     pooling_id = metadata.get(f"{architecture}.pooling_type")
     stated_pooling = _POOLING_TYPES.get(pooling_id) if isinstance(pooling_id, int) else None
-    if stated_pooling == "rank" or is_causal(headers[0]):
+    if is_causal(headers[0]):  # A causal model generates text, unless its header states a pooling.
         return stated_pooling
     shapes = {tensor.name: tensor.shape for header in headers for tensor in header.tensors}
     classifier_shape = shapes.get("cls.output.weight") or shapes.get("cls.weight")
-    if classifier_shape:
-        n_labels = math.prod(classifier_shape[:-1])
-        return "rank" if n_labels == 1 else None
-    if stated_pooling:
-        return stated_pooling
-    # Not being causal is not enough: diffusion language models are not causal either.
-    return "mean" if "bert" in architecture else None
+    if classifier_shape and stated_pooling != "rank":  # Infer whether this classifier is a reranker.
+        n_labels = math.prod(classifier_shape[:-1])  # The shape is (n_labels, hidden), or (hidden,) for one label.
+        return "rank" if n_labels == 1 else None  # A reranker has one score. Other classifiers are unsupported.
+    # Only BERT has a default, because other non-causal models may be diffusion language models.
+    default_pooling: Pooling | None = "mean" if "bert" in architecture else None
+    return stated_pooling or default_pooling
 
 
 def _require_positive_int(metadata: Mapping[str, object], name: str, default: int | None = None) -> int:

@@ -97,17 +97,17 @@ class _LayerReader:
         return summary[0] if isinstance(summary, tuple) else 0
 
     def _read_window_pattern(self) -> list[bool]:
-        """Return whether each layer has a sliding window: from the header's flags or period, else from the family."""
-        architecture = self._card.family
+        """Return whether each layer has a sliding window. The header may give a flag for each layer, or a period."""
+        architecture = self._card.family  # For a GGUF model, this field holds the GGUF architecture name.
         n_layers = self._card.n_layers
-        pattern = self._metadata.get(f"{architecture}.attention.sliding_window_pattern")
-        if isinstance(pattern, list) and len(pattern) == n_layers:
-            return [flag is True for flag in pattern]
+        flags_or_period = self._metadata.get(f"{architecture}.attention.sliding_window_pattern")
+        if isinstance(flags_or_period, list) and len(flags_or_period) == n_layers:
+            return [flag is True for flag in flags_or_period]
+        # The model family has a default period. Find the family by its GGUF name, or else by its `model_type`.
         matching_families = (family for family in FAMILIES if any(entry.name == architecture for entry in family.gguf))
-        family = next(matching_families, find_family(architecture))
-        # The last layer of each period has full attention, so with a period of 1 no layer slides.
-        period = parse_optional_size(pattern) or family.layout.window_period or 1
-        return flag_all_but_every(period, n_layers)
+        family = next(matching_families, find_family(model_type=architecture))
+        period = parse_optional_size(flags_or_period) or family.layout.window_period or 1  # With 1, no layer slides.
+        return flag_all_but_every(period, n_layers)  # A period of 3 gives [True, True, False, True, True, False, ...].
 
     def read_layer(self, index: int, tensors: Tensors) -> GgufLayer:
         """Return the sizes of a layer's weights, KV cache and recurrent state."""

@@ -28,48 +28,49 @@ class UnsupportedGgufError(ValueError):
 
 
 class GgufMetadata:
-    """The keys of one architecture, without its name. Like llama.cpp, this treats the number zero as unset."""
+    """The model settings in a GGUF header. Keys lose the architecture prefix: `llama.block_count` is `block_count`.
+
+    As in llama.cpp, the number zero means that a setting is unset. A setting that is never read makes the model
+    unsupported, which `check_all_read` reports. `refuse(key)` builds the error for an unsupported setting.
+    """
 
     def __init__(self, metadata: Mapping[str, object], per_layer_keys: Collection[str] = ()) -> None:
         self._prefix = f"{metadata['general.architecture']}."
-        # Also keep the keys that announce Hadamard-rotated weights, so that `check_all_read` refuses such a model.
-        kept_prefixes = (self._prefix, _ROTATED_WEIGHTS_PREFIX)
+        self._read_keys = set[str]()
         self._values = dict[str, object]()
         for key, value in metadata.items():
-            is_unset = value == 0 and value is not False  # False equals 0, but is a value.
-            if key.startswith(kept_prefixes) and not is_unset:
+            # Nothing reads the settings of Hadamard-rotated weights, so keeping them makes such a model unsupported.
+            is_model_setting = key.startswith((self._prefix, _ROTATED_WEIGHTS_PREFIX))
+            is_number_zero = value == 0 and not isinstance(value, bool)
+            if is_model_setting and not is_number_zero:
                 self._values[key.removeprefix(self._prefix)] = value
         for key in per_layer_keys:  # If such a key has a value for each layer, keep only the largest value.
             setting = self._values.get(key)
             if isinstance(setting, tuple):  # The header parser summarizes an array as (length, maximum).
                 _length, maximum = setting
-                self._values[key] = maximum or None  # Zero is unset here too. Readers treat None like a missing key.
-        # An ordered set of the keys that must be read for the model to be supported. Disabled features need no support.
-        self._unread = {key: None for key, value in self._values.items() if value is not False}
+                self._values[key] = maximum or None  # A maximum of zero means unset, for which `get` returns None.
 
     def get(self, key: str) -> object:
-        self._unread.pop(key, None)
+        self._read_keys.add(key)
         return self._values.get(key)
 
     def get_number(self, key: str, default: float | None = None, *, is_real: bool = False) -> Any:
-        """Return the non-negative number or the bool that a key holds, or `default` if the key is unset.
+        """Return a setting that is a number or a bool, or `default` if the setting is unset.
 
-        The value must be an int or have the type of `default`. With `is_real`, it must be an int or a float.
-        Raises UnsupportedGgufError if the value is invalid, or if the key is unset and has no default.
+        Raises UnsupportedGgufError if the setting is unset with no default, has the wrong type, or is out of range.
         """
         if (value := self.get(key)) is None:
             if default is None:
                 raise UnsupportedGgufError(f"header without {self._prefix}{key}")
             return default
-        allowed_types: list[type] = [int]
-        if is_real or isinstance(default, float):
+        allowed_types: list[type] = [int]  # An int is valid for every setting.
+        if is_real or isinstance(default, float):  # `is_real` declares a float setting even without a default.
             allowed_types.append(float)
         elif isinstance(default, bool):
             allowed_types.append(bool)
-        is_valid = type(value) in allowed_types and 0 <= cast("float", value) < _MAX_SIZE
-        if not is_valid:
-            raise self.refuse(key)
-        return value
+        if type(value) in allowed_types and 0 <= cast("float", value) < _MAX_SIZE:
+            return value
+        raise self.refuse(key)
 
     def get_flags(self, key: str, default: list[bool]) -> list[bool]:
         """Return a flag for each of the layers that `default` covers."""
@@ -99,11 +100,12 @@ class GgufMetadata:
     def check_all_read(self) -> None:
         """Raise UnsupportedGgufError if the header has a setting that affects the model, but that nothing has read."""
         for key, supported_value in _ONLY_SUPPORTED_VALUES.items():
-            # `_unread` never lists False flags, but False can be unsupported too: `attention.causal` must be True.
-            if key in self._unread or self._values.get(key) is False:
-                self.require(key, supported_value)  # Raises for any other value, and removes the key from `_unread`.
-        if unread := [key for key in self._unread if key not in _KEYS_WITHOUT_EFFECT]:
-            raise self.refuse(unread[0])
+            if key not in self._read_keys:  # If a model family has read the key, that family supports other values too.
+                self.require(key, supported_value)  # Raises if the key is set to any other value.
+        for key, value in self._values.items():
+            is_supported = key in self._read_keys or key in _ONLY_SUPPORTED_VALUES or key in _KEYS_WITHOUT_EFFECT
+            if not is_supported and value is not False:  # A feature that is turned off needs no support.
+                raise self.refuse(key)
 
 
 def flag_all_but_every(interval: int, n_layers: int) -> list[bool]:

@@ -2,6 +2,8 @@
 
 Placement and the converter use the same plan, so the memory reserved for weights is the memory they take.
 A tensor is an array in the GGUF file. Each of its targets is a module of the MLX model, and gets a weight from it.
+llama.cpp orders the rows or columns of some matrices differently from MLX. To restore MLX's order, the conversion cuts
+them into a grid of equal chunks and transposes the grid. With a (2, 3) grid, chunks 0 1 2 3 4 5 become 0 3 1 4 2 5.
 """
 
 import math
@@ -36,7 +38,6 @@ _ROPE_TENSORS = (ROPE_FREQS, *LONGROPE_FACTORS.values())
 _DTYPE_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "U32": 4, "U8": 1}
 _DEFAULT_QUANTIZATION = {"group_size": GROUP_SIZE, "bits": 4, "mode": "affine"}
 _NOTICEABLE_SHARE = 0.1
-_NO_COLUMN_REORDERING = (1, 1)
 _PANEL_ROWS, _MAX_NATIVE_COLUMNS = 32, 53_248
 """The native kernels take the rows of experts in panels, and a thread's scratch buffer limits their length."""
 _FIELDS_KEPT_FROM_GGUF_CARD = (
@@ -96,6 +97,11 @@ class Weight:
     function: str | None
     format: Format | None = None
     is_native: bool = False
+
+    @property
+    def n_column_chunks(self) -> int:
+        """The number of equal chunks into which the conversion cuts each row, in order to reorder the columns."""
+        return math.prod(self.swapped_columns)
 
     @property
     def is_requantized(self) -> bool:
@@ -166,11 +172,13 @@ def plan_conversion(headers: Sequence[Header], *, native: bool = False) -> Conve
 
 
 def _select_architecture(name: str, tensor_names: Iterable[str]) -> GgufArchitecture:
+    """Return the mapping to MLX for a file of the GGUF architecture `name`. Raises UnsupportedGgufError."""
     if name not in GGUF_ARCHITECTURES:
         raise UnsupportedGgufError(f"architecture {name!a:.80} (supported: {', '.join(GGUF_ARCHITECTURES)})")
-    # An entry matches if the file has its marker tensor. None makes the entry without a marker match too.
-    stems = {None, *(tensor_name.partition(".")[0] for tensor_name in tensor_names)}
-    return next(entry for entry in GGUF_ARCHITECTURES[name] if entry.marker in stems)
+    # One name can cover several model types, which a marker tensor tells apart: `llama` with `ffn_gate_inp` is Mixtral.
+    # The entries that require a marker come first. The entry without a marker is the default.
+    stems = {tensor_name.partition(".")[0] for tensor_name in tensor_names}
+    return next(entry for entry in GGUF_ARCHITECTURES[name] if entry.marker is None or entry.marker in stems)
 
 
 def _plan_weights(
@@ -181,7 +189,6 @@ def _plan_weights(
     With `native`, a weight stays unconverted if the CPU kernels can read its GGUF type.
     Raises UnsupportedGgufError if a tensor cannot be mapped, or if two tensors become the same weight.
     """
-    # A target describes the MLX module that receives a weight.
     weights_and_targets = [pair for tensor in tensors for pair in _map_tensor(architecture, config, tensor)]
     targets = [target for _, target in weights_and_targets]
     weights = _assign_formats(weights_and_targets)
@@ -220,30 +227,30 @@ def _map_tensor(architecture: GgufArchitecture, config: Config, tensor: Tensor) 
         return
     targets = _find_targets(architecture, config, stem, layer)
     backbone = ARCHITECTURES[architecture.model_type].backbone_name
-    if not targets or _is_misplaced(targets[0], layer, backbone):
+    is_layer_tensor = layer is not None  # A tensor of a layer must map to modules in a layer, and vice versa.
+    if not targets or any(_is_inside_layer(target, backbone) != is_layer_tensor for target in targets):
         raise UnsupportedGgufError(f"tensor {tensor.name!a:.80}")
     if tensor.type.name in UNDECODABLE_TYPES:
         raise UnsupportedGgufError(f"tensor type {tensor.type.name}")
 
-    # The elements of a bias correspond to the rows of its weight.
+    # A matrix has the shape (..., rows, columns). A vector or a bias has the shape (..., rows).
     is_vector = len(tensor.shape) == 1 or suffix == ".bias"
     row_axis = len(tensor.shape) - (1 if is_vector else 2)
     weights = []
     for target in targets:
         path = target.path if layer is None else f"{backbone}.layers.{layer}.{target.path}"
-        name = architecture.prefix + path + ("" if target.is_parameter else suffix)
-        weights.append(_plan_weight(name, layer, tensor, row_axis, target, config))
+        mlx_suffix = "" if target.is_parameter else suffix  # A bare array, such as `A_log`, has no ".weight" in MLX.
+        name = architecture.prefix + path + mlx_suffix
+        weights.append(_plan_weight(tensor, target, config, name=name, layer=layer, row_axis=row_axis))
     is_quantized_vector = is_vector and tensor.type.block_size > 1
-    if is_quantized_vector or not _covers_tensor(weights, tensor, row_axis):
+    if is_quantized_vector or not _has_convertible_shape(tensor, weights, row_axis):
         raise UnsupportedGgufError(f"{tensor.type.name} tensor {tensor.name!a:.80} of shape {tensor.shape}")
     yield from zip(weights, targets, strict=True)
 
 
-def _is_misplaced(target: Target, layer: int | None, backbone: str) -> bool:
-    """Return whether a tensor of a layer maps to a module outside the layers, or the reverse."""
-    is_layer_tensor = layer is not None
-    is_layer_module = not target.path.startswith((f"{backbone}.", "lm_head"))
-    return is_layer_tensor != is_layer_module
+def _is_inside_layer(target: Target, backbone: str) -> bool:
+    """Return whether a target is part of a layer. Other targets have full paths, such as `model.norm` or `lm_head`."""
+    return not target.path.startswith((f"{backbone}.", "lm_head"))
 
 
 def _is_unused(architecture: GgufArchitecture, config: Config, layer: int | None, stem: str) -> bool:
@@ -267,13 +274,13 @@ def _find_targets(architecture: GgufArchitecture, config: Config, stem: str, lay
     return entry if isinstance(entry, tuple) else (entry,)
 
 
-def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, target: Target, config: Config) -> Weight:
-    """Describe the MLX weight that is made from a GGUF tensor, including its shape after conversion.
-
-    `target` describes the MLX module that receives the weight: which rows it takes, and how they are rearranged.
-    """
+def _plan_weight(
+    tensor: Tensor, target: Target, config: Config, *, name: str, layer: int | None, row_axis: int
+) -> Weight:
+    """Describe the weight that the MLX module `target` gets from a GGUF tensor, with its shape after conversion."""
+    # A target may have functions that select its rows and reorder its columns. By default, it takes the tensor as is.
     rows = target.rows(config) if target.rows else [Rows(start=0, size=tensor.shape[row_axis])]
-    column_grid = target.swapped_columns(config) if target.swapped_columns else _NO_COLUMN_REORDERING
+    swapped_columns = target.swapped_columns(config) if target.swapped_columns else (1, 1)  # The grid of column chunks.
     shape = list(tensor.shape)
     shape[row_axis] = sum(row_range.size for row_range in rows)
     # llama.cpp's converter may have removed an axis of size one, which MLX needs. A bias never had that axis.
@@ -283,41 +290,37 @@ def _plan_weight(name: str, layer: int | None, tensor: Tensor, row_axis: int, ta
             shape.insert(target.new_axis, 1)
     if target.is_flat:
         shape = [math.prod(shape)]
-    return Weight(
-        name, layer, tuple(shape), tensor, row_axis, rows=rows, swapped_columns=column_grid, function=target.function
-    )
+    value_transform = target.function  # For example, "decrement" subtracts 1 from every value.
+    return Weight(name, layer, tuple(shape), tensor, row_axis, rows, swapped_columns, function=value_transform)
 
 
-def _covers_tensor(weights: Sequence[Weight], tensor: Tensor, row_axis: int) -> bool:
-    """Return whether the weights together take all rows of a tensor, and their rows and columns can be reordered.
-
-    The conversion reorders rows or columns by reshaping them to a grid and swapping two of the grid's axes.
-    For example, a grid of (2, 4) needs a multiple of 8 columns.
-    """
+def _has_convertible_shape(tensor: Tensor, weights: Sequence[Weight], row_axis: int) -> bool:
+    """Return whether the `weights` use all rows of a tensor, and its rows and columns can be put into MLX's order."""
     row_ranges = [row_range for weight in weights for row_range in weight.rows]
-    if 0 in tensor.shape or sum(row_range.size for row_range in row_ranges) != tensor.shape[row_axis]:
+    is_empty = 0 in tensor.shape
+    if is_empty or sum(row_range.size for row_range in row_ranges) != tensor.shape[row_axis]:
         return False
-    if not all(_can_reshape(row_range.size, row_range.grid) for row_range in row_ranges):
+    # Reordering moves chunks of equal size, so the rows and the columns must divide evenly into their chunks.
+    if not all(_divides_evenly(row_range.size, n_chunks=math.prod(row_range.grid)) for row_range in row_ranges):
         return False
     n_columns = tensor.shape[-1]
-    return all(_can_reshape(n_columns, grid=weight.swapped_columns) for weight in weights)
+    return all(_divides_evenly(n_columns, weight.n_column_chunks) for weight in weights)
 
 
-def _find_type_and_alignment(weight: Weight, target: Target) -> Source | None:
-    """Return a weight's GGUF type and column alignment, from which its MLX quantization format is chosen.
+def _find_format_key(weight: Weight, target: Target) -> Source | None:
+    """Return what decides a weight's MLX format: its GGUF type, and the largest quantization group size it allows.
 
     Return None if the converted weight must be plain floats. `target` describes the weight's MLX module.
     """
     is_stored_as_float = weight.tensor.type.block_size == 1
     if is_stored_as_float or _needs_floats(target):
         return None
-    # The conversion may cut each row into a grid of equal chunks, and reorder those. A grid of (2, 4) has 8 chunks.
-    chunk_grid = weight.swapped_columns
-    columns_per_chunk = weight.tensor.shape[-1] // math.prod(chunk_grid)
-    if columns_per_chunk % GROUP_SIZE != 0:  # A quantization group would span two chunks.
+    # The conversion may reorder chunks of columns, so a quantization group must not span two chunks.
+    columns_per_chunk = weight.tensor.shape[-1] // weight.n_column_chunks
+    if columns_per_chunk % GROUP_SIZE != 0:  # Even the smallest group size does not divide a chunk.
         return None
-    alignment = math.gcd(columns_per_chunk, 128)  # No format has quantization groups larger than 128.
-    return Source(type=weight.tensor.type, columns=alignment)
+    max_group_size = math.gcd(columns_per_chunk, 128)  # No format has groups larger than 128.
+    return Source(weight.tensor.type, max_group_size)
 
 
 def _needs_floats(target: Target) -> bool:
@@ -341,24 +344,24 @@ def _can_stay_native(weight: Weight, target: Target) -> bool:
     return has_kernel
 
 
-def _can_reshape(size: int, grid: tuple[int, ...]) -> bool:
-    """Return whether `size` items can be reshaped to a non-empty array of shape (*grid, -1)."""
-    return 0 not in grid and size > 0 and size % math.prod(grid) == 0
+def _divides_evenly(size: int, n_chunks: int) -> bool:
+    """Return whether `size` items can be cut into `n_chunks` equal, non-empty chunks."""
+    return n_chunks != 0 and size > 0 and size % n_chunks == 0
 
 
 def _assign_formats(weights_and_targets: Sequence[tuple[Weight, Target]]) -> tuple[Weight, ...]:
     """Give each quantized weight the most precise MLX format that keeps the whole model near its GGUF size."""
-    # A source is a GGUF type and a column alignment, which together decide the format. Float weights have no source.
-    pairs = [(weight, _find_type_and_alignment(weight, target)) for weight, target in weights_and_targets]
-    n_weights = Counter[Source]()
-    for weight, source in pairs:
-        if source:
-            n_weights[source] += math.prod(weight.shape)
-    floats = [weight for weight, source in pairs if source is None]
-    float_bits_in_file = sum(math.prod(weight.shape) * weight.tensor.type.bits_per_weight for weight in floats)
+    # A key is a GGUF type and a maximum group size. Weights with equal keys get the same format. Floats have no key.
+    weights_and_keys = [(weight, _find_format_key(weight, target)) for weight, target in weights_and_targets]
+    n_elements_by_key = Counter[Source]()
+    for weight, key in weights_and_keys:
+        if key is not None:
+            n_elements_by_key[key] += math.prod(weight.shape)
+    floats = [weight for weight, key in weights_and_keys if key is None]
+    float_bytes_in_gguf = int(sum(math.prod(w.shape) * w.tensor.type.bits_per_weight for w in floats)) // 8
     float_bytes_in_mlx = sum(weight.size_bytes for weight in floats)
-    formats = select_formats(n_weights, other_stored_bytes=int(float_bits_in_file) // 8, other_bytes=float_bytes_in_mlx)
-    return tuple(replace(weight, format=formats[source]) if source else weight for weight, source in pairs)
+    formats = select_formats(n_elements_by_key, float_bytes_in_gguf, float_bytes_in_mlx)
+    return tuple(weight if key is None else replace(weight, format=formats[key]) for weight, key in weights_and_keys)
 
 
 def _describe_quantization(weights: Sequence[Weight]) -> Config:

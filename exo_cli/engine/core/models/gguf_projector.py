@@ -22,15 +22,14 @@ _GENERIC_NAMES = ("", "model")
 def select_projector(
     model: str, paths: Collection[str], read_header: "Callable[[str], Header | None]", *, is_repository: bool = False
 ) -> str | None:
-    """Return the path of a model's projector, which lies in its directory or above, or None if none matches.
+    """Return the path of a model's projector, or None if none matches.
 
-    The projector must have the model's width. A projector that is named after the model is preferred. Any other
-    projector is accepted only if `paths` contain no other model that it could belong to.
+    The projector must be in the model's directory or in a parent directory, and must have the model's width.
 
     Args:
         model: The path of the model's file (the first file, if there are several). It is one of the relative `paths`.
         read_header: Returns the header of a path, or None if it is unreadable.
-        is_repository: Whether `paths` are a hub repository. If not, a projector named after another model is refused.
+        is_repository: Whether `paths` are the files of a hub repository, rather than of a local directory.
     """
     candidates = [path for path in paths if is_projector_file(path) and _is_beside_or_above(path, model)]
     if not candidates or model in candidates:  # A projector has no projector.
@@ -38,32 +37,36 @@ def select_projector(
     model_header = read_header(model)
     if model_header is None:
         return None
-    model_name = _parse_model_name(model)
+    model_name = _parse_name_from_path(model)
     is_only_model = not _has_other_models(paths, model_name)
 
-    fallback: str | None = None
+    fallbacks = list[str]()  # The projectors that fit, but are not named after the model.
     for path in sorted(candidates, key=lambda path: _rank_projector(path, model_name)):
         header = read_header(path)
         if header is None or not projects_into(header, model_header):
             continue
-        if _parse_model_name(path) == model_name or _headers_name_same_model(header, model_header):
+        if _parse_name_from_path(path) == model_name or _headers_name_same_model(header, model_header):
             return path
-        is_unnamed = _parse_model_name(path) in _GENERIC_NAMES and not _read_model_name(header)
-        is_acceptable = is_only_model and (is_repository or is_unnamed)
-        if is_acceptable and fallback is None:
-            fallback = path
-    return fallback
+        # A local directory may hold the projector of an unrelated model, so a local fallback must name no model at all.
+        if is_repository or _names_no_model(path, header):
+            fallbacks.append(path)
+    # If `paths` contain other models, a fallback could belong to any of them.
+    return fallbacks[0] if fallbacks and is_only_model else None
+
+
+def _names_no_model(path: str, projector: "Header") -> bool:
+    return _parse_name_from_path(path) in _GENERIC_NAMES and not _read_name_from_header(projector)
 
 
 def _has_other_models(paths: Collection[str], model_name: str) -> bool:
     """Return whether any GGUF file is named after another model. Projectors and draft heads do not count."""
     path_by_variant = gguf_variants(paths)
     model_paths = [path_by_variant[variant] for variant in exclude_draft_heads(path_by_variant)]
-    return any(_parse_model_name(path) != model_name for path in model_paths)
+    return any(_parse_name_from_path(path) != model_name for path in model_paths)
 
 
 def _headers_name_same_model(projector: "Header", model: "Header") -> bool:
-    name_in_projector = _read_model_name(projector)
+    name_in_projector = _read_name_from_header(projector)
     return name_in_projector != "" and name_in_projector == _normalize(model.metadata.get("general.name"))
 
 
@@ -71,7 +74,7 @@ def _rank_projector(path: str, model_name: str) -> tuple[bool, int, int, str]:
     """Return a key that sorts projectors: named after the model first, then nearest to the model, then by data type."""
     _, tensor_type = split_gguf_name(path)
     type_rank = _PREFERRED_TYPES.index(tensor_type) if tensor_type in _PREFERRED_TYPES else len(_PREFERRED_TYPES)
-    has_other_name = _parse_model_name(path) != model_name
+    has_other_name = _parse_name_from_path(path) != model_name
     depth = path.count("/")  # Every candidate is in the model's directory or in a parent of it, so deeper is nearer.
     return has_other_name, -depth, type_rank, path
 
@@ -103,11 +106,11 @@ def _is_beside_or_above(path: str, model: str) -> bool:
     return not dirname(path) or model.startswith(f"{dirname(path)}/")
 
 
-def _read_model_name(projector: "Header") -> str:
+def _read_name_from_header(projector: "Header") -> str:
     return "" if _is_legacy(projector) else _normalize(projector.metadata.get("general.name"))
 
 
-def _parse_model_name(path: str) -> str:
+def _parse_name_from_path(path: str) -> str:
     return _normalize(split_gguf_name(path)[0])
 
 

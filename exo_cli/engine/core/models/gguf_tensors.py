@@ -56,12 +56,15 @@ def map_fused_qkv(*, has_gate: bool = False) -> Tensors:
 
 
 def _deinterleave(path: str, heads_key: str) -> Target:
-    """Return the target that undoes llama.cpp's reordering of each head's rows for interleaved RoPE."""
+    """Describe how to convert the query or key projection at `path` from llama.cpp's interleaved RoPE order to MLX's.
+
+    For example, in a head of size 6, the file's rows 0 1 2 3 4 5 are put in the order 0 2 4 1 3 5.
+    """
 
     def select_rows(config: Config) -> list[Rows]:
         n_heads = config[heads_key]
         head_dim = config["head_dim"]
-        # The file stores each head as pairs of rows. Swapping the grid's last two axes turns them into two halves.
+        # The converter will reshape the rows to the shape `grid`, and then swap the last two axes.
         return [Rows(start=0, size=n_heads * head_dim, grid=(n_heads, head_dim // 2, 2))]
 
     return Target(path, select_rows)

@@ -82,14 +82,15 @@ def _sync_outer_and_text_config(outer_config: Config, text_config: Config, rules
 
 
 def _apply_family_rules(fields: Config, rules: ConfigRules) -> None:
-    for key, value in rules.implied.items():
+    """Add the settings that mlx-lm expects for a model family to the config `fields`, in place."""
+    for key, value in rules.implied.items():  # transformers hard-codes these values, but mlx-lm needs them as settings.
         fields.setdefault(key, value)
     must_build_rope_parameters = rules.needs_rope_parameters and "rope_theta" in fields
     if fields.get("rope_parameters") or must_build_rope_parameters:
-        _flatten_rope(fields)
-    for key, saved_key in rules.renamed.items():
-        if saved_key in fields:
-            fields.setdefault(key, fields[saved_key])
+        _sync_rope_keys(fields)  # Fills in both `rope_parameters` and the older top-level keys.
+    for mlx_key, transformers_key in rules.renamed.items():
+        if transformers_key in fields:
+            fields.setdefault(mlx_key, fields[transformers_key])
     _derive_layer_schedule(fields, rules)
     if rules.needs_head_dim and not fields.get("head_dim"):
         fields["head_dim"] = fields["hidden_size"] // fields["num_attention_heads"]
@@ -97,7 +98,7 @@ def _apply_family_rules(fields: Config, rules: ConfigRules) -> None:
         rules.derive(fields)
 
 
-def _flatten_rope(fields: Config) -> None:
+def _sync_rope_keys(fields: Config) -> None:
     """Copy a config's RoPE settings to the older top-level keys that mlx-lm reads, in place."""
     # These settings are combined from `rope_parameters`, `rope_scaling` and the top-level keys.
     full_attention_rope = get_rope_parameters(fields)

@@ -41,7 +41,8 @@ def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantizati
     if isinstance(config.get("quantization"), dict) or "quant_method" not in settings:
         return None
     method = str(settings["quant_method"])
-    match method:
+    format_names = (method, settings.get("format"), settings.get("quant_algo"))  # Libraries use any of these fields.
+    match method:  # `growth` is the size of the layers after loading, divided by their size on disk.
         case "fp8" if settings.get("scale_fmt") == "ue8m0" and settings.get("weight_block_size") == [32, 32]:
             # This loads as mxfp8, which adds a one-byte scale per 32 weights.
             return ForeignQuantization(method, settings, bits=8, growth=33 / 32)
@@ -50,18 +51,19 @@ def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantizati
         case "awq" | "gptq":
             bits = _read_int(settings, "bits", default=4)
             group_size = _read_int(settings, "group_size", default=128)
-            return ForeignQuantization(method, settings, bits=bits, growth=_growth_from_bias(bits * group_size))
+            return ForeignQuantization(method, settings, bits=bits, growth=_growth_as_mlx_affine(bits, group_size))
         case "compressed-tensors" if settings.get("format") == "pack-quantized":
             group_sizes = [_read_int(scheme, "group_size", default=32) for scheme in weight_schemes(settings)]
             group_size = min(group_sizes, default=32)  # The smallest groups grow most.
-            return ForeignQuantization(method, settings, bits=4, growth=_growth_from_bias(4 * group_size))
+            return ForeignQuantization(method, settings, bits=4, growth=_growth_as_mlx_affine(4, group_size))
+        case _ if any("fp4" in str(name).lower() for name in format_names):  # For example, mxfp4 or NVFP4.
+            return ForeignQuantization(method, settings, bits=4)
+        case "mxfp8":
+            return ForeignQuantization(method, settings, bits=8)
         case _:
-            is_fp4 = "fp4" in f"{method} {settings.get('format')} {settings.get('quant_algo')}".lower()
-            if is_fp4:
-                return ForeignQuantization(method, settings, bits=4)
-            return ForeignQuantization(method, settings, bits=8 if method == "mxfp8" else None)
+            return ForeignQuantization(method, settings, bits=None)  # None stands for 16 bits.
 
 
-def _growth_from_bias(group_bits: int) -> float:
-    """Return how much a group of weights with a 16-bit scale grows when loading adds a 16-bit bias to it."""
-    return (group_bits + 32) / (group_bits + 16)
+def _growth_as_mlx_affine(bits: int, group_size: int) -> float:
+    """Return how much a group of weights with a 16-bit scale grows in MLX's affine format, which adds a 16-bit bias."""
+    return (bits * group_size + 32) / (bits * group_size + 16)

@@ -27,17 +27,18 @@ def tensor_parallel_sizes(config: Mapping[str, object]) -> tuple[int, ...] | Non
 
 
 def count_tensor_units(config: Mapping[str, object]) -> TensorUnits | None:
-    """Return each kind of block's width, and the number of equal units into which tensor parallelism can cut it.
+    """Return how many equal units each kind of block can be cut into, or None if the model has no tensor parallelism.
 
-    Both are 0 for a kind of block that the model lacks. Return None if the model has no tensor parallelism.
+    The result also has each block's width, from which placement checks whether a rank's slice suits the fast kernels.
     """
     if (blocks := _split_dimensions(config)) is None:
         return None
     attention, recurrent, mlps = blocks
-    # Layers can differ, such as full and sliding attention. The gcd gives one number that divides all variants.
+    # A block can have variants, such as full and sliding attention, so take the gcd, which divides all of them.
+    # If the model lacks a kind of block, the list is empty and its gcd is 0.
     attention_width = math.gcd(*(dimension.width for dimension in attention))
     recurrent_width = math.gcd(*(dimension.width for dimension in recurrent))
-    main_mlp = mlps[0] if mlps else None  # If there are experts, this is their MLP, since they hold most weights.
+    main_mlp = mlps[0] if mlps else None  # Any experts are listed before the dense MLP, and hold most of the weights.
     mlp_width = main_mlp.width if main_mlp else 0
     return TensorUnits(
         attention=math.gcd(*(dimension.n_units for dimension in attention)),

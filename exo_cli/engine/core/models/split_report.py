@@ -43,24 +43,26 @@ class SplitReport(FrozenModel):
 
 
 def _correct_layer(card: ModelCard, estimate: LayerSpec, measured: MeasuredLayer) -> LayerSpec:
-    """Scale a layer's estimated byte sizes to its measured weights. For an unknown family, use its measured cache."""
-    update: dict[str, object] = {
-        name: size * measured.weight_bytes // max(1, estimate.weight_bytes)
-        for name, size in estimate  # A pydantic model yields its fields.
-        if name.endswith("_bytes")
-    }
-    update["weight_bytes"] = measured.weight_bytes
+    """Return a layer's estimate, corrected with the sizes that were measured on the built model."""
+    update: dict[str, object] = {"weight_bytes": measured.weight_bytes}
+    for name, size in estimate:  # A pydantic model yields its fields.
+        if name.endswith("_bytes") and name != "weight_bytes":  # These are parts of the weights, and scale with them.
+            update[name] = size * measured.weight_bytes // max(1, estimate.weight_bytes)
     if card.family not in ARCHITECTURES:  # For a known family, the estimated cache has more detail than a measurement.
-        attention = AttentionSpec(
-            n_heads=card.n_heads,
-            n_kv_heads=1,  # The measured size covers all heads together.
-            kv_size=measured.kv_size,
-            window=measured.window,
-            expanded_size=measured.expanded_size,
-        )
-        has_recurrent_state = measured.conv_size > 0 or measured.state_size > 0
-        # A layer with neither a KV cache nor a recurrent state may still attend, using another layer's KV cache.
-        has_attention = measured.kv_size > 0 or not has_recurrent_state
-        update["attention"] = attention if has_attention else None
+        update["attention"] = _describe_attention(card, measured)
         update |= {"conv_size": measured.conv_size, "state_size": measured.state_size}
     return estimate.model_copy(update=update)
+
+
+def _describe_attention(card: ModelCard, measured: MeasuredLayer) -> AttentionSpec | None:
+    """Describe the attention of a measured layer, or return None if the layer is purely recurrent."""
+    has_recurrent_state = measured.conv_size > 0 or measured.state_size > 0
+    if has_recurrent_state and measured.kv_size == 0:
+        return None
+    return AttentionSpec(
+        n_heads=card.n_heads,
+        n_kv_heads=1,  # The measured size covers all heads together.
+        kv_size=measured.kv_size,  # This is 0 if the layer attends to another layer's KV cache.
+        window=measured.window,
+        expanded_size=measured.expanded_size,  # The keys and values that latent attention rebuilds during prefill.
+    )

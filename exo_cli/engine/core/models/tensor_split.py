@@ -30,9 +30,10 @@ class HeadRange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SplitDimension:
-    """The inputs of an output projection: groups of heads, whose heads share keys and values.
+    """The inputs of an output projection, as groups of heads. All heads in a group use the same keys and values.
 
-    In an MLP, each input is a group of its own. `alignment` is the projection's quantization group size.
+    In an MLP, each input is a group of its own. Every `alignment` consecutive inputs are quantized together, and must
+    stay on one rank. So the groups are handed out in `n_units` equal units, each of one or more whole groups.
     """
 
     n_groups: int
@@ -62,24 +63,26 @@ class SplitDimension:
 
     def split(self, shares: Sequence[int]) -> list[HeadRange]:
         """Return each rank's heads, in proportion to the ranks' `shares`. There may be at most `max_ranks` shares."""
-        # A unit is the smallest run of whole head groups that can be cut off without dividing a quantization group.
         if len(shares) > self.n_units:  # There are too few units to give one to each rank.
             return self._split_within_groups(shares)
-        group_size = self.heads_per_group
-        rank_groups = _split_range(range(self.n_groups), self.n_units, shares)
-        return [HeadRange(range(groups.start * group_size, groups.stop * group_size), groups) for groups in rank_groups]
+        groups_by_rank = _split_range(range(self.n_groups), n_units=self.n_units, shares=shares)
+        return [HeadRange(heads=self._list_heads(groups), groups=groups) for groups in groups_by_rank]
 
     def _split_within_groups(self, shares: Sequence[int]) -> list[HeadRange]:
         """Spread the ranks evenly over the head groups, and divide each group's heads among its ranks by `shares`."""
-        max_ranks_per_group = self.max_ranks // self.n_groups  # A group can be cut into this many equal parts.
+        pieces_per_group = self.max_ranks // self.n_groups  # `max_ranks` is the number of smallest possible pieces.
         ranges = list[HeadRange]()
         for group in range(self.n_groups):
             first_rank = group * len(shares) // self.n_groups
             end_rank = (group + 1) * len(shares) // self.n_groups
-            group_heads = range(group * self.heads_per_group, (group + 1) * self.heads_per_group)
-            for heads in _split_range(group_heads, max_ranks_per_group, shares[first_rank:end_rank]):
-                ranges.append(HeadRange(heads, range(group, group + 1)))
+            only_this_group = range(group, group + 1)
+            group_heads = self._list_heads(only_this_group)
+            heads_by_rank = _split_range(group_heads, n_units=pieces_per_group, shares=shares[first_rank:end_rank])
+            ranges += [HeadRange(heads=heads, groups=only_this_group) for heads in heads_by_rank]
         return ranges
+
+    def _list_heads(self, groups: range) -> range:
+        return range(groups.start * self.heads_per_group, groups.stop * self.heads_per_group)
 
     def _count_aligned(self, n_items: int, item_size: int) -> int:
         """Return the fewest items that fill whole quantization groups, as a divisor of `n_items`."""
@@ -88,10 +91,16 @@ class SplitDimension:
 
 def _split_range(items: range, n_units: int, shares: Sequence[int]) -> list[range]:
     """Divide `items`, which consist of `n_units` equal units, into one range of whole units per share."""
-    parts = apportion(n_units, shares, [n_units] * len(shares))
-    step = len(items) // n_units
-    assert parts is not None, "each rank needs a unit"
-    return [items[part.start * step : part.stop * step] for part in parts]
+    items_per_unit = len(items) // n_units
+    units_by_rank = _apportion_units(n_units, shares)
+    return [items[units.start * items_per_unit : units.stop * items_per_unit] for units in units_by_rank]
+
+
+def _apportion_units(n_units: int, shares: Sequence[int]) -> list[range]:
+    """Return each rank's units, in proportion to `shares`: 4 units with shares (3, 1) give range(3) and range(3, 4)."""
+    units_by_rank = apportion(n_units, weights=shares, capacities=[n_units] * len(shares))  # No rank is limited.
+    assert units_by_rank is not None, "each rank needs a unit"
+    return units_by_rank
 
 
 class TensorSlice(NamedTuple):
@@ -123,27 +132,26 @@ class TensorUnits(FrozenModel):
     @property
     def total_share(self) -> int:
         """A sum of shares in which each unit is a whole number, so that no usable memory is lost to rounding."""
-        return min(MAX_SHARE, math.lcm(2, *self._counts))
+        return min(MAX_SHARE, math.lcm(2, *self._n_units_by_block))
 
     def largest_slice(self, share: int) -> TensorSlice:
         """Return the most that a rank with `share` of `total_share` holds, whatever the other ranks' shares are."""
-        return TensorSlice(*(Fraction(-(-n * share // self.total_share), n) for n in self._counts))
+        return TensorSlice(*(Fraction(-(-n * share // self.total_share), n) for n in self._n_units_by_block))
 
     def split(self, shares: Sequence[int]) -> list[TensorSlice]:
         """Return each rank's fraction of each kind of block, in proportion to the ranks' `shares`.
 
         Each kind of block consists of equal units, such as groups of attention heads, and ranks get whole units.
         """
-        by_block = list[list[Fraction]]()
-        for n_units in self._counts:  # `_counts` replaces a count of 0 with 1.
+        fractions_by_block = list[list[Fraction]]()
+        for n_units in self._n_units_by_block:
             if len(shares) <= n_units:
-                unit_indexes = range(n_units)
-                units_by_rank = _split_range(unit_indexes, n_units, shares)
-                by_block.append([Fraction(len(units), n_units) for units in units_by_rank])
-            else:  # With more ranks than units, ranks share units. Count one whole unit for each, as an upper bound.
-                by_block.append([Fraction(1, n_units)] * len(shares))
-        return [TensorSlice(*fractions) for fractions in zip(*by_block, strict=True)]
+                units_by_rank = _apportion_units(n_units, shares)
+                fractions_by_block.append([Fraction(len(units), n_units) for units in units_by_rank])
+            else:  # With more ranks than units, each rank holds at most one unit. Count a whole unit as an upper bound.
+                fractions_by_block.append([Fraction(1, n_units)] * len(shares))
+        return [TensorSlice(*rank_fractions) for rank_fractions in zip(*fractions_by_block, strict=True)]
 
     @property
-    def _counts(self) -> tuple[int, ...]:
+    def _n_units_by_block(self) -> tuple[int, ...]:
         return self.attention or 1, self.recurrent or 1, self.mlp or 1

@@ -14,6 +14,7 @@ INDEX, POSITION = "$index", "$position"
 """Placeholders for the number of earlier calls in the conversation, and a call's position in its response from 1."""
 TO_FUNCTIONS = "to=functions."
 """What precedes a tool's name in the header of a Harmony message."""
+_OPTIONAL_WHITESPACE = "\n"
 
 Parser = Literal["json", "keyed_json", "header_json", "list_or_header_json", "arguments", "elements", "channel"]
 
@@ -110,19 +111,25 @@ def create_key_value_syntax(tag: str, section_header: str = "") -> ToolSyntax:
 def create_invoke_syntax(tag: str, namespace: str = "", *, marks_strings: bool = False) -> ToolSyntax:
     """Return a syntax of `invoke` and `parameter` elements within `tag`, all prefixed with `namespace`.
 
-    With `marks_strings`, a parameter may have a `string` attribute that says whether its value is a string.
+    A call looks like `<invoke name="get_time"><parameter name="zone" string="true">UTC</parameter></invoke>`.
+    The optional `string` attribute says whether the value is a string. It is allowed only with `marks_strings`.
     """
-    # In a template, `$(` and `$)` enclose optional text. The placeholder `TYPE` stands for one of the `type_labels`.
-    attribute = f'$( string="{TYPE}"$)' if marks_strings else ""
+    string_attribute = _make_optional(f' string="{TYPE}"') if marks_strings else ""
     arguments = ArgumentSyntax(
-        argument=f'<{namespace}parameter name="{KEY}"{attribute}>',
-        value_end=f"</{namespace}parameter>\n",
+        argument=f'<{namespace}parameter name="{KEY}"{string_attribute}>',
+        value_end=f"</{namespace}parameter>{_OPTIONAL_WHITESPACE}",
         closing=f"</{namespace}invoke>",
+        # The placeholder `TYPE` is replaced by the first label for a string, and by the second for any other value.
         type_labels=("true", "false") if marks_strings else (),
     )
     header = f'<{namespace}invoke name="{NAME}">'
     outer_tag = namespace + tag
+    # The parser called "arguments" reads a call by following the templates in `header` and `arguments`.
     return ToolSyntax(f"<{outer_tag}>", f"</{outer_tag}>", parser="arguments", header=header, arguments=arguments)
+
+
+def _make_optional(template: str) -> str:
+    return f"$({template}$)"
 
 
 def create_brace_syntax(start: str, end: str, quote: str) -> ToolSyntax:
@@ -134,22 +141,22 @@ def create_brace_syntax(start: str, end: str, quote: str) -> ToolSyntax:
 def create_section_syntax(markers: Sequence[str], name: str = r"(\S+?)", call_id: str = "") -> ToolSyntax:
     """Return a syntax in which the `markers` START and END enclose one or more calls.
 
-    A call looks like `CALL_START get_time SEPARATOR {"zone": "UTC"} CALL_END`.
+    A call looks like `CALL_START LABEL SEPARATOR {"zone": "UTC"} CALL_END`. By default, LABEL is the tool's name.
 
     Args:
-        name: A regex for the text between CALL_START and SEPARATOR. Its group captures the tool's name.
-        call_id: The template of that text, if the model writes an ID there, such as `functions.get_time:0`.
+        name: A regex that matches LABEL. Its group captures the tool's name.
+        call_id: A template for LABEL, if LABEL is a call ID such as `functions.get_time:0`.
     """
     start, call_start, separator, call_end, end = markers
+    label_template = call_id or NAME  # In a template, `NAME` is the placeholder for the tool's name.
     previous_call_end = rf"(?:\s*{re.escape(call_end)})?"  # This is optional because the first call follows no other.
     header_regex = rf"{previous_call_end}\s*{re.escape(call_start)}\s*{name}\s*{re.escape(separator)}"
-    header_template = (call_id or NAME) + separator  # `NAME` is the placeholder for the tool's name in a template.
     return ToolSyntax(
         start,
         end,
         parser="header_json",
         parser_arguments=(header_regex,),
-        header=header_template,
+        header=label_template + separator,
         call_start=call_start,
         call_end=call_end,
         call_id=call_id,

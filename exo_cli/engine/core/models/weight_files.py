@@ -24,12 +24,13 @@ _HF_QUANT_CONFIG = "hf_quant_config.json"
 
 
 def is_known_architecture(config: Mapping[str, object]) -> bool:
-    """Return whether a model has a shardable architecture and does not override it with remote code."""
+    """Return whether a model's architecture is listed in `ARCHITECTURES`, and is not overridden by remote code."""
     model_type = str(config.get("model_type"))
-    base_type = model_type.removesuffix("_text")
-    if base_type in ARCHITECTURES and is_text_half(config):  # The text half of a multimodal type runs as that type.
-        model_type = base_type
-    return "model_file" not in config and model_type in ARCHITECTURES
+    # A text-only checkpoint of a multimodal model has the type `TYPE_text`, and may have to be loaded as `TYPE`.
+    multimodal_type = model_type.removesuffix("_text")
+    loads_as_multimodal = multimodal_type in ARCHITECTURES and is_text_half(config)
+    has_remote_code = "model_file" in config
+    return not has_remote_code and (loads_as_multimodal or model_type in ARCHITECTURES)
 
 
 def get_text_config(config: Mapping[str, object]) -> Mapping[str, object]:

@@ -16,13 +16,14 @@ def has_multimodal(node: NodeFacts) -> bool:
 
 
 def dedicated_engine(card: ModelCard) -> str | None:
-    """Return the built-in engine for a model that does not generate text, or None for one that does."""
+    """Return the built-in engine for a model's task. Return None if the task is text generation or has no engine."""
     if card.supports("completion"):
         return None
     if card.source == "gguf":
         return "llamacpp"
     for name, profile in ENGINES.items():
-        if any(map(card.supports, profile.capabilities)) and reads_model_files(name):
+        is_test_engine = not reads_model_files(name)  # The `scripted` test engine loads no model.
+        if any(map(card.supports, profile.capabilities)) and not is_test_engine:
             return name
     return None
 

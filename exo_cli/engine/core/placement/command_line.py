@@ -26,15 +26,15 @@ def place_params(command: PlaceInstance) -> dict[str, object]:
 def format_place_command(command: PlaceInstance, name: str | None = None, *, names_engine: bool = False) -> str:
     """Format a placement command as an `exo place` command line for the model `name`, by default the command's own.
 
-    The line is shown as a hint, so it omits `--force` and a default context. It also omits an engine that every install
-    has, unless `names_engine` is set.
+    The line is shown as a hint, so it omits `--force` and a default context. It has `--engine` only for an optional
+    engine, such as llama.cpp. Set `names_engine` to include `--engine` for any engine other than "auto".
     """
     params = place_params(command) | {"force": None}  # An option that is None is left out.
     if command.is_default_context:
         params["context_tokens"] = None
-    shows_engine = command.engine != AUTO and (names_engine or engine_profile(command.engine).is_optional)
-    if not shows_engine:
-        del params["engine"]
+    needs_engine_flag = command.engine != AUTO and (names_engine or engine_profile(command.engine).is_optional)
+    if not needs_engine_flag:
+        params["engine"] = None
     if command.layers is not None:  # The layers are given as NODE=COUNT, which already names the nodes.
         layers_by_node = [f"{node}={count}" for node, count in zip(command.nodes, command.layers, strict=True)]
         params |= {"layers": layers_by_node, "nodes": None}

@@ -33,12 +33,13 @@ def _has_tried_main_address(state: State, source: str, sink: str) -> bool:
 
 
 def format_broken_link_suffix(state: State, node_ids: Collection[str]) -> str:
-    """Return a suffix for a rejection that names a broken link among `node_ids`; empty if there is none."""
-    if not (broken := find_broken_links(state, node_ids)):
+    """Return a suffix for an error message that names an unusable link among `node_ids`, or "" if there is none."""
+    # A link is unusable if the sink is unreachable, or if the port on which the sink receives activations is blocked.
+    if not (unusable_links := find_broken_links(state, node_ids)):
         return ""
-    source, sink = broken[0]
+    source, sink = unusable_links[0]
     edge = best_link(state, source, sink)
-    if edge and not edge.is_broken:  # The node is reachable, so it is a ring port that is blocked.
+    if edge and not edge.is_broken:  # `is_broken` covers only an unreachable sink, so here the port must be blocked.
         return f"; {describe_blocked_port(state, edge)}"
     if edge and edge.impairment:
         return f"; {describe_impairment(state, edge)}"

@@ -18,14 +18,16 @@ from exo_cli.engine.core.state import State
 def choose_plan_with_evictions(
     state: State, command: PlaceInstance, busy: Collection[str] = ()
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
-    """Return the instances to evict, least recently used first, and the outcome of `choose_plan` without them.
+    """Return the idle instances to evict, least recently used first, and the best plan once they are evicted.
 
-    If evicting every idle instance is not enough, nothing is evicted. The plan's `missing_bytes` are then what would
-    still be missing after evicting them all, or with `--force` what is missing now.
+    If the model would not fit even with all idle instances evicted, no instance is evicted. The plan's `missing_bytes`
+    then count the idle instances' memory as free, unless the command has `--force`.
     """
     idle = least_recently_used(state, busy) if command.evict else []
-    evicted, plan = _select_evictions(state, command, idle, Scope(memo={}))
-    return evicted, finish_plan(plan) if isinstance(plan, Plan) else plan
+    scope = Scope(memo={})  # The command is planned many times, and `memo` caches partial results between those runs.
+    evicted, outcome = _select_evictions(state, command, idle, scope)
+    final_outcome = finish_plan(outcome) if isinstance(outcome, Plan) else outcome  # Puts spare memory to use.
+    return evicted, final_outcome
 
 
 def _select_evictions(
@@ -57,27 +59,34 @@ def _is_ideal(plan: Plan) -> bool:
 
 
 def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -> tuple[Instance, ...]:
-    """Return a minimal set of idle instances to evict for a plan nearly as good as `best`, which evicts them all."""
+    """Return a minimal set of idle instances to evict for a plan that is nearly as good as `best`.
+
+    `best` is the plan that results from evicting all idle instances.
+    """
     command, scope = best.problem.command, best.problem.scope
-    if len(best.shards) > 1:
-        # Searching all splits for every set of evictions would hold up the master, so keep the split of `best`.
-        if not command.layers:  # Explicit layer counts already fix the split.
+    candidates = idle
+    if len(best.shards) > 1:  # Searching all splits for every set of evictions is slow, so keep the split of `best`.
+        if not command.layers:  # Explicit layer counts already fix the nodes.
             command = copy_with(command, {"nodes": best.node_ids})
         scope = scope._replace(strategy=best.problem.strategy, n_nodes=len(best.shards))
-        # Only the instances on the same hosts as that split can free memory for it.
-        ledger = best.problem.ledger
-        colocated_ids = {neighbor for node_id in best.node_ids for neighbor in ledger.neighbors(node_id)}
-        idle = [instance for instance in idle if not colocated_ids.isdisjoint(instance.node_ids)]
+        candidates = _list_instances_on_same_hosts(idle, best)
 
     def is_enough(evicted: Sequence[Instance]) -> bool:
         if not evicted:  # The caller has already found that this is not enough.
             return False
-        if len(evicted) == len(idle):  # The caller found `best` with all of them evicted.
+        if len(evicted) == len(candidates):  # The caller found `best` with all candidates evicted.
             return True
+        # An unfinished plan leaves its spare memory unused, which does not affect the comparison.
         plan = choose_unfinished_plan(without_instances(state, evicted), command, scope)
         return isinstance(plan, Plan) and is_nearly_as_good(plan, best)
 
-    return find_minimal_evictions(idle, is_enough) or ()
+    return find_minimal_evictions(candidates, is_enough) or ()  # The search returns None if there are no candidates.
+
+
+def _list_instances_on_same_hosts(instances: Sequence[Instance], plan: Plan) -> list[Instance]:
+    """Return the instances that share a host with one of the plan's nodes. Only those can free memory for the plan."""
+    nodes_on_same_hosts = {other for node_id in plan.node_ids for other in plan.problem.ledger.neighbors(node_id)}
+    return [instance for instance in instances if not nodes_on_same_hosts.isdisjoint(instance.node_ids)]
 
 
 def find_minimal_evictions(

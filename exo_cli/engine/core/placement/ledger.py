@@ -96,7 +96,7 @@ class _Account(NamedTuple):
 
 
 class Ledger:
-    """The budgets and reservations in one state."""
+    """The budgets and reservations in one state. A node's neighbors are all nodes on its host, including itself."""
 
     def __init__(self, state: State, model_id: str | None = None) -> None:
         """Sum each node's reservations by pool. Learned limits apply if they are for `model_id` or for all models."""
@@ -129,8 +129,9 @@ class Ledger:
         """Return the memory that a placed shard takes: its reservation, plus any excess GPU use that was reported."""
         total_bytes = shard_bytes(instance, shard)
         default_gpu = default_device(instance.engine, self._facts[shard.node_id])
-        names_no_device = not shard.devices and shard.offload is None
-        if default_gpu and names_no_device:  # A shard from before format 5 is wholly on the engine's default GPU.
+        # Older releases logged neither `devices` nor llama.cpp's `offload` plan, and always used the default GPU.
+        lacks_device_fields = not shard.devices and shard.offload is None
+        if default_gpu and lacks_device_fields:  # The ledger counts only bytes, so `n_layers` below is a placeholder.
             whole_on_gpu = DeviceReservation(device_id=default_gpu.device_id, memory_bytes=total_bytes, n_layers=0)
             return Claim(shard.node_id, total_bytes, (whole_on_gpu,))
         excess_by_device = count_excess_bytes(self._state, shard)
@@ -199,7 +200,7 @@ class Ledger:
         device = next((device for device in self._facts[node_id].devices if device.device_id == pool), None)
         if device is None:
             return 0
-        return min(self._measure_device(node_id, device), device.max_memory_bytes or device.memory_bytes)
+        return min(self._measure_gpu_capacity(node_id, device), device.max_memory_bytes or device.memory_bytes)
 
     def find_limit(self, node_id: str, pool: str) -> MemoryLimit | None:
         """Return the lowest limit on a pool that was learned from running out of memory and still applies, or None."""
@@ -239,20 +240,21 @@ class Ledger:
         free_bytes = min(free_reports)
         return min(free_bytes + runner_bytes, facts.memory_bytes)
 
-    def _measure_device(self, node_id: str, device: Device) -> int:
-        """Return the lowest free memory that the host's nodes report for a GPU, plus what their runners hold on it."""
-        if device.shares_ram:
+    def _measure_gpu_capacity(self, node_id: str, device: Device) -> int:
+        """Return how much of a GPU's memory is available to exo, including what exo's runners already hold."""
+        if device.shares_ram:  # Return only the GPU's upper limit, because the RAM pool tracks what is free.
             return device.memory_bytes
         reports = list[Device]()
-        for other in self.neighbors(node_id):
+        for other in self.neighbors(node_id):  # All nodes on the same host, including this node.
             reports += [report for report in self._facts[other].devices if report.device_id == device.device_id]
-        free_bytes = min(report.free_bytes for report in reports)
+        free_bytes = min(report.free_bytes for report in reports)  # Nodes report at different times, so be cautious.
         runner_bytes = sum(report.runner_bytes for report in reports)
         return min(free_bytes + runner_bytes, device.memory_bytes)
 
     def _build_device_account(self, node_id: str, device: Device) -> _Account:
         margin_bytes = headroom_bytes(self._facts[node_id]) if device.shares_ram else DEVICE_HEADROOM_BYTES
-        account = self._build_account(node_id, device.device_id, self._measure_device(node_id, device), margin_bytes)
+        capacity_bytes = self._measure_gpu_capacity(node_id, device)
+        account = self._build_account(node_id, device.device_id, capacity_bytes, margin_bytes)
         return account._replace(memory=account.memory.limited_to(device.max_memory_bytes))
 
     def _build_account(self, node_id: str, pool: str, size_bytes: int, margin_bytes: int) -> _Account:
@@ -330,10 +332,12 @@ class Ledger:
         budgets = {node_id: self.budget(node_id) for node_id in pools_by_node}
         nodes_by_host_pool = defaultdict[tuple[str, str], list[str]](list)
         for node_id, pools in pools_by_node.items():
-            if len(self.neighbors(node_id)) > 1:  # A node that is alone on its host keeps its whole budget.
+            nodes_on_host = self.neighbors(node_id)
+            if len(nodes_on_host) > 1:  # A node that is alone on its host keeps its whole budget.
                 for pool in pools:
                     nodes_by_host_pool[self.host_id(node_id), pool].append(node_id)
         for (_, pool), node_ids in nodes_by_host_pool.items():
+            # Each node's account has that node's estimate of the pool's unreserved bytes. Use the lowest estimate.
             total_bytes = min(self._get_accounts(node_id)[pool].unreserved_bytes for node_id in node_ids)
             limits = [budgets[node_id][pool] for node_id in node_ids]
             sizes = water_fill(total_bytes, weights=[1.0] * len(limits), limits=limits)
@@ -435,11 +439,13 @@ def _reserved_shards(state: State) -> Iterator[tuple[Instance, Shard]]:
 
 
 def has_failed_permanently(state: State, instance: Instance) -> bool:
-    """Return whether an instance or one of its downloads has failed for good, so that it reserves no memory."""
+    """Return whether an instance or one of its downloads has failed and will not be retried."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.terminal:
         return True
-    failed = (download for download in state.downloads_of(instance) if download.kind == DownloadKind.FAILED)
-    # `PASSING_CAUSES` are transient problems, such as a full disk. A download that failed for such a cause is retried
-    # after a while, even if it is marked `permanent`.
-    return any(download.permanent and download.cause not in PASSING_CAUSES for download in failed)
+    for download in state.downloads_of(instance):
+        has_transient_cause = download.cause in PASSING_CAUSES  # For example, a full disk.
+        is_retryable = has_transient_cause or not download.permanent  # A transient cause overrides `permanent`.
+        if download.kind == DownloadKind.FAILED and not is_retryable:
+            return True
+    return False

@@ -57,7 +57,7 @@ class MemoryCost:
         Rank 0 (`is_first`) starts at layer 0. Any other rank is assumed to get the most expensive range of layers,
         which makes its capacity independent of the other nodes.
         """
-        spare_bytes = capacity_bytes - self.runner_bytes - is_first * self.embedding_bytes
+        spare_bytes = capacity_bytes - self.runner_bytes - (self.embedding_bytes if is_first else 0)
         prefix_sums = self.cumulative_bytes
         if not prefix_sums:  # All layers cost the same.
             return max(0, spare_bytes // max(1, self.layer_bytes))
@@ -65,12 +65,12 @@ class MemoryCost:
         def worst_range_bytes(n_layers: int) -> int:
             if is_first:
                 return prefix_sums[n_layers]
-            # The range from layer i costs `prefix_sums[i + n_layers] - prefix_sums[i]`.
-            range_bytes: Iterator[int] = map(sub, prefix_sums[n_layers:], prefix_sums)
+            sums_at_start, sums_at_end = prefix_sums, prefix_sums[n_layers:]
+            range_bytes: Iterator[int] = map(sub, sums_at_end, sums_at_start)  # `end - start` for every possible range.
             return max(range_bytes)
 
-        layer_counts = range(1, len(prefix_sums))  # They start at 1, so the number that fit is also the largest one.
-        return bisect_right(layer_counts, spare_bytes, key=worst_range_bytes)
+        # Binary search for how many of the layer counts 1, 2, 3, ... fit. If the counts 1 to 5 fit, the result is 5.
+        return bisect_right(range(1, len(prefix_sums)), spare_bytes, key=worst_range_bytes)
 
 
 def estimate_memory(
@@ -121,26 +121,27 @@ def _estimate_identical_layers(
 ) -> MemoryCost:
     """Estimate the cost for a plugin engine or a card without a layout, assuming identical full-attention layers."""
     profile = engine_profile(engine)
-    all_layers_bytes = card.storage_bytes - card.embedding_bytes
+    loaded_layers_bytes = stored_layers_bytes = card.storage_bytes - card.embedding_bytes
     dequantize_bytes = 0
     if precision == "float32":
-        n_layer_weights = int(all_layers_bytes * 8 / bits_per_weight(card))
-        all_layers_bytes = FLOAT32_BYTES * n_layer_weights
+        n_parameters = int(stored_layers_bytes * 8 / bits_per_weight(card))
+        loaded_layers_bytes = FLOAT32_BYTES * n_parameters
         if _is_quantized(card):  # Dequantizing needs a buffer of one layer.
-            dequantize_bytes = all_layers_bytes // card.n_layers
+            dequantize_bytes = loaded_layers_bytes // card.n_layers
 
-    cache_tokens = profile.n_contexts * context_tokens
     if on_cpu:  # The dequantization buffer is freed before the first step, so the two peaks do not add up.
         workspace_bytes = max(_cpu_workspace_bytes(card, profile, context_tokens, tensor_slice), dequantize_bytes)
-    else:
-        workspace_bytes = _gpu_workspace_bytes(card, profile, cache_tokens) + dequantize_bytes
+    else:  # On a GPU, count both peaks as an upper bound.
+        workspace_bytes = _gpu_workspace_bytes(card, profile, context_tokens) + dequantize_bytes
 
+    cache_tokens = profile.n_contexts * context_tokens
     kv_element_bytes = profile.cpu_kv_element_bytes if on_cpu else FLOAT16_BYTES
     layer_cache_bytes = card.kv_bytes(cache_tokens, n_layers=1, bytes_per_number=kv_element_bytes)
-    layer_weight_bytes = -(-all_layers_bytes // card.n_layers)  # Rounded up.
+    layer_weight_bytes = -(-loaded_layers_bytes // card.n_layers)  # Rounded up.
     return MemoryCost(
         runner_bytes=_process_bytes(profile, on_cpu=on_cpu) + workspace_bytes,
         embedding_bytes=_embedding_weight_bytes(card, engine, precision) + _vocabulary_bytes(card, profile),
+        # Without a layout, the size of the attention weights is unknown, so all weights count as MLP weights.
         layer_bytes=math.ceil(layer_weight_bytes * tensor_slice.mlp + layer_cache_bytes * tensor_slice.attention),
     )
 
@@ -152,10 +153,10 @@ def _cpu_workspace_bytes(card: ModelCard, profile: EngineProfile, n_tokens: int,
     return int(bytes_per_head_and_position * card.n_heads * n_positions * tensor_slice.attention)
 
 
-def _gpu_workspace_bytes(card: ModelCard, profile: EngineProfile, cache_tokens: int) -> int:
+def _gpu_workspace_bytes(card: ModelCard, profile: EngineProfile, context_tokens: int) -> int:
     """Return the temporary memory of a prefill batch on a GPU."""
-    # Each token has its logits, three MLP activations and one row of the attention mask.
-    values_per_token = card.vocab_size + 3 * _mlp_width(card) + cache_tokens
+    # Each token has its logits, three MLP activations and one row of the attention mask over all cached contexts.
+    values_per_token = card.vocab_size + 3 * _mlp_width(card) + profile.n_contexts * context_tokens
     return FLOAT32_BYTES * profile.gpu_batch_tokens * values_per_token
 
 
@@ -258,12 +259,13 @@ def _estimate_from_layout(
 
 
 def _size_weights(card: ModelCard, runtime: RuntimeMemory, *, keeps_gguf_blocks: bool) -> _Weights:
-    """Return the size of a rank's weights, in MLX's format or with `keeps_gguf_blocks` in the GGUF file's format."""
-    layout = runtime.layout
-    if keeps_gguf_blocks and card.native_bytes:
-        # `native_bytes` has the GGUF size of each single layer, so treat each layer as a separate type.
-        *bytes_by_layer, non_layer_bytes = card.native_bytes
-        return _Weights(layout.layers, range(card.n_layers), bytes_by_layer, non_layer_bytes)
+    """Return the size of a rank's weights. `keeps_gguf_blocks` means that a GGUF model is loaded without conversion."""
+    layout = runtime.layout  # `layout.specs` has the distinct layer types, and `layout.pattern` each layer's type.
+    unconverted_sizes = card.native_bytes  # The size of each layer, followed by the size of all other weights.
+    if keeps_gguf_blocks and unconverted_sizes:
+        *bytes_by_spec, non_layer_bytes = unconverted_sizes  # Treat each layer as a separate type, with its own size.
+        one_type_per_layer = range(card.n_layers)
+        return _Weights(layout.layers, one_type_per_layer, bytes_by_spec, non_layer_bytes)
     bytes_by_spec = [spec.sliced_bytes(runtime.tensor_slice) for spec in layout.specs]
     all_layers_bytes = sum(layout.specs[index].weight_bytes for index in layout.pattern)
     non_layer_bytes = max(0, card.weight_bytes - all_layers_bytes)
@@ -302,15 +304,14 @@ def _embedding_elements(card: ModelCard) -> int:
 def _has_tied_embedding(card: ModelCard) -> bool:
     """Guess whether the embedding is also the output head: it is if `embedding_bytes` is too small for two matrices."""
     if card.source == "gguf" and _is_quantized(card):
-        # GGUF quantizes embeddings less than layers. In a 4-bit model, one matrix takes up to 8.5 bits per element.
-        # So take 9 bits or more to mean two matrices.
-        two_matrices_bits = 9
-    elif card.loaded_bytes:  # This is set for another library's quantization, whose embeddings have 16 bits.
-        two_matrices_bits = 2 * 16
+        # The GGUF type is unknown, so assume Q4_K. Even one Q8_0 matrix (8.5 bits) is smaller than two Q4_K matrices.
+        bits_per_element = 4.5
+    elif card.loaded_bytes:  # This is set for formats that are converted on load, such as AWQ, with 16-bit embeddings.
+        bits_per_element = 16
     else:
-        two_matrices_bits = 2 * (card.bits or 16)
-    matrix_elements = card.vocab_size * card.hidden_size
-    return card.embedding_bytes * 8 < two_matrices_bits * matrix_elements
+        bits_per_element = card.bits or 16
+    one_matrix_bits = bits_per_element * card.vocab_size * card.hidden_size
+    return card.embedding_bytes * 8 < 2 * one_matrix_bits
 
 
 def shard_bytes(instance: Instance, shard: Shard) -> int:

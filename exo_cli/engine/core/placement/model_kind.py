@@ -69,19 +69,24 @@ def missing_capability_error(
     """Build the error for a request that a model cannot serve on `engine`."""
     label = CAPABILITY_LABELS[required]
     if required == "vision" and card.source == "gguf" and engine in {"mlx", "llamacpp"}:
-        if card.projector_bytes:  # The model has its vision projector (mmproj), which only llama.cpp can load.
-            hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine llamacpp"
-            return UsageError(f"{label} to a GGUF model requires the llamacpp engine", hint, code="missing_capability")
-        reason = f"{card.model_id} does not support {label}: it has no matching mmproj file"
-        hints = (
-            Hint.advice("put its projector beside it, as mmproj-MODEL_FILE.gguf"),
-            f"exo place {EXAMPLE_MODELS[required]}",
-        )
-        return UsageError(reason, *hints, code="missing_capability")
-    if engine == "mlx" and card.supports(required):  # The model has the capability, so the node lacks the extra.
-        reason = f"{label} requires the multimodal extra on the node that runs {card.model_id}"
-        return UsageError(reason, install_hint("multimodal"), code="missing_extra")
-    subject = f"the {engine} engine" if card.supports(required) else card.model_id
+        return _build_gguf_vision_error(card)
+    subject = card.model_id
+    if card.supports(required):  # The model is not the obstacle, so the engine is.
+        if engine == "mlx":  # This engine reads images only if exo was installed with the `multimodal` pip extra.
+            reason = f"{label} requires the multimodal extra on the node that runs {card.model_id}"
+            return UsageError(reason, install_hint("multimodal"), code="missing_extra")
+        subject = f"the {engine} engine"
     reason = f"{subject} does not support {label}, only {format_capabilities(served)}"
     details: dict[str, object] = {"capabilities": list(served)}
     return UsageError(reason, f"exo place {EXAMPLE_MODELS[required]}", code="missing_capability", details=details)
+
+
+def _build_gguf_vision_error(card: ModelCard) -> UsageError:
+    """Build the error for image input to a GGUF model, which needs both a projector (mmproj) file and llama.cpp."""
+    label = CAPABILITY_LABELS["vision"]
+    if card.projector_bytes:
+        hint = f"{format_place_command(PlaceInstance(model_card=card))} --engine llamacpp"
+        return UsageError(f"{label} to a GGUF model requires the llamacpp engine", hint, code="missing_capability")
+    reason = f"{card.model_id} does not support {label}: it has no matching mmproj file"
+    advice = Hint.advice("put its projector beside it, as mmproj-MODEL_FILE.gguf")
+    return UsageError(reason, advice, f"exo place {EXAMPLE_MODELS['vision']}", code="missing_capability")

@@ -134,6 +134,15 @@ def _prefix_sums(pattern: Sequence[int], spec_bytes: Sequence[int], head_bytes: 
     return list(accumulate([*layer_bytes, head_bytes], initial=0))
 
 
+def _can_offload_output_head(layout: GgufLayout, stage: Stage | None) -> bool:
+    """Return whether a rank may put the output head on a GPU. `stage` is None if the model is not split."""
+    if stage is None:
+        return True
+    # In a split, only rank 0 has the output head, and llama.cpp finds that head by its tensor name.
+    # A tied head has the same tensor name as the embeddings, so it must stay in RAM with the embeddings.
+    return stage.is_first and not layout.is_tied
+
+
 class _GpuPart(NamedTuple):
     device: Device
     memory_bytes: int
@@ -166,7 +175,8 @@ class _Planner:
 
     An assignment puts the layers from `first_layer` on onto GPUs, and the experts from `first_expert_layer` on. The
     rest stays in RAM. Layers are numbered from the start of the stage. Each `_*_bytes_before[n]` is the total size of
-    the layers before layer n. A GPU budget is a pair of a GPU and its usable bytes.
+    the layers before layer n. A GPU budget is a pair of a GPU and its usable bytes. If `_can_offload_output_head` is
+    set, the output head counts as one more layer after the last, so that it is the first to go on a GPU.
 
     Rank 0 runs llama.cpp's server, and is the only rank of an unsplit model. A card is a model's metadata. A slot
     serves one request at a time. "The head" is the output head. For speculative decoding, `_draft_card` is a separate
@@ -192,20 +202,18 @@ class _Planner:
         draft = command.draft  # Either a card or the name of a drafting method. Only a card with a layout can be sized.
         self._draft_card = draft if isinstance(draft, ModelCard) and draft.gguf_layout else None
         self._draft_head = find_draft_head(card, draft)
-        self._gpu_memory = self._size_model(card, on_gpu=True)
-        self._layout = layout = self._gpu_memory.layout
+        self._gpu_sizing = self._size_model(card, on_gpu=True)  # Calculates the model's buffer sizes on a GPU.
+        self._layout = layout = self._gpu_sizing.layout
 
         # `layout.specs` has the distinct layer types, and the pattern has each layer's index into them.
         pattern = layout.pattern[stage.layers.start : stage.layers.stop] if stage else layout.pattern
         self._n_layers = len(pattern)
-        # A head that may go on a GPU counts as one more layer, after the last. In a split, llama.cpp is told by tensor
-        # name where rank 0 keeps the head. A tied head has the name of the embeddings, so it stays in RAM with them.
-        self._counts_head_as_layer = not self._is_split or (self._is_rank0 and not layout.is_tied)
-        self._end_layer = self._n_layers + 1 if self._counts_head_as_layer else self._n_layers
+        self._can_offload_output_head = _can_offload_output_head(layout, stage)
+        self._end_layer = self._n_layers + 1 if self._can_offload_output_head else self._n_layers
         self._cpu_only = _Assignment(first_layer=self._end_layer, first_expert_layer=self._end_layer)
 
         dense_bytes = [spec.dense_bytes for spec in layout.specs]
-        dense_and_cache_bytes = [spec.dense_bytes + self._gpu_memory.cache_bytes(spec) for spec in layout.specs]
+        dense_and_cache_bytes = [spec.dense_bytes + self._gpu_sizing.cache_bytes(spec) for spec in layout.specs]
         self._dense_bytes_before = _prefix_sums(pattern, dense_bytes, head_bytes=layout.output_bytes)
         self._dense_and_cache_bytes_before = _prefix_sums(pattern, dense_and_cache_bytes, layout.output_bytes)
         self._expert_bytes_before = _prefix_sums(pattern, [spec.expert_bytes for spec in layout.specs])
@@ -227,8 +235,9 @@ class _Planner:
         )
 
     def _choose_batch_tokens(self, layout: GgufLayout | None, *, on_gpu: bool) -> int:
-        """Return the prefill batch size: the whole context if the model needs that, else the user's or a default."""
-        if layout and layout.pooling:  # An embedding or reranking model may need its whole input in one batch.
+        """Return the prefill batch size: the user's choice or a default, unless the model's inputs need more."""
+        if layout and layout.pooling:  # An embedding or reranking model.
+            # An input can span batches only if the result comes from the last token, and a cache has the earlier ones.
             can_split_input = layout.pooling == "last" and layout.has_cache
             if not can_split_input:
                 return self._context_tokens
@@ -239,10 +248,10 @@ class _Planner:
         uses_gpu = on_gpu or self._split_has_gpu  # All ranks of a split share one batch size.
         reads_images = bool(self._card.projector_bytes)  # All tokens of an image must fit in one batch.
         batch_tokens = settings.gpu_batch_tokens if uses_gpu or reads_images else settings.cpu_batch_tokens
-        count_image_tokens = find_family(self._card.family).count_image_batch_tokens
-        # llama.cpp scales an image down to fit the batch. A batch for full-size images takes more memory, so it comes
-        # only with the settings that have many slots, which are chosen when memory is plentiful.
-        if reads_images and count_image_tokens and settings.n_slots >= _MIN_SLOTS_FOR_FULL_IMAGES:
+        has_memory_to_spare = settings.n_slots >= _MIN_SLOTS_FOR_FULL_IMAGES  # Many slots imply plenty of memory.
+        count_image_tokens = find_family(self._card.family).count_image_batch_tokens  # Only some families define this.
+        if reads_images and has_memory_to_spare and count_image_tokens is not None:
+            # Make room for a full-size image. With a smaller batch, llama.cpp scales images down to fit.
             return max(batch_tokens, count_image_tokens(self._card.hidden_size))
         return batch_tokens
 
@@ -351,7 +360,7 @@ class _Planner:
         return _Assignment(first_layer=end, first_expert_layer=max(end, first_expert_layer), devices=tuple(parts))
 
     def _count_gpu_buffer_bytes(self, device: Device, *, is_last_gpu: bool) -> int:
-        compute_bytes = self._gpu_memory.compute_bytes(has_head=self._counts_head_as_layer and is_last_gpu)
+        compute_bytes = self._gpu_sizing.compute_bytes(has_head=self._can_offload_output_head and is_last_gpu)
         margin_bytes = 0 if device.shares_ram else DEVICE_MARGIN_BYTES
         mtp_bytes = self._count_builtin_mtp_bytes(on_gpu=True) if is_last_gpu else 0
         return compute_bytes + margin_bytes + mtp_bytes
@@ -371,11 +380,12 @@ class _Planner:
         return dense_bytes, self._expert_bytes_before[self._end_layer] - ram_expert_bytes
 
     def _count_draft_and_projector_bytes(self, *, on_gpu: bool) -> int:
-        """Return the memory of any image encoder and separate draft file. They go on the first GPU, or else in RAM."""
+        """Return the memory for the files that load beside the main model: an image projector and a draft file."""
         size = (self._card.projector_bytes + PROJECTOR_WORKSPACE_BYTES) if self._card.projector_bytes else 0
         if self._draft_card is not None:
             size += self._size_model(self._draft_card, on_gpu=on_gpu).resident_bytes()
-        # If the draft file is a draft head, add its buffers. `_count_builtin_mtp_bytes` covers a head inside the model.
+        # The draft file may hold a draft head, such as EAGLE-3, instead of a model. Such a head reads the main model's
+        # hidden states, so the main model's batch and cache sizes determine the head's buffers.
         if self._draft_head is not None and self._draft_head.is_whole_file:
             size += count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
         return size
@@ -421,28 +431,27 @@ class _Planner:
             n_copies = 2 if self._is_rank0 else 1  # The sender has two copies, and a receiver has one.
             ram_bytes += TUNNEL_BYTES + n_copies * self._layout.largest_tensor_bytes
         if self._is_rank0:
-            return ram_bytes + self._count_server_ram(plan, checkpoint_bytes, on_gpu=on_gpu)
+            return ram_bytes + self._count_server_ram(plan, checkpoint_bytes, uses_gpu=on_gpu)
         if n_cpu_layers > 0:  # The CPU then needs a compute buffer.
             ram_bytes += self._size_model(self._card, on_gpu=on_gpu).compute_bytes(has_head=False)
         return ram_bytes + self._rpc_graph_bytes
 
-    def _count_server_ram(self, plan: OffloadPlan, checkpoint_bytes: int, *, on_gpu: bool) -> int:
+    def _count_server_ram(self, plan: OffloadPlan, checkpoint_bytes: int, *, uses_gpu: bool) -> int:
         """Return the RAM that only rank 0 needs: the server's buffers, and the weights outside the model's layers."""
-        memory = self._size_model(self._card, on_gpu=on_gpu)
+        memory = self._size_model(self._card, on_gpu=uses_gpu)
         tokenizer_bytes = engine_profile("llamacpp").vocab_token_bytes * self._card.vocab_size
         logit_bytes = 4 * plan.n_slots * self._card.vocab_size  # float32
         saved_state_bytes = plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
-        speculation_bytes = self._count_speculation_ram(plan, on_gpu=on_gpu)
+        speculation_bytes = self._count_speculation_ram(plan, on_gpu=uses_gpu)
         ram_bytes = tokenizer_bytes + logit_bytes + saved_state_bytes + speculation_bytes + memory.pooling_bytes()
 
-        # The CPU's compute buffer covers the output head too, unless a GPU holds the head as its last layer.
-        is_head_on_gpu = on_gpu and self._counts_head_as_layer
-        ram_bytes += memory.compute_bytes(has_head=not is_head_on_gpu)
+        is_output_head_on_gpu = uses_gpu and self._can_offload_output_head
+        ram_bytes += memory.compute_bytes(has_head=not is_output_head_on_gpu)  # The CPU's compute buffer.
 
         ram_bytes += self._layout.input_bytes  # The embeddings.
-        if not on_gpu:
+        if not uses_gpu:
             ram_bytes += self._count_draft_and_projector_bytes(on_gpu=False)
-        if not self._counts_head_as_layer:  # The layers' sizes then leave out the head's weights.
+        if not self._can_offload_output_head:  # A head that can be offloaded is already counted as one of the layers.
             ram_bytes += self._layout.output_bytes
         return ram_bytes
 
@@ -464,7 +473,7 @@ class _Planner:
             n_checkpoints=settings.n_checkpoints,
             cpu_expert_layers=cpu_expert_layers,
             expert_cache_bytes=assignment.expert_cache_bytes,
-            has_gpu_head=self._counts_head_as_layer,
+            has_gpu_head=self._can_offload_output_head,  # Means that the last GPU, if there is any, holds the head.
             defaults_to_lookup=self._defaults_to_lookup(assignment),  # Speculation with prompt lookup.
         )
 

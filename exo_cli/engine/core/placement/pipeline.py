@@ -25,7 +25,11 @@ def choose_plan(state: State, command: PlaceInstance, scope: Scope = Scope()) ->
 
 
 def choose_unfinished_plan(state: State, command: PlaceInstance, scope: Scope) -> Plan | Rejection:
-    """Like `choose_plan`, but skip `finish_plan`, which only spends spare memory and changes no comparison."""
+    """Return the best plan, with `missing_bytes` set if none fits, or a rejection if more memory would not help.
+
+    The plan is unfinished in that its spare memory is still unused, which is enough for comparing it with other plans.
+    Before running the plan, pass it to `finish_plan`, which spends that memory on things such as larger caches.
+    """
     searches = _start_searches(state, command, scope)
     if isinstance(searches, Rejection):
         return searches

@@ -108,18 +108,16 @@ def _read_gemma4_mlp_width(metadata: GgufMetadata, config: Config, shapes: Shape
 
 
 def _read_gemma4_kv_heads(metadata: GgufMetadata, config: Config, shapes: Shapes, is_sliding: list[bool]) -> None:
-    """Read the KV heads of full attention from the tensors, and check those of every layer.
-
-    Full attention may use its keys as values, and only then can it have another number of KV heads.
-    """
-    if False in is_sliding:  # Some layer has full attention.
+    """Add the KV head count of full attention to the config, and check the size of each layer's key weights."""
+    if False in is_sliding:  # Some layer has full attention, which the config calls "global" attention.
         first_full_layer = is_sliding.index(False)
-        config["attention_k_eq_v"] = _count_rows(shapes, first_full_layer, "attn_v") == 0  # It has no value weights.
-        n_key_rows = _count_rows(shapes, first_full_layer, "attn_k")
-        config["num_global_key_value_heads"] = max(1, n_key_rows // config["global_head_dim"])
+        has_value_weights = _count_rows(shapes, first_full_layer, "attn_v") > 0
+        config["attention_k_eq_v"] = not has_value_weights  # Without value weights, the keys also serve as values.
+        n_kv_heads = _count_rows(shapes, first_full_layer, "attn_k") // config["global_head_dim"]
+        config["num_global_key_value_heads"] = max(1, n_kv_heads)  # If there are no heads, the check below fails.
     sliding_shape = HeadShape(config["num_attention_heads"], config["num_key_value_heads"], config["head_dim"])
     for layer, is_layer_sliding in enumerate(is_sliding):
-        heads = _read_gemma4_heads(config, sliding_shape, is_layer_sliding)
+        heads = _get_gemma4_head_shape(config, sliding_shape, is_layer_sliding)
         if _count_rows(shapes, layer, "attn_k") != heads.n_kv_heads * heads.head_dim:
             raise metadata.refuse("attention.head_count_kv")
 
@@ -203,7 +201,7 @@ def _count_gemma4_image_tokens(hidden_size: int) -> int:
     return 0 if hidden_size in (1536, 2560) else 1120
 
 
-def _read_gemma4_heads(fields: Fields, shape: HeadShape, is_sliding: bool) -> HeadShape:
+def _get_gemma4_head_shape(fields: Fields, shape: HeadShape, is_sliding: bool) -> HeadShape:
     """Return a layer's head shape. `shape` is that of sliding attention, and full attention has its own settings."""
     if is_sliding:
         return shape
@@ -278,7 +276,7 @@ FAMILIES = (
             window_period=5,
             kv_shared_layers_key="num_kv_shared_layers",
             has_mlp_beside_experts=True,
-            read_head_shape=_read_gemma4_heads,
+            read_head_shape=_get_gemma4_head_shape,
         ),
         gguf=(_GEMMA4_GGUF,),
         count_image_batch_tokens=_count_gemma4_image_tokens,

@@ -48,6 +48,7 @@ def _read_nemotron_gguf(metadata: GgufMetadata, config: Config, shapes: Shapes) 
     config["hybrid_override_pattern"] = pattern
     config["layer_norm_epsilon"] = config["rms_norm_eps"]
     config["mamba_head_dim"] = metadata.get_number("ssm.inner_size") // config["mamba_num_heads"]
+    # `shapes` also lists each tensor without its `blk.N.` prefix, so these tests ask whether any layer has the bias.
     config["use_conv_bias"] = "ssm_conv1d.bias" in shapes
     config["mamba_proj_bias"] = config["use_bias"] = "ssm_in.bias" in shapes
     config["moe_latent_size"] = metadata.get_number("moe_latent_size", 0) or None

@@ -35,8 +35,10 @@ def can_hold_model(ranks: Sequence[RankCapacity], n_layers: int, rules: Strategy
 def split_layers(
     ranks: Sequence[RankCapacity], speeds: Sequence[float] | None, n_layers: int, rules: Strategy
 ) -> list[range] | None:
-    """Assign layers within memory so that all stages take equally long, or without `speeds` by spare memory."""
-    limits = [rank.max_layers for rank in ranks]
-    if speeds is None:
-        return rules.split(n_layers, [float(max(1, rank.spare_bytes)) for rank in ranks], limits)
-    return rules.split(n_layers, water_fill(n_layers, speeds, limits), limits)
+    """Return each rank's layers under the parallelism strategy `rules`, or None if the ranks cannot hold the model."""
+    max_layers = [rank.max_layers for rank in ranks]
+    if speeds is None:  # Divide in proportion to spare memory. Each proportion must be positive.
+        proportions = [float(max(1, rank.spare_bytes)) for rank in ranks]
+    else:  # Divide in proportion to speed, so that all stages take equally long, as far as memory allows.
+        proportions = water_fill(n_layers, speeds, max_layers)
+    return rules.split(n_layers, proportions, max_layers)

@@ -48,16 +48,18 @@ def align_shares(
     limits: Sequence[Fraction | int],
     penalties: Sequence[Penalties],
 ) -> Sequence[int]:
-    """Return coarser tensor shares whose slices suit more fast kernels, if they fit and are predicted to be faster.
+    """Return the fastest tensor shares that fit and are better aligned than `shares`, or `shares` if none are faster.
 
-    Otherwise return `shares`. `speeds`, `limits` and `penalties` each have one entry per rank. A rank's limit is the
-    fraction of a layer that it can hold.
+    Each candidate cuts a layer into a few equal parts, and a rank's share is the number of parts that the rank gets.
+    `speeds`, `limits` and `penalties` have one entry per rank. A rank's limit is the fraction of a layer it can hold.
     """
     units = card.tensor_units
     layout = card.layout
     if units is None or units.widths is None or layout is None or not any(penalties):
         return shares
+    # These three tuples each have an entry for attention, for recurrent blocks and for MLPs, in that order.
     widths = units.widths
+    unit_counts = (units.attention, units.recurrent, units.mlp)
     block_bytes = layout.count_block_bytes()
 
     def estimate_time_and_penalty(candidate: Sequence[int]) -> tuple[float, float]:
@@ -75,13 +77,13 @@ def align_shares(
     best = shares
     best_time, original_penalty = estimate_time_and_penalty(shares)
     alignments = {alignment for rank_penalties in penalties for alignment in rank_penalties}
-    unit_counts = (units.attention, units.recurrent, units.mlp)
     for n_parts in _list_aligned_part_counts(widths, unit_counts, alignments, n_ranks=len(shares)):
         candidate = _distribute_parts(n_parts, speeds, limits)
         if candidate is None:
             continue
         time, penalty = estimate_time_and_penalty(candidate)
-        if penalty < original_penalty and time < best_time:
+        is_better_aligned = penalty < original_penalty
+        if is_better_aligned and time < best_time:
             best = candidate
             best_time = time
     return best
@@ -124,19 +126,23 @@ def _list_aligned_part_counts(
 ) -> list[int]:
     """Return numbers of equal parts to cut a layer into, such that the parts are aligned in at least one kind of block.
 
-    `widths` and `unit_counts` have one entry per kind of block. For example, a block of width 4096 with 32 units can be
-    cut into 8 parts that are aligned to 512.
+    `widths` and `unit_counts` have one entry per kind of block. Each rank needs a part, so no count is below `n_ranks`.
     """
     part_counts = set[int]()
     for alignment in alignments:
-        counts_by_block = list[int]()
-        for n_units, width in zip(unit_counts, widths, strict=True):
-            # A part must consist of whole units, and its width must be a multiple of the alignment.
-            n_parts = math.gcd(n_units, width // alignment)
-            if width % alignment == 0 and n_parts >= n_ranks:
-                counts_by_block.append(n_parts)
-        if counts_by_block:
-            part_counts.update(counts_by_block)  # Each of these suits one kind of block.
-            part_counts.add(math.gcd(*counts_by_block))  # This suits all of those kinds at once.
-    # Each rank needs a part. A rank's share will be its number of parts, which must not exceed `MAX_SHARE`.
-    return sorted(n_parts for n_parts in part_counts if n_ranks <= n_parts <= MAX_SHARE)
+        blocks = zip(widths, unit_counts, strict=True)
+        counts = [_count_aligned_parts(width, n_units, alignment) for width, n_units in blocks]
+        usable_counts = [count for count in counts if count >= n_ranks]  # Each of these suits one kind of block.
+        part_counts.update(usable_counts)
+        common_count = math.gcd(*usable_counts)  # This suits all of those kinds at once.
+        if common_count >= n_ranks:
+            part_counts.add(common_count)
+    return sorted(count for count in part_counts if count <= MAX_SHARE)  # A rank's share is its number of parts.
+
+
+def _count_aligned_parts(width: int, n_units: int, alignment: int) -> int:
+    """Return the most equal parts of a block that each have whole units and an aligned width, or 0 if there are none.
+
+    For example, a block of width 4096 with 32 units can be cut into 8 parts that are aligned to 512.
+    """
+    return math.gcd(n_units, width // alignment) if width % alignment == 0 else 0

@@ -88,14 +88,17 @@ class LlamaCppProposer:
         return preferred if largest in preferred else [*preferred, largest]
 
     def overcommit(self, group: NodeSet, sizes: Sequence[int], context_tokens: int) -> Plan:
-        """Return the nearest miss: a split in proportion to memory, over as many of the largest nodes as allowed."""
+        """Return the split that comes closest to fitting in memory, for use when no plan fits.
+
+        `sizes` are the allowed numbers of nodes, in ascending order. The split uses as many nodes as are allowed.
+        """
         n_layers = self._card.n_layers
         memory = self._problem.memory
         largest_first = sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)
         max_nodes = sizes[-1]
         node_ids = tuple(largest_first[:max_nodes])
-        weights = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]  # The 1 keeps their sum above zero.
-        layers = apportion(n_layers, weights, capacities=[n_layers] * len(node_ids))
+        proportions = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]  # The 1 keeps their sum above zero.
+        layers = apportion(n_layers, proportions, capacities=[n_layers] * len(node_ids))
         assert layers is not None, "`check_node_count` allows no more nodes than layers"
         return self.build(Layout(node_ids, layers), context_tokens)
 

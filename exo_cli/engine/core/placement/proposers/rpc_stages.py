@@ -84,68 +84,71 @@ class StagePlanner:
 
     def fit(self, layout: Layout, context_tokens: int, settings: Settings) -> Plan:
         """Fit each rank's layers to its machine."""
-        return self._fit(layout, context_tokens, settings)[0]
+        return self._plan_and_check_budgets(layout, context_tokens, settings)[0]
 
     def improve(self, plan: Plan, layout: Layout, settings: Settings) -> Plan | None:
-        """Plan again with `settings` that need more memory. Return None if the new plan does not fit or is slower."""
+        """Return an upgrade of `plan` to `settings` that need more memory, or None if it does not fit or is slower."""
         offload = plan.shards[0].offload
-        # `enlarge_batch` picks from these sizes when experts stay in RAM. Keep its choice.
+        # If the plan's prefill batch is one of the enlarged sizes for models with experts in RAM, keep that size.
         if offload and offload.batch_tokens in EXPERT_BATCH_TOKENS:
             settings = settings._replace(gpu_batch_tokens=offload.batch_tokens)
-        new_plan, is_within_stage_budgets = self._fit(layout, plan.context_tokens, settings)
+        new_plan, is_within_budgets = self._plan_and_check_budgets(layout, plan.context_tokens, settings)
         moves_weights_off_gpus = new_plan.gpu_fraction < plan.gpu_fraction
         pages_from_disk = bool(new_plan.mapped_bytes)
         if moves_weights_off_gpus or pages_from_disk:
             return None
-        # Stage budgets can be stricter than `missing_bytes`, because concurrency may not use the last of the RAM.
-        return new_plan if is_within_stage_budgets and not new_plan.missing_bytes else None
+        # With concurrent requests, a rank's budget is only part of the free RAM, so check the budgets as well.
+        return new_plan if is_within_budgets and not new_plan.missing_bytes else None
 
     def enlarge_batch(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
         """Return the plan with a larger prefill batch if its experts are copied from RAM to a GPU, or else `plan`.
 
-        A larger batch copies them less often, but its buffers displace experts from the GPU. The largest batch wins
-        that displaces no layer, leaves room for the prompt cache, and keeps RAM reads within `_MAX_RAM_READ_GROWTH`.
+        Prefill copies those experts once per batch, so a larger batch speeds up prefill. But its larger buffers push
+        weights off the GPU, which slows down decoding. A batch size is accepted only if that slowdown is small.
         """
         if self._problem.command.batch_tokens:  # The user chose the batch size.
             return plan
-        if len(plan.shards) > 1 or not self._streams_experts(plan.shards[0]):
+        if len(plan.shards) > 1 or not self._copies_experts_to_gpu(plan.shards[0]):
             return plan
         for batch_tokens in EXPERT_BATCH_TOKENS:  # The largest comes first.
             if not self._fits_with_prompt_cache(layout, plan.context_tokens, batch_tokens):
                 continue  # A prompt that stays cached saves more than a faster prefill does.
             larger = self.fit(layout, plan.context_tokens, settings._replace(gpu_batch_tokens=batch_tokens))
-            keeps_layers = _count_gpu_layers(larger.shards[0]) >= _count_gpu_layers(plan.shards[0])
-            old_ram_fraction = 1 - plan.gpu_fraction
-            new_ram_fraction = 1 - larger.gpu_fraction
-            if keeps_layers and new_ram_fraction <= _MAX_RAM_READ_GROWTH * old_ram_fraction:
+            displaces_only_experts = _count_gpu_layers(larger.shards[0]) >= _count_gpu_layers(plan.shards[0])
+            # Of the weights that one token reads, `gpu_fraction` are on the GPU, and the rest are read from RAM.
+            old_ram_reads = 1 - plan.gpu_fraction
+            new_ram_reads = 1 - larger.gpu_fraction
+            if displaces_only_experts and new_ram_reads <= _MAX_RAM_READ_GROWTH * old_ram_reads:
                 return larger
         return plan
 
     def _fits_with_prompt_cache(self, layout: Layout, context_tokens: int, batch_tokens: int) -> bool:
         settings = Settings(n_contexts=1, n_slots=1, has_prompt_cache=True, gpu_batch_tokens=batch_tokens)
-        plan, is_within_budget = self._fit(layout, context_tokens, settings)
+        plan, is_within_budget = self._plan_and_check_budgets(layout, context_tokens, settings)
         return is_within_budget and not plan.missing_bytes and not plan.mapped_bytes
 
-    def _streams_experts(self, shard: PlannedShard) -> bool:
+    def _copies_experts_to_gpu(self, shard: PlannedShard) -> bool:
         """Return whether prefill copies experts from RAM to a discrete GPU."""
         if shard.offload is None or not shard.offload.cpu_expert_layers:
             return False
         devices = self._problem.state.nodes[shard.node_id].facts.devices
         return any(device.device_id == shard.devices[0].device_id and not device.shares_ram for device in devices)
 
-    def _fit(self, layout: Layout, context_tokens: int, settings: Settings) -> tuple[Plan, bool]:
+    def _plan_and_check_budgets(self, layout: Layout, context_tokens: int, settings: Settings) -> tuple[Plan, bool]:
         """Return the plan for a layout, and whether every stage stays within the budget that these settings allow."""
         problem = self._problem
         has_gpu = self._has_gpu(layout.node_ids)
+        is_split = len(layout.node_ids) > 1
         shards = list[PlannedShard]()
         is_within_budget = True
-        for node_id, layers in zip(layout.node_ids, layout.layers, strict=True):
+        for rank, (node_id, layers) in enumerate(zip(layout.node_ids, layout.layers, strict=True)):
             earlier_claims = (shard.claim for shard in shards)  # Earlier ranks may use the same machine's memory.
             budget = problem.ledger.budget(node_id, earlier_claims)
-            stage = Stage(layers, is_first=not shards, group_has_gpu=has_gpu) if len(layout.layers) > 1 else None
+            stage = Stage(layers, is_first=rank == 0, group_has_gpu=has_gpu) if is_split else None
             offload = self._plan_stage(context_tokens, settings, self._to_machine_budget(node_id, budget), stage)
             shards.append(_to_shard(node_id, layers, offload))
-            is_within_budget &= not offload.excess_bytes
+            if offload.excess_bytes:
+                is_within_budget = False
         return Plan(problem, context_tokens, tuple(shards)), is_within_budget
 
     def _has_gpu(self, node_ids: NodeSet) -> bool:
@@ -233,25 +236,27 @@ class StagePlanner:
         return segments
 
     def _find_layer_limits(self, role: _Role, plan_layers: Callable[[int], Offload]) -> _LayerLimits:
-        """Return the most layers that a rank can hold. `plan_layers(n)` fits n layers to the rank's machine."""
-        n_neighbors = 1 if role.is_first or role.is_last else 2  # Each neighboring rank needs a layer too.
-        possible_counts = range(1, self._n_layers - n_neighbors + 1)
-        # To shorten the searches, skip the counts that would not fit even if every layer were the smallest one.
-        gpu_bytes = sum(usable_bytes for _, usable_bytes in role.budget.devices)
-        total_bound = (role.budget.ram_bytes + gpu_bytes) // self._min_layer_bytes
-        gpu_bound = gpu_bytes // self._min_layer_bytes
-        counts = possible_counts[:total_bound]
+        """Return the most layers that a rank can hold: wholly on GPUs, before it falls back to the CPU, and in total.
 
-        total = _find_largest(counts, lambda count: plan_layers(count).excess_bytes <= 0)
-        if total == 0:
+        `plan_layers(n)` fits n layers to the rank's machine.
+        """
+        n_neighbors = 1 if role.is_first or role.is_last else 2  # Each neighboring rank needs a layer too.
+        gpu_bytes = sum(usable_bytes for _, usable_bytes in role.budget.devices)
+        # To shorten the searches, bound each count by how many copies of the smallest layer would fit.
+        bound = min(self._n_layers - n_neighbors, (role.budget.ram_bytes + gpu_bytes) // self._min_layer_bytes)
+        max_layers = _find_largest(lambda n: plan_layers(n).excess_bytes <= 0, upper_bound=bound)
+        if max_layers == 0:
             return _LayerLimits(0, 0, 0)
-        gpu_counts = counts[: min(total, gpu_bound)]
-        all_on_gpus = _find_largest(gpu_counts, lambda count: plan_layers(count).holds_on_gpus(count))
-        # The last few layers may fit only if the rank stops using its GPUs (`devices`), which frees their buffers.
-        before_dropping_gpus = total
-        if plan_layers(1).devices and not plan_layers(total).devices:
-            before_dropping_gpus = _find_largest(counts[:total], lambda count: bool(plan_layers(count).devices))
-        return _LayerLimits(all_on_gpus, before_dropping_gpus, total)
+        gpu_bound = min(max_layers, gpu_bytes // self._min_layer_bytes)
+        max_all_on_gpus = _find_largest(lambda n: plan_layers(n).holds_on_gpus(n), upper_bound=gpu_bound)
+
+        def uses_gpus(n_layers: int) -> bool:
+            return bool(plan_layers(n_layers).devices)
+
+        # Using a GPU takes extra memory for buffers, so the largest layer counts may fit only on the CPU alone.
+        falls_back_to_cpu = uses_gpus(1) and not uses_gpus(max_layers)
+        max_keeping_gpus = _find_largest(uses_gpus, upper_bound=max_layers) if falls_back_to_cpu else max_layers
+        return _LayerLimits(max_all_on_gpus, max_keeping_gpus, max_layers)
 
     def _select_layers(self, role: _Role, count: int) -> range:
         """Return the `count` layers that a rank would hold. For a middle rank, assume the heaviest possible range."""
@@ -269,10 +274,10 @@ class StagePlanner:
         return max(starts, key=lambda start: bytes_before[start + count] - bytes_before[start])
 
 
-def _find_largest(counts: range, is_allowed: Callable[[int], bool]) -> int:
-    """Binary search the `counts` 1, 2, 3, ... for the largest allowed count. Return 0 if no count is allowed."""
+def _find_largest(is_allowed: Callable[[int], bool], upper_bound: int) -> int:
+    """Binary search the counts from 1 to `upper_bound` for the largest allowed count. Return 0 if there is none."""
     # If 4 is the first count that is not allowed, its index is 3, which is also the largest allowed count.
-    return bisect_left(counts, True, key=lambda count: not is_allowed(count))
+    return bisect_left(range(1, upper_bound + 1), True, key=lambda count: not is_allowed(count))
 
 
 def _to_shard(node_id: str, layers: range, offload: Offload) -> PlannedShard:
