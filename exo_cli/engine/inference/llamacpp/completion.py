@@ -42,11 +42,14 @@ _SUSPECT_REPEATS = 32
 
 
 class Completion:
-    """Generates the output for one payload. Each request sends the prompt and the output so far to the same server
-    slot, and reuses that slot's KV cache. The `lease` holds the slot, and the `gate` pauses a long prefill to give
-    other clients a turn. The caller's `on_chunk` receives each *chunk* (a stream message), and returns True to stop.
+    """Generates the output for one payload, through requests that all reuse the KV cache of one server slot.
 
-    The caller gets cumulative token counts, and progress only before the first output.
+    - The caller's `on_chunk` receives each stream message (a `Chunk`), and returns True to finish the completion.
+      The caller gets cumulative token counts, and progress only before the first output.
+    - The `lease` holds the slot. The `gate` pauses long prefills so that clients take turns, and `prefill` is the
+      gate's record of this response. A *chunked prefill* sends a longer prefix of the prompt with each request.
+    - A *local grammar* is enforced here and not by the server: a token that breaks the grammar is sampled again.
+    - A server that `aborts_on_repeat` is an old build that crashes if it is sent exactly the prompt that it has cached.
     """
 
     def __init__(
@@ -64,23 +67,16 @@ class Completion:
         self._on_chunk = on_chunk
         self._gate = gate
         self._prefill = prefill
-        self._request_template = {name: value for name, value in payload.items() if name not in PENALTIES}
-        # The presence and frequency penalties are sent as logit biases, which takes one request per token.
         self._penalties = [payload[name] for name in PENALTIES if name in payload]
-        # With speculative decoding, a draft token that lacks its logprobs takes another request too.
         self._drafts_may_lack_logprobs = "n_probs" in payload and backend.settings.speculates
-
-        # The server cannot start in the middle of a grammar. If a request might have to, enforce the grammar locally.
-        may_take_several_requests = bool(self._penalties) or self._drafts_may_lack_logprobs
-        may_start_mid_grammar = may_take_several_requests or "grammar_prefix" in payload
-        self._local_grammar: Guide | None = None
-        if "grammar" in payload and (may_start_mid_grammar or not backend.enforces_grammars):
-            grammar = self._request_template.pop("grammar")
-            prefix = self._request_template.pop("grammar_prefix", "")
-            self._local_grammar = Guide(backend.vocabulary, grammar, prefix)
+        self._local_grammar = self._create_local_grammar(payload)
+        fields_handled_here = {*PENALTIES, "prompt_tokens"}
+        if self._local_grammar is not None:
+            fields_handled_here |= {"grammar", "grammar_prefix"}
+        self._request_template = {name: value for name, value in payload.items() if name not in fields_handled_here}
 
         # `_tokens` starts as the prompt, and the output is appended to it.
-        self._tokens = list(self._request_template.pop("prompt_tokens", None) or backend.tokenize(payload))
+        self._tokens = list(payload.get("prompt_tokens") or backend.tokenize(payload))
         self._prompt_length = len(self._tokens)
         self._free_context_tokens = backend.settings.context_tokens - self._prompt_length
         self._max_tokens = self._free_context_tokens
@@ -89,8 +85,8 @@ class Completion:
 
         # The output so far.
         self._has_output = self._is_finished = False
-        self._n_output_tokens = self._n_output_before_request = 0
-        self._final_run_length = 0  # The length of the run of equal tokens that ends the output.
+        self._n_output_tokens = self._n_tokens_from_request = 0
+        self._n_equal_trailing_tokens = 0  # For example, 3 for the output [5, 7, 7, 7].
         self._token_counts = Counter[int]()
         self._finished_draft_counts = Counter[str]()  # The drafted and accepted tokens of all finished requests.
         self._request_draft_counts = Counter[str]()  # The same counts for the current request.
@@ -98,14 +94,25 @@ class Completion:
         # The requests so far.
         self._n_requests = self._request_max_tokens = 0
         self._n_empty_requests = 0  # Consecutive requests that hit their token limit without producing text.
-        self._sent_prompt_length = self._previous_prefill_end = 0
-        self._single_token_prompt_length: int | None = None  # Set if the latest request asked for only one token.
+        self._sent_prompt_length = 0  # The length of the latest request's prompt.
+        self._previous_prefill_end = 0  # The length of the latest prefix that was sent only to be prefilled.
+        self._known_slot_length: int | None = None  # How many tokens the slot has cached, or None if that is unknown.
 
         # What a response can require of the next request.
         self._must_pause_prefill = False  # It is another client's turn.
         self._must_resample = False  # The latest token was unusable.
         self._must_avoid_drafts = False  # A draft token lacked its logprobs.
         self._must_check_for_nan = False  # The output suggests NaN logits.
+
+    def _create_local_grammar(self, payload: Payload) -> Guide | None:
+        """Return a local grammar if the payload has a grammar that the server cannot enforce, or else None."""
+        # The server applies a grammar from its start in every request, so it cannot continue text that has begun.
+        prompt_ends_mid_grammar = "grammar_prefix" in payload
+        may_take_several_requests = bool(self._penalties) or self._drafts_may_lack_logprobs
+        may_start_mid_grammar = prompt_ends_mid_grammar or may_take_several_requests
+        if "grammar" in payload and (may_start_mid_grammar or not self._backend.enforces_grammars):
+            return Guide(self._backend.vocabulary, payload["grammar"], prefix=payload.get("grammar_prefix", ""))
+        return None
 
     def run(self, generated: Sequence[GeneratedToken] = ()) -> None:
         """Send requests until the completion ends, continuing after any tokens already `generated`.
@@ -120,15 +127,17 @@ class Completion:
         while not self._is_finished:
             if self._must_pause_prefill:
                 self._must_pause_prefill = False
-                self._gate.pause(self._prefill)
+                self._gate.pause(self._prefill)  # Blocks while other clients take their turn.
                 self._is_finished = self._poll_cancellation()
             elif self._n_output_tokens >= self._max_tokens:
                 self._is_finished = True
                 self._send({"finish_reason": "length"}, self._n_output_tokens)
             elif self._must_resample:  # The latest token broke the grammar, or came without its logprobs or text.
                 self._resample_character()
-            elif self._reserve_next_request():  # If the client cancels instead, this call sets `_is_finished`.
-                self._send_next_request()
+            else:
+                was_cancelled = not self._reserve_next_request()
+                if not was_cancelled:
+                    self._send_next_request()
             if self._must_check_for_nan:
                 self._check_for_nan()
 
@@ -143,7 +152,7 @@ class Completion:
         request.pop("grammar", None)  # The server would apply the grammar from its start, in the middle of the output.
         # NaN logits make the server repeat one token. If the client has already received such repeats, the code
         # INVALID_OUTPUT keeps the response from being resumed on another runner.
-        ends_with_repeats = self._final_run_length >= 2
+        ends_with_repeats = self._n_equal_trailing_tokens >= 2
         error_code = INVALID_OUTPUT if ends_with_repeats else "generation_failed"
         for entry in self._backend.sample_token(request).get("completion_probabilities", ()):
             check_logprob(entry, error_code)
@@ -153,20 +162,23 @@ class Completion:
 
         If the client cancels during the wait, finish the completion and return False.
         """
-        context_tokens = self._backend.settings.context_tokens
-        remaining = self._max_tokens - self._n_output_tokens
-        # The output's KV cache is reserved in fixed steps, and a request normally generates one step. If the server
-        # enforces the grammar, the whole output is one step, because a second request would restart the grammar.
-        step_tokens = remaining if "grammar" in self._request_template else count_step_tokens(context_tokens)
-        self._request_max_tokens = min(remaining, self._choose_request_limit(usual_limit=step_tokens))
-
-        # Even a short request reserves the rest of its step: at output token 70, with steps of 64, up to token 128.
-        left_in_step = min(remaining, step_tokens - self._n_output_tokens % step_tokens)
-        reserved_length = len(self._tokens) + max(self._request_max_tokens, left_in_step)
-        if not self._lease.reserve(self._tokens, min(context_tokens, reserved_length)):
+        n_remaining = self._max_tokens - self._n_output_tokens
+        block_tokens = count_step_tokens(self._backend.settings.context_tokens)  # The output is generated in blocks.
+        server_has_grammar = "grammar" in self._request_template
+        usual_limit = n_remaining if server_has_grammar else block_tokens  # A second request would restart the grammar.
+        self._request_max_tokens = min(n_remaining, self._choose_request_limit(usual_limit))
+        was_cancelled = not self._lease.reserve(self._tokens, self._count_tokens_to_reserve(block_tokens))
+        if was_cancelled:
             self._is_finished = True
-            self._poll_cancellation()  # The caller has yet to notice the cancellation.
-        return not self._is_finished
+            self._poll_cancellation()  # Calls `on_chunk`, so that the caller sets the finish reason "cancelled".
+        return not was_cancelled
+
+    def _count_tokens_to_reserve(self, block_tokens: int) -> int:
+        """Return how much KV cache the next request reserves. Even a short request reserves up to a block's end."""
+        n_left_in_block = block_tokens - self._n_output_tokens % block_tokens  # 58 after 70 tokens, in blocks of 64.
+        n_wanted = max(self._request_max_tokens, n_left_in_block)
+        n_remaining = self._max_tokens - self._n_output_tokens
+        return min(self._backend.settings.context_tokens, len(self._tokens) + min(n_wanted, n_remaining))
 
     def _choose_request_limit(self, usual_limit: int) -> int:
         """Return how many tokens the next request should ask for."""
@@ -181,29 +193,26 @@ class Completion:
         return limit * (1 + self._n_empty_requests)
 
     def _send_next_request(self) -> None:
-        """Send one request: a prefill up to the next stop or chunk end, if any remains, or else one that generates.
-
-        A stop is a prompt position at which the slot may be saved. Nothing is sent if the prefill must pause first.
-        """
-        self._gate.enter(self._prefill)
-        stop = self._lease.find_stop()
+        """Send one request that prefills a part of the prompt or generates output, unless the prefill must pause."""
+        self._gate.enter(self._prefill)  # Tell the gate that this client has work, and so needs turns.
+        save_position = self._lease.find_stop()  # The next prompt position at which to save the slot, if any.
         chunk_end = self._plan_prefill_chunk()
-        if self._must_pause_prefill:  # `_plan_prefill_chunk` sets this when the prefill's time slice is over.
+        if self._must_pause_prefill:  # `_plan_prefill_chunk` sets this when it is another client's turn.
             return
-        prefill_ends = [position for position in (stop, chunk_end) if position]
+        prefill_ends = [position for position in (save_position, chunk_end) if position is not None]
         if not prefill_ends:
             self._request_output()
             return
         end = min(prefill_ends)
-        self._prefill_to(end)
+        self._prefill_to(end)  # An error, a cancellation or a pause can interrupt this request.
         was_interrupted = self._is_finished or self._must_pause_prefill
-        if end == stop and not was_interrupted:
-            self._lease.reach_stop(end)
+        if end == save_position and not was_interrupted:
+            self._lease.reach_stop(end)  # Saves the slot if necessary.
 
     def _request_output(self) -> None:
         """Run one streaming request that continues the output, and pass its chunks to the caller."""
-        self._n_output_before_request = self._n_output_tokens
-        self._backend.stream(self._build_request(self._request_max_tokens), self._forward_chunk)
+        self._n_tokens_from_request = 0
+        self._backend.stream(self._build_request(self._request_max_tokens), self._handle_chunk)
         self._finished_draft_counts += self._request_draft_counts
         self._request_draft_counts.clear()
         # `_n_requests` sets the next request's seed. A request that was paused during its prefill is not counted,
@@ -230,7 +239,7 @@ class Completion:
         prompt = self._backend.spell_prompt(self._request_template, self._tokens[:end])
         request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
         images = {"images": self._request_template.get("images")}
-        self._backend.stream(request | images | self._lease.request_fields, self._forward_progress)
+        self._backend.stream(request | images | self._lease.request_fields, self._handle_progress_or_error)
         self._previous_prefill_end = end
 
     def _build_request(self, max_tokens: int) -> Payload:
@@ -243,22 +252,26 @@ class Completion:
         if self._penalties:
             request["logit_bias"] = self._compute_penalized_biases()
         self._vary_seed(request)
-
-        # After a request for one token, the slot caches exactly that request's prompt. Some llama.cpp builds abort if
-        # the next request has the same prompt, so that next request must bypass the cache.
-        if self._n_requests > 0:
-            has_same_prompt = self._single_token_prompt_length == len(self._tokens)
-            request["cache_prompt"] = not (has_same_prompt and self._backend.aborts_on_repeat)
-        self._single_token_prompt_length = len(self._tokens) if max_tokens == 1 else None
+        self._bypass_cache_if_unsafe(request)
         return request
+
+    def _bypass_cache_if_unsafe(self, request: Payload) -> None:
+        """Turn off `cache_prompt` in `request` if reusing the slot's cache would crash the server."""
+        if self._n_requests > 0:  # The first request keeps the payload's value of `cache_prompt`.
+            slot_holds_exact_prompt = self._known_slot_length == len(self._tokens)  # `_tokens` only ever grows.
+            would_crash_server = slot_holds_exact_prompt and self._backend.aborts_on_repeat
+            request["cache_prompt"] = not would_crash_server
+        # Prepare the next check. A request for one token leaves only its prompt in the slot's cache.
+        self._known_slot_length = len(self._tokens) if request["n_predict"] == 1 else None
 
     def _vary_seed(self, request: Payload) -> None:
         """Change the seed in `request`, so that it does not draw the same random numbers as an earlier request."""
-        # With penalties, each request samples one token. A seed that depends on the token's position stays the same if
-        # another node resumes the response. A local grammar rules that out, because it may sample a position twice.
-        if self._penalties and self._local_grammar is None:
+        # Penalties need a new request for each token. A local grammar may need several requests for the same token.
+        has_one_request_per_token = bool(self._penalties) and self._local_grammar is None
+        if has_one_request_per_token:
+            # Use the output's length, because the request count restarts at 0 when an interrupted response resumes.
             request["seed"] = derive_seed(request["seed"], self._n_output_tokens)
-        elif self._n_requests > 0:
+        elif self._n_requests > 0:  # The first request keeps the payload's seed.
             request["seed"] = derive_seed(request["seed"], self._n_requests)
 
     def _compute_penalized_biases(self) -> list[tuple[int, float]]:
@@ -268,64 +281,67 @@ class Completion:
             biases[token] = biases.get(token, 0.0) - presence - frequency * count
         return list(biases.items())
 
-    def _forward_progress(self, chunk: Chunk) -> bool:
+    def _handle_progress_or_error(self, chunk: Chunk) -> bool:
         """Handle an error or a report of prefill progress. Return True if the request must stop."""
         if "error" in chunk:
             self._finish_with_error(chunk)
         elif (progress := chunk.get("prompt_progress")) is not None:
             processed = int(progress["processed"])
             self._lease.record_progress(int(progress["cache"]), processed)
-            self._report_progress_to_caller(processed, request_prompt_tokens=int(progress["total"]))
+            self._report_progress_to_caller(processed, server_prompt_length=int(progress["total"]))
+            self._end_chunking_if_cache_was_lost(processed)
             self._decide_whether_to_pause(processed)
         return self._is_finished or self._must_pause_prefill
 
-    def _report_progress_to_caller(self, processed: int, request_prompt_tokens: int) -> None:
-        """Send the caller the prefill's progress through the original prompt, and finish if the caller says to stop."""
+    def _report_progress_to_caller(self, n_prefilled: int, server_prompt_length: int) -> None:
+        """Send the caller the prefill's progress through the whole prompt, and finish if the caller says to stop."""
         if self._has_output:  # The caller gets progress only before the first output.
             self._is_finished = self._poll_cancellation()
             return
-        # The request's prompt may lack the end of the original prompt, or may include the output of an earlier attempt.
-        n_unsent = len(self._tokens) - self._sent_prompt_length
-        prompt_tokens = request_prompt_tokens + n_unsent - self._n_output_tokens
-        report = {"total": prompt_tokens, "cache": self._lease.cached_tokens, "processed": processed}
+        n_resumed_tokens = self._n_output_tokens  # Any output at this point was passed to `run` to resume a response.
+        whole_prompt_length = len(self._tokens) - n_resumed_tokens
+        # The server tokenizes a prompt with images again, so add any difference from the length that was sent.
+        total = whole_prompt_length + (server_prompt_length - self._sent_prompt_length)
+        report = {"total": total, "cache": self._lease.cached_tokens, "processed": n_prefilled}
         self._is_finished = self._on_chunk({"prompt_progress": report})
 
-    def _decide_whether_to_pause(self, processed: int) -> None:
-        """Set `_must_pause_prefill` if the gate wants the running request to give other clients a turn.
-
-        A chunked prefill, which sends ever longer prefixes of the prompt, asks the gate between its requests instead.
-        """
-        min_expected = self._previous_prefill_end - MIN_PREFIX_TOKENS  # The server may recompute the last few tokens.
-        if self._prefill.is_chunked and processed < min_expected:
-            # The server has lost the previous prefix's cache, and might do so every time. Stop chunking and pausing.
+    def _end_chunking_if_cache_was_lost(self, n_prefilled: int) -> None:
+        """If the server lost the cache of a chunked prefill, prefill the rest without chunks or pauses."""
+        tolerance_tokens = MIN_PREFIX_TOKENS  # It is normal for the server to recompute a few tokens.
+        was_cache_lost = n_prefilled < self._previous_prefill_end - tolerance_tokens
+        if self._prefill.is_chunked and was_cache_lost:  # Each further request might lose the cache again.
             self._prefill.is_chunked = self._prefill.may_pause = False
-        if not self._prefill.is_chunked:
-            self._must_pause_prefill = self._gate.record_progress(self._prefill, processed, self._sent_prompt_length)
 
-    def _forward_chunk(self, chunk: Chunk) -> bool:
+    def _decide_whether_to_pause(self, n_prefilled: int) -> None:
+        """Report the prefilled tokens to the gate, which answers whether to pause for another client's turn."""
+        if not self._prefill.is_chunked:  # A chunked prefill asks the gate only between requests.
+            self._must_pause_prefill = self._gate.record_progress(self._prefill, n_prefilled, self._sent_prompt_length)
+
+    def _handle_chunk(self, chunk: Chunk) -> bool:
         """Handle one chunk of a request that generates output. Return True to stop the request."""
         if "error" in chunk or "prompt_progress" in chunk:
-            return self._forward_progress(chunk)
+            return self._handle_progress_or_error(chunk)
         self._has_output = True
         self._prefill.is_done = True
-        self._record_prompt_as_cached()
+        self._tell_lease_prompt_is_cached()
         [choice] = chunk["choices"]
         timings = chunk["timings"]
         self._request_draft_counts = Counter({name: timings.get(name, 0) for name in _DRAFT_COUNTS})
-        n_new_tokens = self._n_output_before_request + timings["predicted_n"] - self._n_output_tokens
-        if choice["finish_reason"] is not None:
-            self._end_request(choice["finish_reason"], n_withheld=n_new_tokens)
+        n_generated_by_request = timings["predicted_n"]
+        n_new_tokens = n_generated_by_request - self._n_tokens_from_request  # Subtract the tokens of earlier chunks.
+        if choice["finish_reason"] is not None:  # The final chunk has no text, but may count more tokens.
+            self._end_request(choice["finish_reason"], n_textless_tokens=n_new_tokens)
             return True
-        return self._forward_token(parse_token_id(chunk), choice, n_new_tokens)
+        return self._handle_token(parse_token_id(chunk), choice, n_new_tokens)
 
-    def _record_prompt_as_cached(self) -> None:
-        """Tell the lease that the server has prefilled the whole prompt of the latest request."""
+    def _tell_lease_prompt_is_cached(self) -> None:
         self._lease.claim.sent_tokens = self._sent_prompt_length
 
-    def _forward_token(self, token: int, choice: Chunk, n_reported: int) -> bool:
-        """Pass a generated token to the caller, unless it must be sampled again. Return True to stop the request.
+    def _handle_token(self, token: int, choice: Chunk, n_reported: int) -> bool:
+        """Pass a generated token to the caller, unless the token must be sampled again.
 
-        `n_reported` is the number of new tokens according to the server.
+        `n_reported` is the number of new tokens according to the server. Return True to stop the request, because
+        the completion is finished, or because `run` must first resample the token or check for NaN logits.
         """
         text = choice["text"]
         logprobs = (choice.get("logprobs") or {}).get("content", ())
@@ -333,10 +349,7 @@ class Completion:
             self._must_resample = True
             self._must_avoid_drafts = True
             return True
-        # A chunk holds several tokens only if one character is split across them. `n_reported` alone cannot tell,
-        # because some llama.cpp builds report the length of a whole draft with the draft's first token.
-        is_split_character = n_reported > 1 and not self._is_spelled_by(token, text)
-        n_tokens = n_reported if is_split_character else 1
+        n_tokens = self._count_tokens_in_text(text, last_token=token, n_reported=n_reported)
         if self._local_grammar is not None and not self._local_grammar.accept(token, text, n_tokens):
             if self._local_grammar.ends_at(token):  # The token is an EOS that follows a complete response.
                 self._finish_with_stop()
@@ -344,70 +357,78 @@ class Completion:
                 self._must_resample = True
             return True
         self._append_output(token, text, n_tokens)
+        self._n_tokens_from_request += n_tokens
         self._emit(text, token, logprobs)
         return self._is_finished or self._stop_if_repeating()
 
-    def _is_spelled_by(self, token: int, text: str) -> bool:
-        """Whether `token` alone spells `text`. Of a multi-token character, the server reports only the last token."""
-        return text.isascii() or self._backend.client.token_bytes([token]) == [text.encode()]
+    def _count_tokens_in_text(self, text: str, last_token: int, n_reported: int) -> int:
+        """Return how many tokens produced a chunk's `text`: one, unless a non-ASCII character spans several."""
+        if n_reported <= 1 or text.isascii():
+            return 1
+        # The server's count may be too high, because some builds count all tokens of a speculative draft at once.
+        is_single_token = self._backend.client.token_bytes([last_token]) == [text.encode()]
+        return 1 if is_single_token else n_reported
 
     def _stop_if_repeating(self) -> bool:
         """Return True to stop the stream and check for NaN logits, if a token keeps repeating and a resume is safe."""
         can_continue = "grammar" not in self._request_template and not self._backend.aborts_on_repeat
-        self._must_check_for_nan = self._final_run_length == _SUSPECT_REPEATS and can_continue
+        self._must_check_for_nan = self._n_equal_trailing_tokens == _SUSPECT_REPEATS and can_continue
         return self._must_check_for_nan
 
-    def _end_request(self, reason: str, n_withheld: int) -> None:
-        """Handle a request's finish reason: finish the completion, or return so that `run` sends another request.
+    def _end_request(self, finish_reason: str, n_textless_tokens: int) -> None:
+        """Finish the completion at the end of a request, unless `run` must send another request.
 
-        The server sent no text for the last `n_withheld` tokens, which are an incomplete character or an EOS token.
-        Raises EngineError if the model stopped before the local grammar was complete.
+        The server sent no text for the last `n_textless_tokens`, which are an incomplete character or an EOS token.
         """
-        if self._local_grammar is not None and n_withheld:
-            self._must_resample = True  # The grammar could not check the withheld tokens, so sample them again.
-            return
-        n_emitted_by_request = self._n_output_tokens - self._n_output_before_request
-        hit_request_limit = reason == "length" and n_emitted_by_request + n_withheld >= self._request_max_tokens
-        total_tokens = self._n_output_tokens + n_withheld
-        if hit_request_limit and total_tokens < self._max_tokens:
-            # The completion goes on. If this request produced no text, the next request gets a higher limit.
-            self._n_empty_requests = 0 if n_emitted_by_request else self._n_empty_requests + 1
-            return
-        # If the grammar were complete, the completion would have finished at the grammar's last token.
-        if self._local_grammar is not None and reason != "length":
+        n_generated_by_request = self._n_tokens_from_request + n_textless_tokens
+        hit_request_limit = finish_reason == "length" and n_generated_by_request >= self._request_max_tokens
+        n_total_tokens = self._n_output_tokens + n_textless_tokens
+        if self._local_grammar is not None and n_textless_tokens:
+            self._must_resample = True  # The grammar could not check the textless tokens, so sample them again.
+        elif hit_request_limit and n_total_tokens < self._max_tokens:  # The next request continues the output.
+            self._n_empty_requests = 0 if self._n_tokens_from_request else self._n_empty_requests + 1
+        else:
+            self._finish_with_server_reason(finish_reason, n_total_tokens)
+
+    def _finish_with_server_reason(self, finish_reason: str, n_total_tokens: int) -> None:
+        """End the completion as the server reported. Raises EngineError if the model stopped within a local grammar."""
+        is_grammar_unfinished = self._local_grammar is not None  # `_emit` ends the completion when a grammar finishes.
+        if is_grammar_unfinished and finish_reason != "length":
             raise EngineError("cannot enforce the JSON schema: the model ended its response early")
         self._is_finished = True
-        self._must_check_for_nan = self._should_check_for_nan(reason)
-        self._send({"finish_reason": reason}, total_tokens)
+        self._must_check_for_nan = self._should_check_for_nan(finish_reason)
+        self._send({"finish_reason": finish_reason}, n_total_tokens)
 
-    def _should_check_for_nan(self, reason: str) -> bool:
-        """Whether to send an extra request that checks for NaN logits, as the output is empty or repeats one token."""
-        has_varied_tokens = self._final_run_length != self._n_output_tokens
-        is_too_short_to_tell = reason == "length" and self._n_output_tokens <= 1
-        if has_varied_tokens or is_too_short_to_tell:
-            return False
-        # Without any output, the extra request would resend the same prompt, which makes some llama.cpp builds abort.
-        would_abort_server = self._n_output_tokens == 0 and self._backend.aborts_on_repeat
-        return not would_abort_server
+    def _should_check_for_nan(self, finish_reason: str) -> bool:
+        """Whether the finished output suggests NaN logits, and an extra request can safely check for them."""
+        is_empty_or_all_same_token = self._n_equal_trailing_tokens == self._n_output_tokens
+        is_too_short_to_tell = finish_reason == "length" and self._n_output_tokens <= 1
+        would_resend_same_prompt = self._n_output_tokens == 0
+        would_crash_server = would_resend_same_prompt and self._backend.aborts_on_repeat
+        return is_empty_or_all_same_token and not is_too_short_to_tell and not would_crash_server
 
     def _resample_character(self) -> None:
-        """Sample a replacement for a token that broke the grammar or lacked logprobs or text, and emit the new text.
+        """Generate and emit the next character again, after its token broke the grammar or lacked logprobs or text.
 
-        Each request samples one token, until the tokens form a whole UTF-8 character: a stream can only start at a
-        character boundary. EOS, an error, a cancellation or the token limit ends the loop early.
+        A character may span several tokens, and a stream cannot start inside a character. So this requests one token
+        at a time until the character is whole. EOS, an error, a cancellation or the token limit ends the loop early.
         """
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         text = ""
         self._must_resample = False
-        self._n_empty_requests = 0  # The requests below always return their token, so they need no raised limit.
-        while self._n_output_tokens < self._max_tokens and self._reserve_next_request():  # Waits for KV cache room.
+        self._n_empty_requests = 0  # The requests below always return a token, so no request is empty.
+        while self._n_output_tokens < self._max_tokens:
+            was_cancelled = not self._reserve_next_request()
+            if was_cancelled:
+                return
             response = self._sample_allowed_token()
             if "error" in response:
                 self._finish_with_error(response)
                 return
-            self._record_prompt_as_cached()
+            self._tell_lease_prompt_is_cached()
             token = response["tokens"][0]
-            if not self._accept_unless_eos(token, response):
+            is_eos = self._detect_eos_or_advance_grammar(token, response)
+            if is_eos:
                 self._finish_with_stop()
                 return
             self._append_output(token)
@@ -427,31 +448,34 @@ class Completion:
         self._n_requests += 1
         return response
 
-    def _accept_unless_eos(self, token: int, response: Chunk) -> bool:
-        """Return False if a token from `_sample_allowed_token` is EOS. Otherwise advance any local grammar by it.
+    def _detect_eos_or_advance_grammar(self, token: int, response: Chunk) -> bool:
+        """Return whether a token from `_sample_allowed_token` is EOS. Any other token advances the local grammar.
 
         Raises EngineError if the grammar is incomplete but allows none of the model's tokens.
         """
         if self._local_grammar is None:
-            return bool(response["stop_type"] != "eos")
-        if self._local_grammar.accept(token, text="", n_tokens=1):
-            return True
-        # The forbidden tokens were masked out. So a rejected token is EOS, unless the grammar cannot end here.
-        if not self._local_grammar.is_accepting:
+            return bool(response["stop_type"] == "eos")
+        has_advanced = self._local_grammar.accept(token, text="", n_tokens=1)  # A single token needs no text.
+        if has_advanced:
+            return False
+        grammar_may_end_here = self._local_grammar.is_accepting
+        if not grammar_may_end_here:
             raise EngineError("cannot enforce the JSON schema: the model can produce no allowed token")
-        return False
+        return True  # Of the tokens that the grammar rejects, the sampler was allowed to pick only EOS.
 
     def _append_output(self, token: int, text: str = "", n_tokens: int = 1) -> None:
-        """Append one `token` to the output, or else a character that is split across `n_tokens` tokens.
+        """Append generated tokens to the output, and update the counts for the penalties and the NaN check.
 
-        For a split character, the server reports only the `text` and the ID of the last `token`.
+        If a character spans several tokens, the server reports only the last `token`. All IDs then come from `text`.
         """
         is_repeat = self._tokens[-1:] == [token]
-        self._final_run_length = self._final_run_length + 1 if is_repeat else 1
+        self._n_equal_trailing_tokens = self._n_equal_trailing_tokens + 1 if is_repeat else 1
         if n_tokens == 1:
             self._tokens.append(token)
-        else:  # Get token IDs from the text. `spell_continuation` keeps the tokenizer from adding a leading space.
-            self._tokens += self._backend.client.tokenize(self._backend.metadata.spell_continuation(text))
+        else:
+            # Tokenizing `text` directly could add a leading space, so first convert it to prompt parts that avoid that.
+            prompt_parts = self._backend.metadata.spell_continuation(text)
+            self._tokens += self._backend.client.tokenize(prompt_parts)
         self._token_counts[token] += 1  # The penalties count only the token IDs that the server reported.
         self._n_output_tokens += n_tokens
 

@@ -1,4 +1,5 @@
 """The disk tier of `--save-prefixes`, which keeps *states*: copies of a llama.cpp slot's KV cache.
+
 An *anchor* is a state at which other conversations branch off. A *step* is the state after one request, which the
 conversation's next request replaces. Each state has two files: its data is in `state-<id>`, and its tokens are in a
 small *token file*, `anchor-<id>` or `step-<id>`. An entry is named after its token file.
@@ -80,7 +81,7 @@ class DiskStates:
         return max((match_prompt(entry, padded_tokens) for entry in self._entries.values()), default=0)
 
     def store(self, state: SavedState) -> None:
-        """Write a state in the background if it `is_due`, and delete all but the latest of its earlier steps."""
+        """Write a state in the background if it `is_due` and fits, and delete its conversation's old steps."""
         tokens = state.entry.tokens
         if len(state.data) > self._files.limit_bytes or not self.is_due(tokens, state.kind):
             return
@@ -90,19 +91,23 @@ class DiskStates:
         prefix_names = self._list_prefixes_shortest_first(tokens)
         earlier_steps = [name for name in prefix_names if name.startswith(_STEP)]
         earlier_anchors = [name for name in prefix_names if name.startswith(_ANCHOR)]
-        for name in earlier_steps[:-1]:
+        for name in earlier_steps[:-1]:  # Keep the latest step, in case the next prompt diverges from the new state.
             self._delete(name)
+        self._write(state, earlier_anchors)
 
+    def _write(self, state: SavedState, earlier_anchors: Sequence[str]) -> None:
+        """Write a state's two files, and mark the anchors that the state continues as recently used."""
+        tokens = state.entry.tokens
         packed_tokens = array("q", tokens).tobytes()
         label = _ANCHOR if state.kind is StateKind.ANCHOR else _STEP
         token_file = f"{label}-{len(tokens)}-{hashlib.sha256(packed_tokens).hexdigest()[:32]}"
         state_file = _state_file_name(token_file)
-        # Mark the earlier anchors as recently used. The remaining step keeps its age, so that it is evicted first.
-        # `touch` returns the time that it assigns to each name, even to the two new files that do not exist yet.
         anchor_files = [file for anchor in earlier_anchors for file in (anchor, _state_file_name(anchor))]
-        *_, tokens_used_at_ns, state_used_at_ns = self._files.touch([*anchor_files, token_file, state_file])
-        self._files.write(token_file, [memoryview(packed_tokens)], tokens_used_at_ns)
-        self._files.write(state_file, [memoryview(state.data)], state_used_at_ns)
+        # `touch` assigns ever older mtimes along this list, so that the new files are evicted before their anchors.
+        files = [*anchor_files, token_file, state_file]
+        mtimes_ns = dict(zip(files, self._files.touch(files), strict=True))
+        self._files.write(token_file, [memoryview(packed_tokens)], mtimes_ns[token_file])
+        self._files.write(state_file, [memoryview(state.data)], mtimes_ns[state_file])
         self._entries[token_file] = state.entry
 
     def discard(self, state: SavedState) -> None:

@@ -137,9 +137,9 @@ class _ServerInputEncoder(InputEncoder):
         is_truncated = n_query + n_document > self._room
         if is_truncated:
             max_query_tokens = max(self._room // 2, self._room - n_document)  # Half, or more if the document is short.
-            query = self._cut(query, max_query_tokens)
+            query = self._truncate(query, max_query_tokens)
             n_query = self._count_tokens(query)
-            document = self._cut(document, self._room - n_query)
+            document = self._truncate(document, self._room - n_query)
             n_document = self._count_tokens(document)
         # The server gets the texts, so only the number of token IDs matters.
         placeholders = [0] * (self._n_added_tokens + n_query + n_document)
@@ -153,13 +153,13 @@ class _ServerInputEncoder(InputEncoder):
     def _count_tokens(self, text: str) -> int:
         return len(_call(self._client, "/tokenize", {"content": text, "parse_special": False})["tokens"])
 
-    def _cut(self, text: str, max_tokens: int) -> str:
+    def _truncate(self, text: str, max_tokens: int) -> str:
         """Truncate `text` to at most `max_tokens` tokens, by a binary search over its length."""
         if self._count_tokens(text) <= max_tokens:
             return text
-        lengths = range(1, len(text))  # From 1, so the number of lengths that fit is also the longest that fits.
-        end = bisect_right(lengths, max_tokens, key=lambda length: self._count_tokens(text[:length]))
-        return text[:end]
+        lengths = range(len(text))
+        first_too_long = bisect_right(lengths, max_tokens, lo=1, key=lambda length: self._count_tokens(text[:length]))
+        return text[: first_too_long - 1]
 
 
 def _call(client: ServerClient, route: str, body: Mapping[str, object]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
@@ -100,13 +101,14 @@ class LlamaCppEngine:
         plan = self._plan
         if instance.model_card.gguf_layout is not None:
             return count_cache_bytes(instance, self._config.shard, plan)
-        # A card from before format 5 has no layout.
+        # Older releases of exo did not record the layout in the model card, so estimate the size.
         n_layers = len(self._config.shard.layers)
         float16_bytes = instance.model_card.kv_bytes(plan.cache_tokens, n_layers, bytes_per_number=2)
         if not instance.kv_bits:
             return float16_bytes
-        # A block of 32 values has a 16-bit scale, so a value takes kv_bits + 1/2 bits instead of 16.
-        return float16_bytes * (2 * instance.kv_bits + 1) // 32
+        float16_block_bits = 32 * 16  # llama.cpp quantizes blocks of 32 values.
+        quantized_block_bits = 32 * instance.kv_bits + 16  # Each block also has a 16-bit scale.
+        return float16_bytes * quantized_block_bits // float16_block_bits
 
     @property
     def child_pid(self) -> int | None:
@@ -140,7 +142,7 @@ class LlamaCppEngine:
         """Start a llama.cpp server for a GGUF file, send any other ranks their weights, and set up the slot pool."""
         if not model_path.is_file():
             raise EngineError(f"the llamacpp engine requires a GGUF file, got {model_path.name}", "bad_model")
-        program = _find_program()
+        program = _find_program()  # Without a `llama-server` program, the server runs from the xllamacpp wheel.
         config = self._config
         headers_by_file = read_gguf_headers(model_path)
         metadata = TokenizerMetadata(model_path)
@@ -150,15 +152,16 @@ class LlamaCppEngine:
             card = with_gguf_layout(card, list(headers_by_file.values()))
         model_bytes = sum(file.stat().st_size for file in files)
 
-        # Read the weights into the page cache first, if the server will read them all and they fit.
         _, available_bytes = memory_bytes()
-        rpc_network, rpc_clients = self._open_rpc_clients(program)
+        rpc_network, rpc_clients = self._open_rpc_clients(program)  # The server's way to the other ranks, if any.
+        is_split = bool(rpc_clients)
         reads_experts_on_demand = bool(self._plan.mapped_bytes)
-        if not reads_experts_on_demand and not rpc_clients and model_bytes < available_bytes:
+        fits_in_page_cache = model_bytes < available_bytes
+        if fits_in_page_cache and not is_split and not reads_experts_on_demand:
             _prefetch_weights(files, len(config.shard.layers), on_progress, cancelled)
 
-        fits_in_ram = _count_ram_bytes(config.shard, model_bytes) < available_bytes
-        settings = self._choose_settings(model_path, rpc_clients, fits_in_ram=fits_in_ram)
+        non_gpu_bytes = _count_ram_bytes(config.shard, model_bytes)
+        settings = self._choose_settings(model_path, rpc_clients, fits_in_ram=non_gpu_bytes < available_bytes)
         if settings.maps_file:  # `step` checks that nothing changes the files while the server has them memory-mapped.
             self._mapped_files = MappedFiles(files, self._open_resources)
         if program:
@@ -172,7 +175,7 @@ class LlamaCppEngine:
         self._slots = create_slot_pool(self._backend, config, card, files)
 
         note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"
-        if rpc_clients:
+        if is_split:
             note += f"; {describe_transfer(rpc_clients)}"
         return LoadResult(model_bytes - remote_bytes, note, self._backend.device_bytes)
 
@@ -348,22 +351,23 @@ class LlamaCppEngine:
             self._outputs.put((task_id, error))
 
     def _respond(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> float:
-        """Replay any interrupted response, and generate the rest in a leased slot. Return the seconds spent queued."""
+        """Generate a response and queue its outputs. Return the seconds that the request waited for a server slot."""
         try:
-            if request.counts_only:
+            if request.counts_only:  # The client wants only the prompt's token count.
                 request.count_prompt(backend)
+            # A request that resumes an interrupted response brings its earlier tokens. Their output is queued first.
             for replayed in request.replay():
                 self._outputs.put((task_id, replayed))
             if request.is_finished:
                 return 0.0
-            claim = request.create_claim(backend)
-            with closing(SlotLease(slots, claim, prefill.cancelled)) as lease:
+            claim = request.create_claim(backend)  # What the request needs: its prompt's tokens and a KV cache size.
+            with closing(SlotLease(slots, claim, cancelled=prefill.cancelled)) as lease:  # The lease holds the slot.
                 self._generate(backend, task_id, request, lease, prefill)
             return lease.queue_seconds
         except ConnectionError as error:
             raise backend.explain(error) from error
         finally:
-            self._prefill_gate.leave(prefill)
+            self._prefill_gate.leave(prefill)  # `Completion` may have entered the gate, to take turns with others.
 
     def _generate(self, backend: Backend, task_id: str, request: Request, lease: SlotLease, prefill: Prefill) -> None:
         """Generate the response, starting a new completion whenever the grammar that the server enforces changes."""
@@ -373,17 +377,19 @@ class LlamaCppEngine:
             try:
                 for output in request.process_chunk(chunk):
                     self._outputs.put((task_id, output))
-            except Exception as error:  # Let the server release the slot first.
+            except Exception as error:  # End the stream normally. `request.finish` raises the error later.
                 request.failure = error
             return request.is_finished or request.must_resume
 
+        create_completion = partial(Completion, backend, lease, self._prefill_gate, prefill, on_chunk=on_chunk)
         while True:
             payload = request.build_payload()
             try:
-                Completion(backend, lease, self._prefill_gate, prefill, payload, on_chunk).run(request.resumed_output)
-            except (EngineError, ImportError):
-                can_continue_without_grammar = request.drop_constraint()
-                if not can_continue_without_grammar:
+                create_completion(payload).run(request.resumed_output)
+            except (EngineError, ImportError):  # A grammar raises ImportError if llguidance is not installed.
+                # If the grammar is optional, dropping it sets `must_resume`, so the loop retries without the grammar.
+                was_grammar_dropped = request.drop_constraint()
+                if not was_grammar_dropped:
                     raise
             if not request.must_resume:
                 return

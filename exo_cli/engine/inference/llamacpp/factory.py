@@ -6,7 +6,10 @@ from exo_cli.engine.inference.llamacpp.rpc.engine import RpcServerEngine
 
 
 def create_engine(setting: EngineConfig, argument: str) -> Engine:
-    """Return the engine for a shard's rank and its kind of model."""
+    """Return the engine for a shard's rank and its kind of model.
+
+    `setting` is the engine's configuration. `argument` comes from `--engine NAME:ARGUMENT`, and should be empty here.
+    """
     if setting.shard.rank != 0:
         return RpcServerEngine(setting)
     if setting.instance.model_card.supports("completion"):

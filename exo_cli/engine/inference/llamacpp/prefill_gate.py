@@ -48,8 +48,11 @@ class Prefill:
 
 class PrefillGate:
     """Pauses a long prefill after each time slice, so that other clients can prefill and decode. Thread-safe.
+
     A prefill is normally paused by cancelling its server request, which takes effect `_CANCEL_BATCHES` batches later.
     A *chunked* prefill sends one request per batch instead, so it can pause at once between two requests.
+    Paused prefills wait out two turns, which run at the same time. The *decode turn* is for other clients' decoding
+    requests, and the *prefill turn* is for the prefills that are not paused. A turn that nobody uses is skipped.
     """
 
     def __init__(
@@ -62,9 +65,9 @@ class PrefillGate:
         self._lock = threading.Lock()
         self._active: set[Prefill] = set()  # Every request that has work, whether it prefills, decodes or is paused.
         self._paused: list[Prefill] = []  # In the order in which they will resume.
-        self._others_decode_until = -math.inf  # Paused prefills wait for decoding requests until this time.
-        self._others_prefill_until = -math.inf  # Paused prefills wait for running prefills until this time.
-        self._others_prefill_seconds = 0.0  # The length of the wait for running prefills.
+        self._decode_turn_end = -math.inf
+        self._prefill_turn_end = -math.inf
+        self._prefill_turn_seconds = 0.0
 
     def enter(self, prefill: Prefill) -> None:
         """Count a request as having work, until it leaves. Idempotent."""
@@ -116,10 +119,9 @@ class PrefillGate:
             with self._lock:
                 if prefill.cancelled() or self._may_resume(prefill):
                     self._paused.remove(prefill)
-                    # This prefill's turn begins, which ends the time set aside for decoding.
-                    self._others_decode_until = min(self._others_decode_until, self._clock())
-                    # The prefills that are still paused now wait for this prefill to use its turn.
-                    self._others_prefill_until = self._clock() + self._others_prefill_seconds
+                    # End the decode turn, and start a new prefill turn for the prefill that resumes.
+                    self._decode_turn_end = min(self._decode_turn_end, self._clock())
+                    self._prefill_turn_end = self._clock() + self._prefill_turn_seconds
                     return
             self._sleep(_POLL_SECONDS)
 
@@ -136,25 +138,24 @@ class PrefillGate:
         with self._lock:
             self._paused.append(prefill)
             # The others' turn starts when the server is free, and after any decode time left from an earlier pause.
-            turn_start = max(self._clock() + seconds_until_server_is_free, self._others_decode_until)
-            self._others_decode_until = turn_start + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
-            self._others_prefill_seconds = _MAX_WAIT_SLICES * slice_seconds
-            self._others_prefill_until = turn_start + self._others_prefill_seconds
+            turn_start = max(self._clock() + seconds_until_server_is_free, self._decode_turn_end)
+            self._decode_turn_end = turn_start + DECODE_SECONDS_PER_PREFILL_SECOND * slice_seconds
+            self._prefill_turn_seconds = _MAX_WAIT_SLICES * slice_seconds
+            self._prefill_turn_end = turn_start + self._prefill_turn_seconds
 
     def _may_resume(self, prefill: Prefill) -> bool:
-        """Whether no other client has work, or else the others' turn is over and this prefill is first in line."""
-        others = self._list_others(prefill)
+        """Whether a paused prefill may resume: no other client has work, or it is first in line after both turns."""
+        requests_of_other_clients = self._list_others(prefill)
         now = self._clock()
-        if not others:
+        if not requests_of_other_clients:
             return True
-        is_other_client_decoding = any(other.is_done for other in others)  # A request decodes once its prefill is done.
-        if is_other_client_decoding and now < self._others_decode_until:
-            return False
+        # `is_done` refers to the prefill. A request whose prefill is done is decoding.
+        is_other_client_decoding = any(request.is_done for request in requests_of_other_clients)
+        is_decode_turn = is_other_client_decoding and now < self._decode_turn_end
         # Prefills of the same client count here too, because all prefills compete for the same batches.
-        is_any_prefill_running = any(not other.is_done and other not in self._paused for other in self._active)
-        if is_any_prefill_running and now < self._others_prefill_until:
-            return False
-        return prefill is self._paused[0]
+        is_any_prefill_running = any(not request.is_done and request not in self._paused for request in self._active)
+        is_prefill_turn = is_any_prefill_running and now < self._prefill_turn_end
+        return not is_decode_turn and not is_prefill_turn and prefill is self._paused[0]
 
     def _list_others(self, prefill: Prefill) -> list[Prefill]:
         return [other for other in self._active if other.client != prefill.client]

@@ -62,8 +62,8 @@ from exo_cli.engine.inference.text.structured_output import (
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
 from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 
-_RANDOM_SEED_SENTINEL = 2**32 - 1
-"""llama.cpp treats this value as a request for a random seed."""
+_MAX_SEED = 2**32 - 2
+"""llama.cpp treats 2**32 - 1 as a request for a random seed."""
 _UNKNOWN_TOKEN_ID = -1
 
 
@@ -78,17 +78,15 @@ class _HeldToken(NamedTuple):
 
 class Request:
     """A generation request, which runs on the server as one or more *completions*.
+
+    - A *prompt* is a list of token IDs and strings. The *response* is the output of all completions together.
     - The *constraint* is the grammar that the output must follow at present. The server takes one grammar per
       completion, so a change of constraint stops the completion, and a new completion resumes from the KV cache.
     - The *segment* is the list of tokens generated since the constraint last changed.
     - A `Step` is the constraint for one part of a tool call. The parser checks a step, and the server is told to
-      enforce the step only after a token has violated it.
+      enforce the step only after a token has violated it. A valid tool call thus needs no new completion.
     - The *checkpoint* is the caller's record of the generated tokens, from which an interrupted response is resumed.
-
-    A valid tool call needs no new completion, and keeps its speculation. A checkpoint's tokens are prefilled, but
-    the server cannot start its grammar or random generator midway. A segment that is constrained, or sampled with the
-    client's seed, is therefore generated again and compared. If it differs, it is prefilled after all, and the grammar
-    can only validate the rest.
+      Those tokens are prefilled, or generated again if the server would have to resume a grammar or a client's seed.
     """
 
     def __init__(
@@ -113,12 +111,13 @@ class Request:
         _validate_params(params, tokenizer_metadata.vocab_size)
 
         # Render the prompt, with a marker in place of each image.
-        self._params_with_markers, self._images = extract_images(params, has_projector=has_projector)
+        self._params_with_image_markers, self._images = extract_images(params, has_projector=has_projector)
         self._metadata = tokenizer_metadata
-        prompt, self._parser = prepare_prompt(task_id, self._params_with_markers, tokenizer_metadata)
+        prompt, self._parser = prepare_prompt(task_id, self._params_with_image_markers, tokenizer_metadata)
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
-        self._checksums = checksum_prompt(IMAGE_MARKER.sub("", str(prompt.content)))  # Markers differ between runners.
+        # Checksums show where two requests' prompts diverge. They omit the image markers, which are random.
+        self._checksums = checksum_prompt(IMAGE_MARKER.sub("", str(prompt.content)))
         self._prompt: list[int | str]
         if isinstance(prompt.content, str):
             text = _adapt_text_to_images(prompt.content, len(self._images))
@@ -126,7 +125,7 @@ class Request:
         else:
             self._prompt = list(prompt.content)
         _reject_huge_prompt(self._prompt, context_tokens, tokenizer_metadata.max_token_characters)
-        self._prompt_token_ids: list[int] = []
+        self._prompt_token_ids: list[int] = []  # Empty until the prompt is tokenized.
         # This count is only an upper bound until the prompt is tokenized.
         self._n_prompt_tokens = context_tokens if self._images else max_prompt_tokens(self._prompt)
 
@@ -144,14 +143,15 @@ class Request:
         self.failure: Exception | None = None
 
         # The current constraint and its segment.
-        self._violated_step: Step | None = None
-        self._server_constraint = self._needed_constraint  # This property reads `_parser` and `_violated_step`.
+        constraint = self._parser.constraint
+        self._server_constraint: Constraint | None = None if isinstance(constraint, Step) else constraint
+        self._step_to_enforce: Step | None = None  # The server enforces a step only after the model has violated it.
         self._grammar_checker: Grammar | None = None
         self.segment: list[GeneratedToken] = []
         self._segment_prompt: list[int | str] = []  # The prompt, followed by the output that precedes the segment.
 
         # How the current completion resumes: the segment is either appended to its prompt, or generated again.
-        self._n_tokens_before_completion = 0
+        self._n_output_tokens_in_prompt = 0
         self._is_segment_in_prompt = False
         self._expected_tokens = deque[GeneratedToken]()  # The tokens that the server has yet to generate again.
         self._has_diverged = False  # Whether the server generated something other than an expected token.
@@ -175,7 +175,7 @@ class Request:
     def _needed_constraint(self) -> Constraint | None:
         """The constraint that the server has to enforce: the parser's, except for a step that was not violated."""
         constraint = self._parser.constraint
-        return None if isinstance(constraint, Step) and constraint is not self._violated_step else constraint
+        return None if isinstance(constraint, Step) and constraint is not self._step_to_enforce else constraint
 
     def _find_unenforced_step(self) -> Step | None:
         """Return the `Step` that the output must follow now, or None if there is none or the server enforces it."""
@@ -213,20 +213,21 @@ class Request:
         return merge_replayed(outputs)
 
     def _start_segment_if_needed(self) -> None:
-        """Start an empty segment if there is no segment yet, or if the constraint has changed."""
+        """Start the first segment, or a new one if the constraint changed. Raises EngineError for an invalid schema."""
         is_first_segment = not self._segment_prompt
         if is_first_segment:
-            _validate_schemas(self._params)
-            self._segment_prompt = self._prompt
+            _validate_schemas(self._params)  # Checked only once, before any output.
+            self._start_segment(self._prompt)
         elif self._needed_constraint is not self._server_constraint:
-            # The new segment's prompt is the original prompt, followed by all the output so far.
-            *head, last_text = self._prompt
+            *leading_parts, final_string = self._prompt  # A rendered prompt always ends with a string.
             output = "".join(self._output_texts)
-            self._segment_prompt = [*head, f"{last_text}{output}"]
-        else:
-            return
+            self._start_segment([*leading_parts, f"{final_string}{output}"])
+
+    def _start_segment(self, prompt_and_output: list[int | str]) -> None:
+        """Switch to the needed constraint, and start an empty segment after the prompt and all the output so far."""
+        self._segment_prompt = prompt_and_output
         self._server_constraint = self._needed_constraint
-        self._n_tokens_before_completion = self._usage.tokens
+        self._n_output_tokens_in_prompt = self._usage.tokens
         if self._server_constraint is None or isinstance(self._server_constraint, Step):  # The parser checks a step.
             self._grammar_checker = None
         else:
@@ -249,7 +250,7 @@ class Request:
         if must_regenerate and not has_diverged:
             self._expected_tokens = deque(self.segment)
             return []
-        self._n_tokens_before_completion = self._usage.tokens  # All the output so far is now part of the prompt.
+        self._n_output_tokens_in_prompt = self._usage.tokens  # All the output so far is now part of the prompt.
         self._is_segment_in_prompt = True
         return [part for token in self.segment for part in self._to_prompt_parts(token)]
 
@@ -271,29 +272,27 @@ class Request:
 
     @convert_panics()
     def create_claim(self, backend: Backend) -> SlotClaim:
-        """Tokenize the prompt and remember its tokens. Return a claim for a server slot and its KV cache.
+        """Tokenize the prompt and remember its tokens. Return a claim for a server slot and its KV cache."""
 
-        The claim's boundaries are the positions at which the KV cache is worth saving, such as the ends of turns.
-        """
-
-        def encode(text: str) -> list[int]:
-            """Tokenize a rendered text in the same way as the prompt."""
-            if self._images:
+        def encode_suffix(text: str) -> list[int]:
+            """Tokenize a suffix of the rendered prompt. Unlike the whole prompt, a suffix gets no BOS."""
+            if self._images:  # A prompt with images is sent as one string, so it cannot be split at a quoted token.
                 text = _escape_quoted_control_tokens(text)
             parts = self._metadata.split_prompt(text)
             return backend.tokenize({"prompt": parts, "images": self._images}, add_special_tokens=False)
 
-        params = self._params_with_markers
+        params = self._params_with_image_markers
         tokens = backend.tokenize({"prompt": as_single_prompt(self._prompt), "images": self._images})
         self._prompt_token_ids = tokens
         self._n_prompt_tokens = len(tokens)
-        boundaries = find_turn_boundaries(params, self._metadata, encode, len(tokens))
-        starts_turn = not params.raw and params.messages[-1].role == "user"
+        save_positions = find_turn_boundaries(params, self._metadata, encode_suffix, len(tokens))
+        ends_with_user_message = not params.raw and params.messages[-1].role == "user"
         last_batch_start = len(tokens) - backend.settings.plan.batch_tokens
         if params.raw and last_batch_start > 0:
             # A raw prompt has no turns. Its end is the most likely part to change, so save the cache one batch earlier.
-            boundaries.insert(0, last_batch_start)
-        return SlotClaim(tokens, self.reserved_tokens, boundaries, starts_turn, uses_cache=not params.benchmark)
+            save_positions.insert(0, last_batch_start)
+        uses_cache = not params.benchmark
+        return SlotClaim(tokens, self.reserved_tokens, save_positions, ends_with_user_message, uses_cache)
 
     @convert_panics()
     def build_payload(self) -> Payload:
@@ -304,13 +303,13 @@ class Request:
         """
         self._start_segment_if_needed()
         self._draft_counts.append((0, 0))  # The completion's chunks update this entry.
-        self._held_token = None
+        self._held_token = None  # Discard any token that the previous completion held back.
         prompt = self._segment_prompt.copy()
-        # To apply penalties, `Completion` may need the segment apart from the prompt. It then gets `resumed_output`.
+        # With penalties, the caller may pass the segment to `Completion` separately, so that its tokens are counted.
         if not self._passes_segment_separately():
-            prompt += self._resume_segment()
+            prompt += self._resume_segment()  # Sets `_is_segment_in_prompt` if it returns the segment's tokens.
         sampling = self._sampling
-        start_position = self._n_tokens_before_completion
+        start_position = self._n_output_tokens_in_prompt
         completion_seed = self._seed ^ start_position  # Each starting position gets its own random numbers.
         payload: Payload = {
             "prompt": as_single_prompt(prompt),
@@ -322,13 +321,14 @@ class Request:
             "top_p": sampling.top_p,
             "min_p": sampling.min_p,
             "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
-            "seed": min(completion_seed, _RANDOM_SEED_SENTINEL - 1),
+            "seed": min(completion_seed, _MAX_SEED),
             "n_predict": -1 if sampling.max_tokens is None else sampling.max_tokens - start_position,
             "stream": True,
             "return_progress": True,
             "timings_per_token": True,
         }
-        if self._prompt_token_ids and prompt == self._prompt:
+        is_original_prompt = prompt == self._prompt  # No output has been appended.
+        if is_original_prompt and self._prompt_token_ids:
             payload["prompt_tokens"] = self._prompt_token_ids  # Saves tokenizing the prompt again.
         if self._images:
             payload["images"] = self._images
@@ -346,12 +346,13 @@ class Request:
         return payload
 
     def process_chunk(self, chunk: Chunk) -> Sequence[ParsedOutput]:
-        """Parse a server chunk (an error, prefill progress or text) into outputs. Raises EngineError for an error."""
+        """Parse a chunk into outputs, and set the finish reason if the response ends. Raises any server error."""
         if self.must_resume:  # A new completion is about to replace this one, so its remaining chunks are ignored.
             return ()
         if (error := chunk.get("error")) is not None:
-            is_context_overflow = "n_prompt_tokens" in error
-            if is_context_overflow and self._usage.tokens:  # The prompt fit, but the output has filled the context.
+            is_context_overflow = "n_prompt_tokens" in error  # Only an overflow error reports the prompt's length.
+            has_output = self._usage.tokens > 0
+            if is_context_overflow and has_output:  # The original prompt fit, but the output has filled the context.
                 self._finish_reason = "length"
                 return ()
             raise self._convert_error(error)
@@ -360,11 +361,13 @@ class Request:
             return ()
         if (progress := chunk.get("prompt_progress")) is not None:
             return (self._process_prefill_progress(progress),)
+        return self._process_output_chunk(chunk)
 
+    def _process_output_chunk(self, chunk: Chunk) -> Sequence[ParsedOutput]:
+        """Record a chunk's speculative draft counts, and return the outputs for its token or finish reason, if any."""
         timings = chunk.get("timings") or {}
         if "draft_n" in timings:  # The counts are cumulative, so they replace the current completion's entry.
             self._draft_counts[-1] = int(timings["draft_n"]), int(timings["draft_n_accepted"])
-        num_generated = self._n_tokens_before_completion + int(timings.get("predicted_n", 0))
         if not chunk.get("choices"):
             return ()
         [choice] = chunk["choices"]
@@ -372,6 +375,7 @@ class Request:
         if self._expected_tokens:  # The server is regenerating checkpoint tokens, which the client already has.
             self._check_regenerated_token(token_id, choice)
             return ()
+        num_generated = self._n_output_tokens_in_prompt + int(timings.get("predicted_n", 0))
         return list(self._process_choice(choice, num_generated, token_id))
 
     def _check_regenerated_token(self, token_id: int, choice: Chunk) -> None:
@@ -425,26 +429,27 @@ class Request:
         )
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
-        """Handle a chunk that has either a token or a finish reason.
+        """Yield the outputs for a `choice` in OpenAI's format, which has either a token or a finish reason.
 
-        The server sends EOS as ordinary text, and reports only in the next chunk that the model has stopped. So each
-        special token is held back until the next chunk shows whether the token was EOS.
+        The server sends EOS as ordinary text, and reports only in the next choice that the model has stopped. So text
+        that ends with a special token is held back until the next choice shows whether that token was EOS.
         """
         held = self._held_token
         self._held_token = None
         reason = choice.get("finish_reason")
         has_model_stopped = reason not in (None, "length")
         if has_model_stopped:  # Leave EOS out of both the count and the text.
-            num_generated -= 1
-            text_before_eos = self._strip_final_special_token(held.text if held else "")
-            yield from self._emit_text(text_before_eos, token_logprobs=(), num_generated=num_generated)
-        elif held:
-            yield from self._emit_text(*held)
-
-        if reason is None:
-            yield from self._emit_or_hold_token(choice, num_generated, token_id)
+            num_without_eos = num_generated - 1
+            text_before_eos = self._strip_final_special_token(held.text) if held else ""
+            yield from self._emit_text(text_before_eos, token_logprobs=(), num_generated=num_without_eos)
+            yield from self._end_completion(num_without_eos, has_model_stopped=True)
+            return
+        if held:  # The special token was not EOS after all.
+            yield from self._emit_text(held.text, held.logprobs, held.num_generated, held.token_id)
+        if reason == "length":
+            yield from self._end_completion(num_generated, has_model_stopped=False)
         else:
-            yield from self._end_response(reason, num_generated)
+            yield from self._emit_or_hold_token(choice, num_generated, token_id)
 
     def _strip_final_special_token(self, text: str) -> str:
         for special_token in self._special_tokens:
@@ -463,19 +468,18 @@ class Request:
             return
         yield from self._emit_text(text, logprobs, num_generated, token_id)
 
-    def _end_response(self, reason: str, num_generated: int) -> Iterator[ParsedOutput]:
-        """Set the finish reason once the server has ended a completion.
+    def _end_completion(self, num_generated: int, *, has_model_stopped: bool) -> Iterator[ParsedOutput]:
+        """Finish the response now that a completion has ended, unless the model stopped inside a tool call.
 
-        If the model stopped in the middle of a tool call, the response continues with a new completion instead.
         Raises EngineError if a response that was resumed without its grammar stops before its JSON is complete.
         """
         if self.is_finished:
             return
-        has_model_stopped = reason != "length"
-        if has_model_stopped and (step := self._find_unenforced_step()) is not None:
-            self._violated_step = step  # This starts a new completion, in which the server enforces the step.
+        if has_model_stopped and (unfinished_step := self._find_unenforced_step()) is not None:
+            self._step_to_enforce = unfinished_step  # `must_resume` now asks for a completion that enforces this step.
             return
-        yield from self._emit_text("", (), num_generated)  # Count any final tokens that came without text.
+        # Count any final tokens that came without text.
+        yield from self._emit_text(text="", token_logprobs=(), num_generated=num_generated)
         # The server gets no grammar for a segment that is resumed as part of the prompt.
         stopped_without_grammar = has_model_stopped and self._is_segment_in_prompt
         if stopped_without_grammar and self._grammar_checker and not self._grammar_checker.is_accepting:
@@ -491,29 +495,31 @@ class Request:
     ) -> Iterator[ParsedOutput]:
         """Add `text` to the response and yield its parsed outputs. Set the finish reason if the response ends here.
 
-        `num_generated` counts all output tokens so far, including those of `text`.
+        Text that would make a tool call invalid is dropped. `num_generated` counts the output so far, including `text`.
         """
         if not self._parser.allows(text) and (step := self._find_unenforced_step()) is not None:
-            # Drop the text, which would make a tool call invalid. In the next completion, the server enforces the step.
-            self._violated_step = step
+            self._step_to_enforce = step  # `must_resume` now asks for a completion that enforces this step.
             return
         n_new_tokens = max(0, num_generated - self._usage.tokens)
         self._record_output(text, token_logprobs, n_new_tokens, token_id)
-        if text and self._strip_leading_space:
-            text = text.removeprefix(" ")
-            self._strip_leading_space = False
-
-        outputs = list(self._parser.feed(text, n_new_tokens))
-        logprobs = self._align_logprobs(token_logprobs, text)
-        self._output_bytes += text.encode()
+        outputs = self._parse_text(text, token_logprobs, n_new_tokens)
         is_complete = self._parser.is_finished or self._is_grammar_finished()
-        outputs = annotate_last_delta(outputs, tokens=n_new_tokens, logprobs=logprobs)
-        yield from self._attach_unreported_tokens(outputs)
+        yield from self._attach_tokens_for_checkpoint(outputs)
 
         if is_complete:
             self._finish_reason = "stop"
         elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
             self._finish_reason = "length"  # A new completion is needed, but no tokens are left for it.
+
+    def _parse_text(self, text: str, logprobs: Sequence[SampledTokenLogprob], n_tokens: int) -> list[ParsedOutput]:
+        """Feed the text of `n_tokens` tokens to the parser, and return its outputs with that count and the logprobs."""
+        if text and self._strip_leading_space:  # SentencePiece puts a space before the response's first word.
+            text = text.removeprefix(" ")
+            self._strip_leading_space = False
+        outputs = list(self._parser.feed(text, n_tokens))
+        ready_logprobs = self._align_logprobs(logprobs, text)
+        self._output_bytes += text.encode()  # `_grammar_checker` reads these bytes.
+        return annotate_last_delta(outputs, tokens=n_tokens, logprobs=ready_logprobs)
 
     def _is_grammar_finished(self) -> bool:
         """Whether the output has reached the end of the current constraint's grammar."""
@@ -534,14 +540,14 @@ class Request:
             self._unreported_tokens.append(token)
 
     def _align_logprobs(self, entries: Sequence[SampledTokenLogprob], text: str) -> tuple[SampledTokenLogprob, ...]:
-        """Buffer the logprobs of `text`, and return those of all tokens whose text the parser no longer holds back."""
+        """Buffer the logprob of `text`, and return the buffered logprobs whose text the parser has already emitted."""
         if self._logprobs is None:
             return ()
-        for entry in entries:
+        for entry in entries:  # There is at most one entry, even if `text` took several tokens.
             self._logprobs.push(entry, text)
         return self._logprobs.pop_ready(self._parser.buffered_characters)
 
-    def _attach_unreported_tokens(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
+    def _attach_tokens_for_checkpoint(self, outputs: list[ParsedOutput]) -> list[ParsedOutput]:
         """Return `outputs` with the newly generated tokens attached, so that the caller adds them to the checkpoint.
 
         Under a grammar, the tokens are held back until the client sees some output. The server cannot resume a grammar

@@ -147,14 +147,14 @@ def _load_engine(file: Path, device_id: str, llamacpp_name: str | None) -> Itera
         engine.close()
 
 
-def _select_batch_tokens(llamacpp_name: str | None) -> int:
-    """Return the GPU batch size that placement uses, or 8 for a GPU that is emulated in software.
-
-    Such a device takes many minutes to compile the shaders for larger batches.
-    """
-    build = choose_build() if llamacpp_name else None
-    is_software = build and any(device.is_software for device in build.devices if device.name == llamacpp_name)
-    return 8 if is_software else ENGINES["llamacpp"].gpu_batch_tokens
+def _select_batch_tokens(gpu_name: str | None) -> int:
+    """Return the batch size for the GPU that llama.cpp calls `gpu_name`, or for the CPU if that is None."""
+    usual_batch_tokens = ENGINES["llamacpp"].gpu_batch_tokens
+    if not gpu_name or (build := choose_build()) is None:
+        return usual_batch_tokens
+    # A GPU that is emulated in software takes many minutes to compile the shaders for a large batch.
+    is_emulated = any(device.is_software for device in build.devices if device.name == gpu_name)
+    return 8 if is_emulated else usual_batch_tokens
 
 
 def _generate(engine: Engine, requests: Sequence[ChatParams]) -> list[tuple[Logprobs, Usage]]:

@@ -198,40 +198,43 @@ def plan_settings(
     fits_in_ram: bool = True,
     rpc_endpoints: Sequence[str] = (),
 ) -> ServerSettings:
-    """Return the server settings for a shard.
+    """Return the server settings for `shard`, which must be rank 0 of `instance`.
 
-    `has_gpu` matters only if `shard.offload` is None. It then lets llama.cpp spread the whole model over all GPUs.
+    If the shard has no offload plan and `has_gpu` is true, llama.cpp spreads the whole model over all GPUs.
 
     Raises:
         EngineError: A reserved device has no name in llama.cpp.
     """
     plan = shard.offload or default_plan(instance, shard, has_gpu=has_gpu)
-    gpu_layers = _count_gpu_layers(shard)
+    layers_by_gpu = _count_gpu_layers(shard)
     layout = instance.model_card.gguf_layout
     remote_devices = [device for other in instance.shards[1:] for device in list_served_devices(other)]
-    remote_layers = tuple(n_layers for _name, n_layers in remote_devices)
+    remote_layer_counts = tuple(n_layers for _name, n_layers in remote_devices)
     server_picks_gpus = shard.offload is None and has_gpu
-    n_layers_with_head = shard.n_layers + 1  # llama.cpp counts the output head as a layer.
-    plan_leaves_weights_on_cpu = sum(gpu_layers.values()) < n_layers_with_head or bool(plan.cpu_expert_layers)
-    has_cpu_weights = plan_leaves_weights_on_cpu and not server_picks_gpus
-    is_split = bool(remote_layers)
+    has_cpu_weights = not server_picks_gpus and _leaves_weights_on_cpu(shard, plan)
+    is_split = bool(remote_devices)
     return ServerSettings(
         model_path=model_path,
         threads=threads,
         context_tokens=instance.context_tokens,
         plan=plan,
-        gpu_layers=None if server_picks_gpus else gpu_layers,
+        gpu_layers=None if server_picks_gpus else layers_by_gpu,
         cache_type=_CACHE_TYPES[instance.kv_bits],
         maps_file=_should_map_file(plan, is_split=is_split, has_cpu_weights=has_cpu_weights, fits_in_ram=fits_in_ram),
-        speculates=instance.effective_draft != "none",
+        speculates=instance.effective_draft != "none",  # This is `instance.draft`, or else the engine's default.
         draft_path=draft_path,
         projector_path=projector_path,
         rpc_endpoints=tuple(rpc_endpoints),
-        remote_layers=remote_layers,
+        remote_layers=remote_layer_counts,
         draft_head=find_draft_head(instance.model_card, instance.draft),
         pooling=layout.pooling if layout else None,
         has_checkpoints=layout is not None and not layout.is_trimmable,
     )
+
+
+def _leaves_weights_on_cpu(shard: Shard, plan: OffloadPlan) -> bool:
+    n_layers_with_head = shard.n_layers + 1  # llama.cpp counts the output head as a layer.
+    return sum(_count_gpu_layers(shard).values()) < n_layers_with_head or bool(plan.cpu_expert_layers)
 
 
 def _should_map_file(plan: OffloadPlan, *, is_split: bool, has_cpu_weights: bool, fits_in_ram: bool) -> bool:
@@ -298,7 +301,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--log-colors": "off",
         # Prompts arrive rendered. The server would refuse to start if it could not parse the model's template.
         "--chat-template": "chatml",
-        **_device_values(settings),
+        **_device_flags(settings),
         **(_speculation_values(settings) if settings.speculates else {}),
     }
     arguments = list[str]()
@@ -331,11 +334,12 @@ def _select_log_level(settings: ServerSettings, options: Collection[str]) -> int
     return _LOG_LEVEL_WARNING if settings.speculates else LOG_LEVEL_ERROR
 
 
-def _device_values(settings: ServerSettings) -> dict[str, object]:
-    """Return the flags that put the layers on devices. If `gpu_layers` is None, llama.cpp spreads them itself."""
-    if settings.gpu_layers is None:
+def _device_flags(settings: ServerSettings) -> dict[str, object]:
+    """Return the flags that put the layers on devices. The caller omits a flag whose value is None."""
+    server_picks_devices = settings.gpu_layers is None
+    if server_picks_devices:
         return {"--gpu-layers": ALL_LAYERS}
-    device_layers = settings.device_layers
+    device_layers = settings.device_layers  # The layer counts in `gpu_layers`, then those of other nodes' devices.
     return {
         "--device": ",".join(device_layers) or "none",
         "--gpu-layers": sum(device_layers.values()),

@@ -5,6 +5,7 @@
 - A *claim* (`SlotClaim`) is one request's prompt, KV cache reservation and prefill progress.
 - A *trimmable* cache (full attention) can be cut back to any prefix. Sliding windows and recurrent states can continue
   only from their end, or from the one *checkpoint* that the server keeps shortly before the end of each prompt.
+  To *rewind* a slot is to return it to that checkpoint.
 - A *stop* is a position at which a prefill pauses so that its slot can be saved. It is unrelated to stop sequences.
 - *Turn boundaries* are the positions at which later prompts are likely to diverge, such as the system prompt's end.
 - A prompt's *branch position* is where it diverges from all sequences in the slots and saved states.
@@ -37,6 +38,8 @@ _MAX_INTERVAL_COST = 0.04
 """The copies within a system prompt take at most about this part of its prefill."""
 _MAX_STATES = 256
 """Lookups scan all states."""
+PREFILL_UNFINISHED = 0
+"""The value of `SlotClaim.sent_tokens` until the server has prefilled the prompt that it was last sent."""
 
 
 class StateKind(Enum):
@@ -86,7 +89,7 @@ class SlotClaim:
     awaited: set[int] = field(default_factory=set)
     position: int = 0
     inherited_tokens: int = 0
-    sent_tokens: int = 0
+    sent_tokens: int = PREFILL_UNFINISHED
 
 
 class Assignment(NamedTuple):
@@ -119,7 +122,13 @@ class CacheShape(NamedTuple):
 
 
 class SlotTable:
-    """The running claims and idle sequences by slot, and the saved states in eviction order."""
+    """The running claims and idle sequences by slot, and the saved states in eviction order.
+
+    `shape` describes the server's cache. Copying a state is `shape.copy_speedup` times as fast as prefilling it.
+    `shape` also flags two bugs of older llama.cpp builds, which the table avoids:
+    - `aborts_on_repeat`: the server crashes if it is sent exactly the tokens that a slot or its checkpoint holds.
+    - `rewinds_alone`: the server crashes if it rewinds a slot while another slot is in use.
+    """
 
     def __init__(self, shape: CacheShape, limit_bytes: int, *, has_disk: bool = False) -> None:
         """`limit_bytes` is the RAM for all saved states. With `has_disk`, a state too large for RAM goes to disk."""
@@ -131,8 +140,7 @@ class SlotTable:
         self.running: dict[int, SlotClaim] = {}
         self.idle: dict[int, PrefixEntry] = {}
         self.saved: list[SavedState] = []
-        # The length of the last prompt sent to each slot. Some servers abort if the next prompt repeats that prompt.
-        self._last_sent_lengths: dict[int, int] = {}
+        self._last_sent_lengths: dict[int, int] = {}  # The length of the last prompt that each slot was sent.
 
     @property
     def saved_bytes(self) -> int:
@@ -153,9 +161,9 @@ class SlotTable:
         return max((match_prompt(entry, claim.tokens) for entry in entries), default=0)
 
     def follow(self, claim: SlotClaim) -> bool:
-        """Arrange for `claim` to reuse a prefix that another request (the leader) is prefilling, if waiting pays off.
+        """Return whether `claim` should wait for a prefix that another request (the leader) is prefilling.
 
-        On success, add a stop at which the leader saves that prefix, and return True: `claim` should now wait.
+        If so, also give the leader a stop at which it saves that prefix, for `claim` to restore.
         """
         leaders = [other for other in self.running.values() if other.stops]  # Only these will pause their prefill.
         if not claim.uses_cache or not leaders:
@@ -164,31 +172,35 @@ class SlotTable:
         max_reusable_tokens = len(claim.tokens) - 1  # The last token must always be prefilled, for its logits.
         for leader in leaders:
             shared_tokens = min(common_prefix_length(leader.tokens, claim.tokens), max_reusable_tokens)
-            stop = self._choose_shared_stop(leader, shared_tokens)
+            stop = self._choose_leader_stop(leader, shared_tokens)
             if stop is None:
                 continue
             served_tokens = min(stop, shared_tokens)  # For a trimmable cache, the stop may lie past the shared prefix.
-            gained_tokens = served_tokens - already_reusable_tokens
-            wait_tokens = stop - leader.position
-            pays_off = gained_tokens >= self._min_stop_gain_tokens and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
-            is_within_prefill = stop < len(leader.tokens)
-            if pays_off and is_within_prefill and self._fits_in_ram(stop):
+            if self._is_worth_waiting(leader, stop, gained_tokens=served_tokens - already_reusable_tokens):
                 leader.stops.setdefault(stop, StateKind.ANCHOR)
-                leader.awaited.add(stop)
+                leader.awaited.add(stop)  # The leader may skip the save at other stops, but never at an awaited one.
                 return True
         return False
 
-    def _choose_shared_stop(self, leader: SlotClaim, prefix_end: int) -> int | None:
-        """Return a stop at which the running request `leader` can save its tokens up to `prefix_end`, or None."""
+    def _is_worth_waiting(self, leader: SlotClaim, stop: int, gained_tokens: int) -> bool:
+        """Whether to wait until the request `leader` saves a state at `stop`, which would spare `gained_tokens`."""
+        wait_tokens = stop - leader.position
+        pays_off = gained_tokens >= self._min_stop_gain_tokens and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
+        is_within_prefill = stop < len(leader.tokens)
+        return pays_off and is_within_prefill and self._fits_in_ram(stop)
+
+    def _choose_leader_stop(self, leader: SlotClaim, prefix_end: int) -> int | None:
+        """Return where the running request `leader` should save the prefix that a waiting request shares with it.
+
+        This is one of the leader's planned stops, or else `prefix_end` as a new stop. None means that it is too late.
+        """
         next_stop = min(leader.stops)  # The server is already prefilling up to here, so no earlier stop can be added.
         if next_stop > prefix_end:
             # The saved state would be too long, and only a trimmable state can be cut back to the prefix.
             return next_stop if self.shape.is_trimmable else None
-        if next_stop == prefix_end:
-            return next_stop
         for planned_stop in leader.stops:
-            is_just_before_end = prefix_end - self._min_stop_gain_tokens < planned_stop <= prefix_end
-            if is_just_before_end:  # An extra stop would gain too few tokens over this one.
+            is_close_enough = prefix_end - self._min_stop_gain_tokens < planned_stop <= prefix_end
+            if is_close_enough:  # A new stop would gain too few tokens over the planned stop.
                 return planned_stop
         return prefix_end
 
@@ -197,77 +209,79 @@ class SlotTable:
 
         Check `has_room` before. The caller performs these operations, and passes each state that it saves to `add`.
         """
-        can_reuse_abort_server = self.shape.aborts_on_repeat or self._would_rewind_abort_server()
+        # Check this first, because the steps below change how many slots are in use.
+        reuse_may_crash_server = self.shape.aborts_on_repeat or self._is_rewind_unsafe()
         self._forget_unsafe_prefixes(claim)
         slot, state_to_restore, cached_tokens = self._choose_source(claim)
         branch_position = self._find_branch(claim)
-        displaced_to_save = self._take_over_slot(claim, slot, state_to_restore)
-        self.running[slot] = claim
+        displaced = self._take_over_slot(claim, slot, state_to_restore)
+        displaced_to_save = {slot: displaced} if displaced and self._should_save_displaced(displaced, claim) else {}
         claim.position = cached_tokens
-        self.refresh(claim)
+        self.refresh(claim)  # Protects the saved states that this prompt needs from eviction.
 
-        pending_bytes = sum(self.shape.count_bytes(len(entry.tokens)) for entry in displaced_to_save.values())
-        idle_to_save, slots_to_erase = self.clear_idle_slots(pending_bytes)
-        if can_reuse_abort_server and cached_tokens == 0:
+        displaced_bytes = sum(self.shape.count_bytes(len(entry.tokens)) for entry in displaced_to_save.values())
+        idle_to_save, slots_to_erase = self.clear_idle_slots(pending_bytes=displaced_bytes)
+        if reuse_may_crash_server and cached_tokens == 0:
             slots_to_erase.append(slot)  # Otherwise the server might reuse the slot's old tokens by itself.
 
         if claim.uses_cache:
             claim.stops = self._plan_stops(claim, branch_position)
         reuses_slot_content = state_to_restore is None and cached_tokens > 0
         if self.shape.aborts_on_repeat and reuses_slot_content:
-            # To pause at a stop, a request sends its prompt only up to there. This server aborts if it is sent exactly
-            # the tokens that the slot or its checkpoint holds, so remove the stops in that range.
-            last_prompt_end = self._last_sent_lengths[slot]
-            for position in range(last_prompt_end - _SERVER_CHECKPOINT_TOKENS, last_prompt_end + 1):
-                claim.stops.pop(position, None)
+            self._remove_unsafe_stops(claim, slot)
         return Assignment(slot, idle_to_save | displaced_to_save, slots_to_erase, state_to_restore, cached_tokens)
 
-    def _take_over_slot(self, claim: SlotClaim, slot: int, to_restore: SavedState | None) -> dict[int, PrefixEntry]:
-        """Remove a slot's idle sequence. Return `{slot: sequence}` if the sequence must be saved first, or else `{}`.
+    def _remove_unsafe_stops(self, claim: SlotClaim, slot: int) -> None:
+        """Remove the stops from the slot's checkpoint to the end of its last prompt, to avoid `aborts_on_repeat`."""
+        # To pause at a stop, a request sends its prompt only up to there, which could be exactly what the slot holds.
+        last_prompt_end = self._last_sent_lengths[slot]
+        for position in range(last_prompt_end - _SERVER_CHECKPOINT_TOKENS, last_prompt_end + 1):
+            claim.stops.pop(position, None)
 
-        Also set `claim.inherited_tokens`, the number of tokens that the slot will hold when the request starts.
-        """
+    def _take_over_slot(self, claim: SlotClaim, slot: int, to_restore: SavedState | None) -> PrefixEntry | None:
+        """Mark `slot` as running `claim`, and return the idle sequence that the slot held, if any."""
         idle_sequence = self.idle.pop(slot, None)
-        if to_restore is not None:
-            claim.inherited_tokens = len(to_restore.entry.tokens)
-        elif idle_sequence is not None:
-            claim.inherited_tokens = len(idle_sequence.tokens)
-        if idle_sequence is None or _continues(claim.tokens, idle_sequence):
-            return {}
-        return {slot: idle_sequence} if self._is_worth_saving(idle_sequence) else {}
+        self.running[slot] = claim
+        initial_sequence = idle_sequence if to_restore is None else to_restore.entry
+        if initial_sequence is not None:  # Its tokens take up KV cache until the server starts on the new prompt.
+            claim.inherited_tokens = len(initial_sequence.tokens)
+        return idle_sequence
+
+    def _should_save_displaced(self, idle_sequence: PrefixEntry, claim: SlotClaim) -> bool:
+        """Whether to save an idle sequence before `claim` overwrites its slot."""
+        is_obsolete = _continues(claim.tokens, idle_sequence)  # The new prompt is the same conversation's next step.
+        return not is_obsolete and self._is_worth_saving(idle_sequence)
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> tuple[dict[int, PrefixEntry], list[int]] | None:
-        """Grow a claim's KV cache reservation to `reserved_tokens`, or return None if there is no room.
+        """Grow a claim's KV cache reservation to `reserved_tokens`, and then clear the idle slots.
 
-        Idle slots make way as needed. Return their sequences to save (by slot), and then the slots to erase.
+        Return `(sequences_to_save_by_slot, slots_to_erase)`, or None if the running requests leave no room.
         """
         # The tokens that the slot held when the request started (`inherited_tokens`) may exceed the reservation.
         occupied_tokens = max(claim.reserved_tokens, claim.inherited_tokens)
-        if reserved_tokens - occupied_tokens > self.free_tokens:
+        if reserved_tokens - occupied_tokens > self.free_tokens:  # The tokens of idle slots count as free.
             return None
         claim.reserved_tokens = reserved_tokens
         return self.clear_idle_slots()
 
     def release(self, slot: int) -> None:
-        """Mark a finished request's slot as idle, and record its tokens and the positions to which it can rewind."""
+        """Mark a finished request's slot as idle. Record its reusable tokens, and the length of its last prompt."""
         claim = self.running.pop(slot)
-        has_finished_prefill = claim.sent_tokens > 0  # This field is 0 during a prefill, and then the prompt's length.
-        if has_finished_prefill:
-            self._last_sent_lengths[slot] = claim.sent_tokens
+        if claim.sent_tokens != PREFILL_UNFINISHED:
+            self._last_sent_lengths[slot] = claim.sent_tokens  # Lets `assign` recognize a repeat of this prompt.
             tokens = claim.tokens
-            # llama-server always takes its checkpoint a fixed number of tokens before the end of the prompt.
             server_checkpoint = max(0, claim.sent_tokens - _SERVER_CHECKPOINT_TOKENS)
             before_last_token = len(tokens) - 1  # The last sampled token may not be in the KV cache.
             checkpoints = _as_checkpoints(server_checkpoint, before_last_token)
         else:
-            # An interrupted prefill had sent the prompt up to its next stop, or the whole prompt if no stop was left.
+            # The server was given the prompt up to the next stop, if any, but has prefilled only to `claim.position`.
             self._last_sent_lengths[slot] = min(claim.stops, default=len(claim.tokens))
             tokens = claim.tokens[: claim.position]
             checkpoints = {}
-        # The tokens after the last turn boundary count as the response, since the next prompt may differ there.
-        prompt_length = min(claim.boundaries[-1], len(tokens)) if claim.boundaries else len(tokens)
+        # The conversation's next prompt is expected to start with the same tokens only up to the last turn boundary.
+        stable_length = min(claim.boundaries[-1], len(tokens)) if claim.boundaries else len(tokens)
         reusable_tokens = tokens if claim.uses_cache else []
-        self.idle[slot] = PrefixEntry(reusable_tokens, self.shape.is_trimmable, checkpoints, prompt_length)
+        self.idle[slot] = PrefixEntry(reusable_tokens, self.shape.is_trimmable, checkpoints, stable_length)
 
     def add(self, state: SavedState) -> None:
         """Add a saved state, and drop those that it makes redundant. Call `evict` next."""
@@ -291,21 +305,18 @@ class SlotTable:
             del self.saved[0]
 
     def refresh(self, claim: SlotClaim) -> None:
-        """Reorder the saved states for eviction, and drop outdated states of the conversation that `claim` continues.
+        """Reorder the saved states so that those which `claim` needs are evicted last.
 
-        The states that serve the most of its prompt, up to each turn boundary and up to its end, are evicted last.
+        The other states from earlier steps of its conversation are outdated. Demote the latest two, and drop the rest.
         """
         shared_tokens = {state: common_prefix_length(state.entry.tokens, claim.tokens) for state in self.saved}
         needed = _find_needed_states(shared_tokens, prefix_ends=(*claim.boundaries, len(claim.tokens)))
-        outdated = list[SavedState]()
-        for state in self.saved:
-            is_same_conversation = shared_tokens[state] >= state.entry.prompt_length  # Its whole prompt is shared.
-            if is_same_conversation and state.kind is StateKind.STEP and state not in needed:
-                outdated.append(state)
-        others = [state for state in self.saved if state not in needed and state not in outdated]
+        unneeded = [state for state in self.saved if state not in needed]
+        outdated = [state for state in unneeded if _is_earlier_step(state, shared_tokens[state])]
+        others = [state for state in unneeded if state not in outdated]
 
-        # Keep only the two largest outdated states. They are useful again if this prompt is just a side request (such
-        # as one for a title), after which the conversation resumes from an earlier step.
+        # This prompt may be a side request (such as for a title), after which the conversation resumes from an earlier
+        # step. So keep the latest two steps, which are the largest because a conversation grows.
         kept_outdated = sorted(outdated, key=lambda state: len(state.data))[-2:]
         for state in kept_outdated:
             state.is_demoted = True
@@ -315,25 +326,25 @@ class SlotTable:
         needed_longest_first = sorted(needed, key=lambda state: -len(state.entry.tokens))
         self.saved = [*kept_outdated, *others, *needed_longest_first]  # Eviction starts at the front.
 
-    def _would_rewind_abort_server(self) -> bool:
+    def _is_rewind_unsafe(self) -> bool:
         """Whether rewinding a slot to its checkpoint would abort the server, because another slot is in use."""
-        aborts_unless_alone = self.shape.rewinds_alone  # A bug in older llama.cpp builds.
-        return aborts_unless_alone and len(self.running) + len(self.idle) > 1
+        return self.shape.rewinds_alone and len(self.running) + len(self.idle) > 1
 
     def _forget_unsafe_prefixes(self, claim: SlotClaim) -> None:
-        """Forget the idle slots' tokens and checkpoints whose reuse by `claim` would abort an older llama-server."""
-        is_rewind_unsafe = self._would_rewind_abort_server()
+        """Keep `claim` from reusing an idle slot in a way that would crash an older llama-server."""
+        is_rewind_unsafe = self._is_rewind_unsafe()
         for slot, entry in self.idle.items():
-            n_decoded = len(entry.tokens) - 1  # The last sampled token may not be in the KV cache.
-            repeats_last_prompt = (
-                n_decoded <= len(claim.tokens)
-                and len(claim.tokens) == self._last_sent_lengths[slot]
-                and common_prefix_length(entry.tokens, claim.tokens) >= n_decoded
-            )
-            if self.shape.aborts_on_repeat and repeats_last_prompt:
-                self.idle[slot] = replace(entry, tokens=[], checkpoints={})
-            elif is_rewind_unsafe:  # Allow a prompt to continue only from the slot's end, which needs no rewind.
-                self.idle[slot] = replace(entry, checkpoints=_as_checkpoints(n_decoded))
+            if self.shape.aborts_on_repeat and self._may_hold_exact_prompt(slot, claim.tokens):
+                self.idle[slot] = replace(entry, tokens=[], checkpoints={})  # Treat the slot as empty.
+            elif is_rewind_unsafe:
+                # Make the end of the slot's KV cache the only position from which a prompt may continue.
+                cache_end = len(entry.tokens) - 1  # The last sampled token may not be in the KV cache.
+                self.idle[slot] = replace(entry, checkpoints=_as_checkpoints(cache_end))
+
+    def _may_hold_exact_prompt(self, slot: int, prompt: list[int]) -> bool:
+        """Whether an idle slot's KV cache may hold exactly `prompt`, because the slot was last sent the same prompt."""
+        cached = self.idle[slot].tokens[:-1]  # The last sampled token may not be in the KV cache.
+        return len(prompt) == self._last_sent_lengths[slot] and prompt[: len(cached)] == cached
 
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
         """Return the slot for `claim`, the saved state to restore there or None, and the number of reused tokens."""
@@ -363,17 +374,22 @@ class SlotTable:
     def _choose_state(self, claim: SlotClaim, slot: int, tokens_from_slot: int) -> SavedState | None:
         """Return the state to restore into `slot`, or None to reuse the `tokens_from_slot` that are already there."""
         states = [state for state in self.saved if len(state.entry.tokens) <= self.free_tokens]
-        tokens_to_beat = tokens_from_slot
-        # The slot's last token may not be in the KV cache, so dropping only that token is not a rewind.
-        needs_rewind = tokens_from_slot > 0 and tokens_from_slot < len(self.idle[slot].tokens) - 1
-        if needs_rewind and not self.shape.is_trimmable:
-            # This rewind needs the server's checkpoint, whose position differs between llama.cpp builds. A restore is
-            # more reliable, so give the slot no credit, and consider every state that serves at least as many tokens.
+        tokens_without_restore = tokens_from_slot
+        if self._needs_rewind(slot, tokens_from_slot):
+            # A rewind is unreliable, because the checkpoint's position differs between llama.cpp builds. So prefer any
+            # state that serves at least as many tokens, and rate those states as if the slot were empty.
             states = [state for state in states if match_prompt(state.entry, claim.tokens) >= tokens_from_slot]
-            tokens_to_beat = 0
+            tokens_without_restore = 0
         entries = [state.entry for state in states]
-        index = find_best_entry(entries, claim.tokens, tokens_to_beat, self.shape.copy_speedup)
+        index = find_best_entry(entries, claim.tokens, tokens_without_restore, self.shape.copy_speedup)
         return None if index is None else states[index]
+
+    def _needs_rewind(self, slot: int, reused_tokens: int) -> bool:
+        """Whether the server must return to its checkpoint in order to reuse the slot's first `reused_tokens`."""
+        if reused_tokens <= 0 or self.shape.is_trimmable:
+            return False
+        cache_end = len(self.idle[slot].tokens) - 1  # The last sampled token may not be in the KV cache.
+        return reused_tokens < cache_end
 
     def _would_lose_conversation(self, slot: int, cached_tokens: int) -> bool:
         """Whether reusing `cached_tokens` discards over half of an idle sequence that is too large to save in RAM."""
@@ -396,13 +412,14 @@ class SlotTable:
         for position, kind in sorted(self._list_stop_candidates(claim, branch_position).items()):
             already_saved_tokens = max(previous_stop, self._count_saved_tokens(claim.tokens, position))
             gained_tokens = position - already_saved_tokens
-            copy_cost_tokens = position // self.shape.copy_speedup  # The copy's duration, in tokens of prefill.
+            copy_cost_tokens = position // self.shape.copy_speedup  # The copy takes as long as this much prefill.
             is_worth_copy = gained_tokens >= max(self._min_stop_gain_tokens, copy_cost_tokens)
-            is_ahead = claim.position < position < len(claim.tokens)
-            if is_ahead and is_worth_copy and self._can_store(position):
+            is_yet_to_prefill = claim.position < position < len(claim.tokens)  # The prefill starts at `claim.position`.
+            if is_yet_to_prefill and is_worth_copy and self._can_store(position):
                 stops[position] = kind
                 previous_stop = position
-        return dict.fromkeys(self._plan_interval_stops(claim), StateKind.INTERVAL) | stops
+        interval_stops = dict.fromkeys(self._plan_interval_stops(claim), StateKind.INTERVAL)
+        return interval_stops | stops  # A position that is in both keeps its kind from `stops`.
 
     def _count_saved_tokens(self, prompt: list[int], length: int) -> int:
         """Return how many of a prompt's first `length` tokens the best saved state serves."""
@@ -412,14 +429,15 @@ class SlotTable:
     def _list_stop_candidates(self, claim: SlotClaim, branch_position: int) -> dict[int, StateKind]:
         """Return the positions at which a prefill could pause to save a state, and the kind of each state."""
         if self.shape.is_trimmable:
-            # Stop at the end of the system prompt, which is the first of several boundaries, and before the last token.
-            candidates = {claim.boundaries[0]: StateKind.ANCHOR} if len(claim.boundaries) > 1 else {}
-            candidates[len(claim.tokens) - 1] = StateKind.STEP
+            has_system_prompt = len(claim.boundaries) > 1  # If so, the first boundary is the system prompt's end.
+            candidates = {claim.boundaries[0]: StateKind.ANCHOR} if has_system_prompt else {}
+            # The longest possible state can be cut back to any other position, so `branch_position` needs no stop.
+            last_possible_stop = len(claim.tokens) - 1
+            candidates[last_possible_stop] = StateKind.STEP
             return candidates
         candidates = dict.fromkeys((branch_position, *claim.boundaries), StateKind.ANCHOR)
-        ends_with_user_message = claim.starts_turn
-        if claim.boundaries and not ends_with_user_message:
-            # In the middle of a turn, as after a tool result, only the next step continues from the last boundary.
+        is_mid_turn = not claim.starts_turn  # For example, the prompt ends with a tool result.
+        if claim.boundaries and is_mid_turn:  # Only the conversation's next step will continue from the last boundary.
             candidates[claim.boundaries[-1]] = StateKind.STEP
         return candidates
 
@@ -447,8 +465,8 @@ class SlotTable:
     ) -> tuple[dict[int, PrefixEntry], list[int]]:
         """Remove idle sequences, because they slow decoding. Return those to save (by slot), and the slots to erase.
 
-        A sequence stays in its slot if RAM is too full to save it and the KV cache still has room. `is_forced` removes
-        all sequences. `pending_bytes` is the size of other states that the caller is about to save.
+        If the spare RAM cannot hold a sequence, the sequence stays in its slot while the KV cache has room, unless
+        `is_forced`. `pending_bytes` is the size of other states that the caller is about to save.
         """
         sequences_to_save = dict[int, PrefixEntry]()
         slots_to_erase = list[int]()
@@ -458,11 +476,10 @@ class SlotTable:
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))
             needs_saving = self._has_unsaved_tokens(entry)
-            is_ram_too_full = needs_saving and size_bytes > spare_bytes
-            remaining_idle_tokens = self._count_idle_tokens()  # This falls with each sequence that the loop removes.
-            kv_cache_has_room = remaining_idle_tokens <= self.free_tokens
-            if is_ram_too_full and kv_cache_has_room and not is_forced:
+            exceeds_spare_ram = needs_saving and size_bytes > spare_bytes
+            if exceeds_spare_ram and not is_forced and self._has_room_for_idle_sequences():
                 continue
+            # The sequence must go. Save it even without spare RAM, if evicting other states or using the disk will do.
             if needs_saving and self._can_store(len(entry.tokens)):
                 sequences_to_save[slot] = entry
                 spare_bytes -= size_bytes
@@ -470,8 +487,9 @@ class SlotTable:
             del self.idle[slot]
         return sequences_to_save, slots_to_erase
 
-    def _count_idle_tokens(self) -> int:
-        return sum(len(entry.tokens) for entry in self.idle.values())
+    def _has_room_for_idle_sequences(self) -> bool:
+        """Whether all idle sequences fit into the part of the KV cache that the running requests leave free."""
+        return sum(len(entry.tokens) for entry in self.idle.values()) <= self.free_tokens
 
     def _has_unsaved_tokens(self, entry: PrefixEntry) -> bool:
         """Whether an entry has enough tokens beyond what the saved states already serve."""
@@ -510,22 +528,23 @@ def _as_checkpoints(*positions: int) -> dict[int, int]:
 
 
 def _find_needed_states(shared_tokens: dict[SavedState, int], prefix_ends: Sequence[int]) -> set[SavedState]:
-    """Return the state that serves the most tokens of `prompt[:end]`, for each of `prefix_ends`.
+    """Return the best state for each prefix `prompt[:end]`, except where no state serves `MIN_PREFIX_TOKENS`.
 
     `shared_tokens` is the number of leading tokens that each state has in common with the prompt.
     """
     needed = set[SavedState]()
     for end in prefix_ends:
-        # An earlier request may have placed the same turn boundary, and so its state, a few tokens later.
-        max_length = end + BOUNDARY_TOLERANCE_TOKENS
-        n_served = dict[SavedState, int]()
-        for state, n_shared in shared_tokens.items():
-            n_wanted = min(n_shared, max_length)
-            n_served[state] = state.entry.usable_length(n_wanted)  # Less if the state cannot be cut back to there.
-        best = max(n_served, key=lambda state: (n_served[state], -len(state.data)), default=None)  # Ties: the smallest.
-        if best is not None and n_served[best] >= MIN_PREFIX_TOKENS:
-            needed.add(best)
+        limit = end + BOUNDARY_TOLERANCE_TOKENS  # Turn boundaries are estimates, so accept a slightly longer state.
+        served = {state: state.entry.usable_length(min(shared, limit)) for state, shared in shared_tokens.items()}
+        useful_states = [state for state in served if served[state] >= MIN_PREFIX_TOKENS]
+        if useful_states:  # The best state serves the most tokens. In a tie, the smallest state wins.
+            needed.add(max(useful_states, key=lambda state: (served[state], -len(state.data))))
     return needed
+
+
+def _is_earlier_step(state: SavedState, shared_tokens: int) -> bool:
+    """Whether a new prompt, which shares `shared_tokens` with `state`, comes later in the same conversation."""
+    return state.kind is StateKind.STEP and shared_tokens >= state.entry.prompt_length
 
 
 def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:

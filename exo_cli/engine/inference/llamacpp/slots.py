@@ -17,7 +17,7 @@ from exo_cli.engine.inference import Cancelled
 from exo_cli.engine.inference.fallbacks import log_note
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFileError, SlotFiles
-from exo_cli.engine.inference.llamacpp.slot_table import SavedState, SlotClaim, SlotTable, StateKind
+from exo_cli.engine.inference.llamacpp.slot_table import PREFILL_UNFINISHED, SavedState, SlotClaim, SlotTable, StateKind
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, PrefixEntry
 
 _POLL_SECONDS = 0.05
@@ -25,17 +25,21 @@ _SLOW_PREFILL_TOKENS_PER_SECOND = 200
 
 
 class SlotPool:
-    """Thread-safe. Without `files`, it only divides the KV cache, and the server chooses slots by itself."""
+    """Hands out a server's slots, and saves and restores their contents. Thread-safe.
+
+    `files` copies a slot to and from RAM, through the server's slot files. `disk` also keeps those copies on disk.
+    Without `files`, the pool only divides the KV cache, and the server chooses slots by itself.
+    """
 
     def __init__(self, table: SlotTable, files: SlotFiles | None, disk: DiskStates | None = None) -> None:
         self._table = table
         self._files = files
         self._disk = disk
-        self._reserved_bytes = table.limit_bytes
-        self._changed = threading.Condition()
-        self._waiting: list[SlotClaim] = []
-        self._blocked: set[SlotClaim] = set()
-        self._restored: dict[SlotClaim, SavedState] = {}
+        self._reserved_bytes = table.limit_bytes  # `set_spare_bytes` later raises the table's limit above this.
+        self._condition = threading.Condition()  # Locks the table, and wakes the waiting requests.
+        self._claims_in_line: list[SlotClaim] = []
+        self._awaiting_empty_cache: set[SlotClaim] = set()
+        self._unconfirmed_restores: dict[SlotClaim, SavedState] = {}  # Kept until the server reports its reuse.
 
     @property
     def chooses_slots(self) -> bool:
@@ -60,17 +64,17 @@ class SlotPool:
             return
         self._table.limit_bytes = self._reserved_bytes + spare_bytes
         # Do not wait for a thread that holds the lock to save or restore a slot. That thread evicts when it is done.
-        has_lock = self._changed.acquire(timeout=_POLL_SECONDS)
+        has_lock = self._condition.acquire(timeout=_POLL_SECONDS)
         if has_lock:
             self._table.evict()
-            self._changed.release()
+            self._condition.release()
 
     def acquire(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool = False) -> int | None:
         """Wait for a free slot, load the best cached prefix of the prompt into it, and return it. None if cancelled.
 
         `is_resuming` marks a response that gave up its slot midway. It goes first, and saves no states during prefill.
         """
-        with self._changed:
+        with self._condition:
             if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
                 return None
             self._load_from_disk(claim)
@@ -92,7 +96,7 @@ class SlotPool:
         """Grow a running request's KV cache reservation, clearing idle slots for it. False means there is no room."""
         if reserved_tokens <= claim.reserved_tokens:
             return True
-        with self._changed:
+        with self._condition:
             clearing = self._table.extend(claim, reserved_tokens)
             if clearing is None:
                 return False
@@ -106,24 +110,25 @@ class SlotPool:
         Stop counting the slot's previous tokens against the KV cache. Discard a restored state that was not reused.
         """
         claim.inherited_tokens = 0  # The server has now dropped the previous tokens that the prompt does not share.
-        restored_state = self._restored.pop(claim, None)
+        restored_state = self._unconfirmed_restores.pop(claim, None)
         expected_tokens = claim.position
         # Some builds report a successful restore and then reuse nothing. Recomputing a few tokens is normal, however.
         tolerance_tokens = MIN_PREFIX_TOKENS
         if restored_state and cached_tokens < expected_tokens - tolerance_tokens:
-            with self._changed:
+            with self._condition:
                 self._discard(restored_state, f"llama.cpp reused {cached_tokens} of {expected_tokens} tokens")
 
     def find_stop(self, claim: SlotClaim) -> int | None:
         """Return the next position at which the prefill must pause to save its slot, or None if there is none."""
-        if not claim.stops:  # This needs no lock: other threads add stops only to a claim that has some.
+        # This test is safe without the lock, because other threads never remove a stop and never add a first stop.
+        if not claim.stops:
             return None
-        with self._changed:
+        with self._condition:
             return min(claim.stops)
 
     def reach_stop(self, claim: SlotClaim, slot: int, position: int) -> None:
         """Handle a prefill that has paused at `position`: save its slot if needed, and wake the waiting requests."""
-        with self._changed:
+        with self._condition:
             kind = claim.stops.pop(position)
             tokens = claim.tokens[:position]
             claim.position = position
@@ -140,14 +145,14 @@ class SlotPool:
             # that protection, because it is only a guess at where another prompt will diverge.
             if kind is not StateKind.INTERVAL:
                 self._table.refresh(claim)
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def release(self, slot: int) -> None:
-        with self._changed:
-            self._restored.pop(self._table.running[slot], None)
+        with self._condition:
+            self._unconfirmed_restores.pop(self._table.running[slot], None)
             self._table.release(slot)
             self._table.evict()
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def close(self) -> None:
         if self._disk is not None:
@@ -156,21 +161,21 @@ class SlotPool:
     def _wait_for_turn(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool) -> bool:
         """Wait until `claim` is first in line and the table has room for it. Return False if cancelled."""
         while self._should_await_shared_prefix(claim) and not cancelled():
-            self._changed.wait(_POLL_SECONDS)
+            self._condition.wait(_POLL_SECONDS)
         # A response that resumes after giving up its slot has already waited in line once, so it goes first.
-        place_in_line = 0 if is_resuming else len(self._waiting)
-        self._waiting.insert(place_in_line, claim)
+        place_in_line = 0 if is_resuming else len(self._claims_in_line)
+        self._claims_in_line.insert(place_in_line, claim)
         try:
             while not cancelled():
-                is_next = self._waiting[0] is claim and self._table.has_room(claim)
+                is_next = self._claims_in_line[0] is claim and self._table.has_room(claim)
                 # Check again, because a request that was ahead in line may now be prefilling a shared prefix.
                 if is_next and not self._should_await_shared_prefix(claim):
                     return True
-                self._changed.wait(_POLL_SECONDS)
+                self._condition.wait(_POLL_SECONDS)
             return False
         finally:
-            self._waiting.remove(claim)
-            self._changed.notify_all()
+            self._claims_in_line.remove(claim)
+            self._condition.notify_all()
 
     def _should_await_shared_prefix(self, claim: SlotClaim) -> bool:
         """Whether another request is prefilling a prefix worth waiting for. If so, make it save that prefix."""
@@ -218,12 +223,12 @@ class SlotPool:
             self._disk.store(state)
 
     def _restore(self, claim: SlotClaim, slot: int, state: SavedState, cancelled: Cancelled) -> None:
-        """Load a state into a claim's slot. If that fails, the claim prefills from position 0."""
+        """Load a state into `slot`, waiting to empty all other slots if needed. On failure, prefill from position 0."""
         error = self._try_restore(slot, state)
         are_other_slots_used = bool(self._table.idle) or len(self._table.running) > 1
         if error is not None and are_other_slots_used:
-            # Builds such as b9222 save expired cells of a sliding window too, which fit only into an empty cache.
-            # So empty the other slots, and try again.
+            # The state may fit only into an empty KV cache, because older llama.cpp builds also save the tokens that
+            # have left a sliding window. So let the other requests finish, clear their slots, and try again.
             if not self._wait_until_alone(claim, cancelled):
                 claim.position = 0
                 return
@@ -231,7 +236,7 @@ class SlotPool:
             self._save_and_erase(to_save, to_erase)
             error = self._try_restore(slot, state)
         if error is None:
-            self._restored[claim] = state
+            self._unconfirmed_restores[claim] = state
         else:
             self._discard(state, error)
             claim.position = 0
@@ -250,15 +255,15 @@ class SlotPool:
         """Wait until all other running requests have finished or wait here too. False means cancelled or timed out."""
         # Wait about as long as it would take to prefill the prefix instead.
         deadline = time.monotonic() + claim.position / _SLOW_PREFILL_TOKENS_PER_SECOND
-        self._blocked.add(claim)
+        self._awaiting_empty_cache.add(claim)
         try:
-            while not self._blocked.issuperset(self._table.running.values()):
+            while not self._awaiting_empty_cache.issuperset(self._table.running.values()):
                 if cancelled() or time.monotonic() > deadline:
                     return False
-                self._changed.wait(_POLL_SECONDS)
+                self._condition.wait(_POLL_SECONDS)
             return True
         finally:
-            self._blocked.remove(claim)
+            self._awaiting_empty_cache.remove(claim)
 
     def _discard(self, state: SavedState, cause: str) -> None:
         log_note("a saved prefix was dropped", cause)
@@ -288,28 +293,33 @@ class SlotLease:
         return {"id_slot": self._slot} if self._pool.chooses_slots else {}
 
     def reserve(self, tokens: list[int], reserved_tokens: int) -> bool:
-        """Acquire or keep a slot for the prompt `tokens`, with `reserved_tokens` of KV cache. False means cancelled."""
-        has_started = self._slot is not None
-        if has_started and self._pool.extend(self.claim, reserved_tokens):
-            self.claim.tokens = tokens
-            return True
-        # A response that outgrows the free cache gives up its slot until there is room, so that others can finish.
-        self.close()
-        previous = self.claim
-        start = time.perf_counter()
-        self.claim = SlotClaim(tokens, reserved_tokens, previous.boundaries, previous.starts_turn, previous.uses_cache)
-        self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=has_started)
-        if not has_started:
+        """Hold a slot for the prompt `tokens`, with a KV cache of size `reserved_tokens`. False means cancelled."""
+        if self._slot is None:
+            start = time.perf_counter()
+            self._acquire_slot(tokens, reserved_tokens, is_resuming=False)
             self.queue_seconds = time.perf_counter() - start
+        elif self._pool.extend(self.claim, reserved_tokens):
+            self.claim.tokens = tokens
+        else:  # The KV cache has no room to grow. Give the slot back so that other requests can finish, and wait.
+            self.close()
+            self._acquire_slot(tokens, reserved_tokens, is_resuming=True)
         return self._slot is not None
 
+    def _acquire_slot(self, tokens: list[int], reserved_tokens: int, *, is_resuming: bool) -> None:
+        """Start a new claim for the prompt `tokens`, and wait for its slot. `_slot` stays None if cancelled."""
+        old = self.claim
+        self.claim = SlotClaim(
+            tokens, reserved_tokens, boundaries=old.boundaries, starts_turn=old.starts_turn, uses_cache=old.uses_cache
+        )
+        self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=is_resuming)
+
     def record_progress(self, cached_tokens: int, processed_tokens: int) -> None:
-        """Record the server's prefill progress. Only the first report sets this lease's `cached_tokens`."""
-        self._pool.confirm(self.claim, cached_tokens)  # Checks that the server has reused any restored state.
+        """Record that the server's prefill has reused `cached_tokens` and has reached position `processed_tokens`."""
+        self._pool.confirm(self.claim, cached_tokens)  # Discards a restored state that the server failed to reuse.
         self.claim.position = processed_tokens
-        # `sent_tokens` is the length of a fully prefilled prompt. The value 0 means that a prefill is under way.
-        self.claim.sent_tokens = 0
-        if self.cached_tokens is None:
+        self.claim.sent_tokens = PREFILL_UNFINISHED
+        is_first_report = self.cached_tokens is None
+        if is_first_report:  # Later reports may count this request's own prefill as a cache hit.
             self.cached_tokens = cached_tokens
 
     def find_stop(self) -> int | None:

@@ -26,7 +26,8 @@ _BYTE_TO_UNICODE = {byte: character for character, byte in UNICODE_TO_BYTE.items
 class TokenizerMetadata:
     """The chat template and special tokens from a GGUF header. Tokenization itself is left to llama.cpp.
 
-    Files do not always list every EOS token, so any of `special_tokens` may end a response.
+    Files do not always list every EOS token, so any of `special_tokens` may end a response. `control_tokens` are
+    the tokens that give a prompt its structure, such as `<|im_end|>`, which must be escaped if a message quotes them.
 
     llama-server accepts a prompt as a list of parts. A part is a token ID, or a string that the server tokenizes
     separately. If `adds_space_prefix` (SentencePiece), the server puts a space before each string part.
@@ -39,35 +40,38 @@ class TokenizerMetadata:
         metadata = _read_metadata(file)
         tokens = _get_list(metadata, _TOKENS_KEY)
         token_types = _get_list(metadata, _TOKEN_TYPES_KEY)
+        has_token = frozenset(tokens).__contains__
+        self.default_sampling = parse_gguf_sampling(metadata)
+
+        # The vocabulary. SentencePiece has a token for each byte, starting with `<0x00>`.
+        self.vocab_size = len(tokens)
+        self.max_token_characters = max(map(len, tokens), default=0)
+        self.first_byte_token = tokens.index("<0x00>") if has_token("<0x00>") else None
+        self._character_ids = {token: token_id for token_id, token in enumerate(tokens) if len(token) == 1}
+        self._is_byte_level = metadata.get("tokenizer.ggml.model") == BYTE_LEVEL
+        is_sentencepiece = metadata.get("tokenizer.ggml.model") == SENTENCEPIECE
+        self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
+
+        # The special tokens.
         ids_by_name = _read_named_token_ids(metadata, len(tokens))
         eos_token_ids = [ids_by_name[name] for name in _EOS_TOKEN_NAMES if name in ids_by_name]
-        self.vocab_size = len(tokens)
         self.eos_token_ids = set(eos_token_ids)
-        self.default_sampling = parse_gguf_sampling(metadata)
-        self.max_token_characters = max(map(len, tokens), default=0)
-        self.special_token_ids = _find_special_tokens(tokens, token_types, eos_token_ids)
-        self.special_tokens = tuple(self.special_token_ids)
-
-        template_source = _get_string(metadata, "tokenizer.chat_template")
-        tool_template = _get_string(metadata, "tokenizer.chat_template.tool_use")
-        vocab = frozenset(tokens)
-        self.first_byte_token = tokens.index("<0x00>") if "<0x00>" in vocab else None
-        self.reasoning_markers = detect_reasoning_markers(vocab.__contains__, template_source)
-        self.infill_format = detect_infill_format(vocab.__contains__)
+        self.special_token_ids: dict[str, int] = _find_special_tokens(tokens, token_types, eos_token_ids)
+        self.special_tokens = tuple(self.special_token_ids.keys())
         variables: dict[str, object] = {  # What a template calls the special tokens, such as `bos_token`.
             variable: tokens[ids_by_name[name]] for name, variable in _TEMPLATE_VARIABLES.items() if name in ids_by_name
         }
-        self.template = ChatTemplate(template_source, variables | thinking_defaults(vocab.__contains__), tool_template)
-        if metadata.get("general.architecture") == "deepseek32" and not self.template.source:
-            self.template = create_deepseek_template()
-        self.control_tokens = _build_control_tokens(tokens, token_types, variables, template_source + tool_template)
-
-        self._character_ids = {token: token_id for token_id, token in enumerate(tokens) if len(token) == 1}
-        self._is_byte_level = metadata.get("tokenizer.ggml.model") == BYTE_LEVEL
         self._bos_token = variables.get("bos_token")
-        # SentencePiece tokens include a leading space, which must be stripped from the first one.
-        is_sentencepiece = metadata.get("tokenizer.ggml.model") == SENTENCEPIECE
-        self.adds_space_prefix = is_sentencepiece and metadata.get("tokenizer.ggml.add_space_prefix") is not False
+
+        # The prompt formats.
+        template_source = _get_string(metadata, "tokenizer.chat_template")
+        tool_template = _get_string(metadata, "tokenizer.chat_template.tool_use")
+        self.reasoning_markers = detect_reasoning_markers(has_token, template_source)
+        self.infill_format = detect_infill_format(has_token)
+        self.template = ChatTemplate(template_source, variables | thinking_defaults(has_token), tool_template)
+        if metadata.get("general.architecture") == "deepseek32" and not self.template.source:
+            self.template = create_deepseek_template()  # DeepSeek V3.2 was published without a chat template.
+        self.control_tokens = _build_control_tokens(tokens, token_types, variables, template_source + tool_template)
 
     def split_prompt(self, prompt: str, *, raw: bool = False) -> list[int | str]:
         """Split a prompt into token IDs and strings at each `BREAK` marker. The last part is a string.
@@ -75,33 +79,32 @@ class TokenizerMetadata:
         If a message merely quotes a control token such as `<|im_end|>`, the caller has put a `BREAK` inside the quote.
         Splitting there keeps the server from recognizing the token. A `raw` prompt has no chat template applied.
         """
-        first, *pieces = prompt.split(BREAK)
-        parts = self.split_leading_special_token(first, raw=raw)
-        for piece in pieces:
-            # Send the `head` of each piece as token IDs, and the `rest` as a string.
-            has_token_id = len(parts) > 1  # A single part is always a string.
-            if self.adds_space_prefix:  # Sending the whole piece as a string would insert a space at the marker.
-                head, rest = self._split_without_extra_space(piece)
-            elif not has_token_id:  # The server would take a list of only strings for several prompts.
-                head, rest = piece[:1], piece[1:]
+        first_text, *later_texts = prompt.split(BREAK)
+        parts = self.split_leading_special_token(first_text, raw=raw)
+        for text in later_texts:
+            is_prompt_one_string = len(parts) == 1
+            if self.adds_space_prefix:  # Sending all of `text` as a string would insert a space at the marker.
+                send_as_ids, send_as_string = self._split_without_extra_space(text)
+            elif is_prompt_one_string:
+                # To the server, a list without token IDs is a batch of prompts. So send the first character as IDs.
+                send_as_ids, send_as_string = text[:1], text[1:]
             else:
-                head, rest = "", piece
-            parts += [*self._tokenize_by_character(head), rest]
+                send_as_ids, send_as_string = "", text
+            parts += [*self._tokenize_by_character(send_as_ids), send_as_string]
         return parts
 
     def _split_without_extra_space(self, text: str) -> tuple[str, str]:
         """Split `text` into a head to send as token IDs and a rest to send as a string, without gaining a space.
 
-        The server puts a space before a string, unless the string starts with a control token. So split at the first
-        space and drop it ("ab cd" gives "ab" and "cd"), or else at the first control token, or else at the end.
+        The server puts a space before a string only if the string starts with plain text. So "ab cd" gives "ab" and
+        "cd", and the server restores the space. "ab <s>cd" gives "ab " and "<s>cd". "ab" gives "ab" and "".
         """
-        plain_text_length = self.control_tokens.find(text)  # Up to the first control token, or all of `text`.
-        plain_text = text[:plain_text_length]
-        # Ignore a space in the last place, because the server restores a space only if plain text follows.
-        head, space, _ = plain_text[:-1].partition(" ")
-        if space:
-            return head, text.removeprefix(head + space)
-        return plain_text, text[plain_text_length:]
+        first_control_token_index = self.control_tokens.find(text)  # This is `len(text)` if `text` has none.
+        plain_text, remainder = text[:first_control_token_index], text[first_control_token_index:]
+        before_space, _, after_space = plain_text.partition(" ")
+        if after_space:
+            return before_space, after_space + remainder
+        return plain_text, remainder
 
     def spell_continuation(self, text: str) -> list[int | str]:
         """Return the parts to append to a prompt so that it continues with exactly `text`."""

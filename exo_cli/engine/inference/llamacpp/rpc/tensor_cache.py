@@ -69,24 +69,24 @@ class TensorCache:
         return None
 
     def store(self, digest: bytes, block: bytes) -> None:
-        """Write a block, evicting other models to make room. Without room, or on an error, stop storing blocks.
-
-        `_stop_storing` leaves no room and nothing to evict, so every later call returns without writing.
-        """
+        """Write a block, evicting other models to make room. Once the cache is full or fails, store nothing more."""
         while self._room_bytes < len(block) and self._evictable:
             self._room_bytes += _evict(self._evictable.pop(0))
         if self._room_bytes < len(block):
             self._stop_storing("it is full")
             return
+        self._write_atomically(digest, block)
+        self._used_by_this_load.add(digest.hex())
+        self._room_bytes -= len(block)
+
+    def _write_atomically(self, digest: bytes, block: bytes) -> None:
+        """Write a block's file. On a disk error, stop storing blocks instead of raising."""
         partial = self._folder / f"{os.getpid()}.partial"
         try:
             partial.write_bytes(block)
             partial.replace(self._folder / digest.hex())
         except OSError as error:
             self._stop_storing(str(error))  # `close` deletes the partial file.
-        # After a failed write, these updates are harmless: there is no file to keep, and no room is left anyway.
-        self._used_by_this_load.add(digest.hex())
-        self._room_bytes -= len(block)
 
     def _stop_storing(self, reason: str) -> None:
         report_fallback(FallbackKind.TENSOR_CACHE, f"cannot use {self._folder.parent}: {reason}")

@@ -113,7 +113,7 @@ class KVCacheStore:
         self.new_cache = new_cache
         self._allows_padded_prefill = allows_padded_prefill
         self._detached: dict[int, PromptCache] = {}
-        self._pending_forks: dict[int, list[tuple[PromptCache, int]]] = {}
+        self._queued_rows: dict[int, list[tuple[PromptCache, int]]] = {}
         self._batches: defaultdict[int, _BatchCache] = defaultdict(_BatchCache)
 
     def fork(self, cache_id: int, source: int, length: int) -> None:
@@ -131,7 +131,7 @@ class KVCacheStore:
                 _trim_to_prefix(leaf, length)
             _compact_recurrent_states(row)
             left_padding = 0
-        self._pending_forks.setdefault(cache_id, []).append((row, left_padding))
+        self._queued_rows.setdefault(cache_id, []).append((row, left_padding))
 
     def save_checkpoint(self, checkpoint_id: int, source: int) -> None:
         """Copy the sliding windows and recurrent states of a detached cache. `drop` frees the copy."""
@@ -166,9 +166,10 @@ class KVCacheStore:
         self._detached[cache_id] = cache
 
     def get(self, cache_id: int) -> PromptCache:
-        """Return a detached cache, first merging any pending forks into it."""
-        if cache_id in self._pending_forks:
-            rows, left_padding = zip(*self._pending_forks.pop(cache_id), strict=True)
+        """Return a detached cache. If `fork` has queued rows for this ID, first replace the cache with those rows."""
+        if cache_id in self._queued_rows:
+            row_and_padding_pairs = self._queued_rows.pop(cache_id)
+            rows, left_padding = zip(*row_and_padding_pairs, strict=True)
             self._detached[cache_id] = _merge_caches(rows, left_padding)
         return self._detached[cache_id]
 
@@ -244,11 +245,11 @@ class KVCacheStore:
 
     def drop(self, cache_id: int) -> None:
         self._detached.pop(cache_id, None)
-        self._pending_forks.pop(cache_id, None)
+        self._queued_rows.pop(cache_id, None)
 
     def clear(self) -> None:
         self._detached = {}
-        self._pending_forks = {}
+        self._queued_rows = {}
         self._batches.clear()
 
     def supports_batching(self) -> bool:
