@@ -65,7 +65,7 @@ def chunked_gated_delta(
     """Compute mlx-lm's `gated_delta_ops` in float32. Return the output [B, L, H, Dv] and the state [B, H, Dv, Dk].
 
     q and k are [B, L, Hk, Dk], v is [B, L, H, Dv], g is [B, L, H] or [B, L, H, Dk], and beta is [B, L, H]. Consecutive
-    heads share a query and key. Positions outside `mask` [B, L] leave the state unchanged.
+    heads share a query and key. Positions outside `mask` [B, L] leave the state unchanged. C is the chunk size.
     """
     batch_size, length, n_heads, value_dim = v.shape
     key_dim = k.shape[-1]
@@ -88,13 +88,13 @@ def chunked_gated_delta(
     q, k, v, beta = map(to_chunks, (q, k, v, beta[..., None]))
     g = to_chunks(g if g.ndim == 4 else g[..., None], neutral=1)
     # Everything that does not depend on the state is computed for all chunks at once.
-    qk, kk = _decayed_scores(q, k, g)
-    # A chunk's updates u solve (I + beta * kk) u = beta * error, where error is v minus what its initial state recalls.
-    solver = _invert_unit_lower(beta * kk) * _transpose(beta)
-    since_start, until_end = _block_decays(g, chunk_size)
-    # A token reads the initial state as it has decayed since the start, and what it writes decays until the end.
-    read_q, read_k, write_k = q * since_start, k * since_start, k * until_end
-    chunk_decay = since_start[..., -1:, :]
+    qk, kk = _decayed_scores(q, k, g)  # Both are [chunks, B, H, C, C].
+    # If a chunk starts with the state S, its updates are `solver @ (v - S k)`.
+    solver = _invert_unit_lower(beta * kk) * _transpose(beta)  # This is inverse(I + diag(beta) @ kk) @ diag(beta).
+    decay_since_start, decay_until_end = _cumulative_decays(g, chunk_size)
+    # S decays from the chunk's start until a token reads S. A token's update decays from there until the chunk's end.
+    read_q, read_k, write_k = q * decay_since_start, k * decay_since_start, k * decay_until_end
+    chunk_decay = decay_since_start[..., -1:, :]
     operands = read_q, read_k, write_k, v, qk, solver, chunk_decay
 
     state = mx.zeros((batch_size, n_heads, value_dim, key_dim)) if state is None else state.astype(mx.float32)
@@ -117,24 +117,25 @@ def _decayed_scores(q: mx.array, k: mx.array, g: mx.array) -> tuple[mx.array, mx
     chunk_size = g.shape[-2]
     if g.shape[-1] == 1:  # One gate per head, which can be applied after the matmul.
         below_diagonal = mx.tri(chunk_size, chunk_size, -1, dtype=mx.bool_)
-        decay = mx.tril(mx.cumprod(mx.where(below_diagonal, g, 1), axis=-2))  # decay[i, j] = g[j + 1] * ... * g[i]
+        factors = mx.where(below_diagonal, g, 1)  # Column j is [1, ..., 1, g[j + 1], g[j + 2], ...].
+        decay = mx.tril(mx.cumprod(factors, axis=-2))  # Multiplying down column j gives g[j + 1] * ... * g[i] in row i.
         return (q @ _transpose(k)) * decay, (k @ _transpose(k)) * decay
 
     # Per-channel gates must be applied before the matmul, so each decay is split into a factor for i and one for j.
-    # The loop cuts the chunk into blocks of 1, 2, 4, ... tokens, and pairs each odd block with the block before it.
-    # For C = 4, size 1 fills the scores [1, 0] and [3, 2]. Size 2 fills those with i in (2, 3) and j in (0, 1).
+    # The loop cuts the chunk into blocks of 1, 2, 4, ... tokens. Each pass fills scores for which j lies in the block
+    # just before the block of i, so that the decay can be split at the boundary between the two blocks.
     qk = (q @ _transpose(k)) * mx.eye(chunk_size)  # On the diagonal, there is no decay.
     kk = mx.zeros((chunk_size, chunk_size))
-    for block_size, scores_to_fill in _lower_quadrants(chunk_size):
+    for block_size, scores_to_fill in _block_sizes_and_masks(chunk_size):
         # decay = since_block_start[i] * until_block_end[j]. Both factors are at most 1, so neither can overflow.
-        since_block_start, until_block_end = _block_decays(g, block_size)
+        since_block_start, until_block_end = _cumulative_decays(g, block_size)
         decayed_keys = _transpose(k * until_block_end)
         qk = mx.where(scores_to_fill, (q * since_block_start) @ decayed_keys, qk)
         kk = mx.where(scores_to_fill, (k * since_block_start) @ decayed_keys, kk)
     return qk, kk
 
 
-def _block_decays(g: mx.array, size: int) -> tuple[mx.array, mx.array]:
+def _cumulative_decays(g: mx.array, size: int) -> tuple[mx.array, mx.array]:
     """Multiply the gates [..., C, D] in blocks of `size` positions: those up to each position, and those after it."""
     if size == 1:
         return g, mx.array(1.0)
@@ -145,21 +146,24 @@ def _block_decays(g: mx.array, size: int) -> tuple[mx.array, mx.array]:
 
 
 def _invert_unit_lower(matrix: mx.array) -> mx.array:
-    """Invert matrices [..., C, C] whose diagonal counts as 1 and whose upper triangle counts as 0.
+    """Invert lower triangular matrices [..., n, n], taking the diagonal as 1 and the upper triangle as 0.
 
-    Each step merges the inverses of neighboring diagonal blocks. A Neumann series would take as many steps, but its
-    terms grow exponentially when keys repeat.
+    Each step doubles the size of the inverted diagonal blocks: [[A, 0], [X, B]] has the inverse
+    [[A^-1, 0], [-B^-1 X A^-1, B^-1]]. A Neumann series is avoided because its terms can grow exponentially.
     """
     inverse = mx.eye(matrix.shape[-1])
-    for size, quadrants in _lower_quadrants(matrix.shape[-1]):
-        coupling = mx.where(quadrants, matrix, 0)
-        # The inverse of [[A, 0], [C, B]] has -B^-1 C A^-1 in place of the coupling C. At size 1, A and B are 1.
-        inverse = inverse - (coupling if size == 1 else inverse @ coupling @ inverse)
+    for block_size, lower_left_mask in _block_sizes_and_masks(matrix.shape[-1]):
+        lower_left = mx.where(lower_left_mask, matrix, 0)  # The block X of every pair A, B.
+        # For blocks of size 1, `inverse` is still the identity, so the matmuls can be skipped.
+        inverse = inverse - (lower_left if block_size == 1 else inverse @ lower_left @ inverse)
     return inverse
 
 
-def _lower_quadrants(n: int) -> Iterator[tuple[int, mx.array]]:
-    """Tile the strict lower triangle of an n x n matrix with squares. Yield each size 1, 2, 4, ... and its mask."""
+def _block_sizes_and_masks(n: int) -> Iterator[tuple[int, mx.array]]:
+    """Tile the strict lower triangle of an n x n matrix with square blocks. Yield each size 1, 2, 4, ... and its mask.
+
+    For n = 4, the mask of size 1 selects the entries [1, 0] and [3, 2], and the mask of size 2 selects [2:4, 0:2].
+    """
     for size in (1 << level for level in range(n.bit_length() - 1)):
         block = mx.arange(n) // size
         yield size, (block[:, None] == block + 1) & (block % 2 == 0)

@@ -205,8 +205,9 @@ class LocalModelRunner:
         return None
 
     def prefill_hidden(self, cache_id: int, tokens: mx.array) -> mx.array:
+        """Prefill a chunk [1, L] and return every position's hidden state [L, 1, D], the input of `compute_logits`."""
         cache = self.kv_caches.get(cache_id)
-        hidden = positions_to_rows(self._model.forward_tokens(tokens, cache))
+        hidden = positions_to_rows(self._model.forward_tokens(tokens, cache))  # [1, L, D] -> [L, 1, D]
         mx.eval(hidden, cache_state(cache))
         release_prefill_buffers()
         return hidden
@@ -267,17 +268,16 @@ class Stage(ModelAdapter):
         # These two passes run the local layers, starting either from tokens or from another rank's frame.
         self._token_pass = PartialPass(model, layers, incoming=[], outgoing=layer_outputs)
         self._frame_pass = PartialPass(model, layers, incoming=layer_inputs, outgoing=layer_outputs)
-        # Rank 0 also has two passes without layers: from tokens to the first layer's inputs, and through the LM head.
-        self._embedding_pass = PartialPass(model, range(0), incoming=[], outgoing=layer_inputs)
-        self._head_pass = PartialPass(model, range(n_layers, n_layers), incoming=head_inputs, outgoing=[])
+        # Rank 0 has two more passes: from tokens to the first local layer's inputs, and through the LM head.
+        no_layers = range(0)
+        self._embedding_pass = PartialPass(model, no_layers, incoming=[], outgoing=layer_inputs)
+        self._head_pass = PartialPass(model, no_layers, incoming=head_inputs, outgoing=[])
 
         received = head_inputs if stage_spec.is_first_rank else layer_inputs  # The last stage sends back to rank 0.
         self.hidden_size = sum(activation.width for activation in received)  # The width of a received frame.
         owners = enumerate(dataflow.cache_owners)  # For each cache, the index of the layer that owns it.
         self.placeholders = frozenset(index for index, owner in owners if owner is not None and owner not in layers)
-        has_known_architecture = is_listed(model)
-        # MLA applies its mask to the scores as the most negative float, which can overflow to NaN in a padded position.
-        self.allows_padded_prefill = has_known_architecture and not _uses_mla(model)
+        self.allows_padded_prefill = _is_known_to_ignore_padding(model)
         self._stand_ins = list_outer_stand_ins(model)  # The list is empty on rank 0.
         self._compute_dtype = _find_norm_dtype(model.layers[layers.start])
         # A GPU stage casts its input down to `_compute_dtype`, or float32 from a CPU stage would double the KV cache.
@@ -297,11 +297,11 @@ class Stage(ModelAdapter):
 
     def forward_hidden(self, hidden: mx.array, cache: list[Any]) -> mx.array:
         """Run the received frame `hidden` [B, L, W] through the local layers, and return the outgoing frame."""
-        arrays = self._unpack(self._frame_pass, hidden, downcasts=self._downcasts_input)
+        arrays = self._unpack(self._frame_pass, hidden, casts_to_compute_dtype=self._downcasts_input)
         # The model derives the dtype of its masks and scales from the embeddings. Here the embedding may be a stand-in
         # that returns zeros, so give the stand-ins the dtype of the received hidden states.
-        # Only activations with a fixed dtype, such as token IDs, have `activation.dtype` set. Skip those.
-        hidden_dtypes = (array.dtype for activation, array in arrays.items() if activation.dtype is None)
+        # Each key describes its array. `key.dtype` is None for hidden states, which have no fixed dtype.
+        hidden_dtypes = (array.dtype for key, array in arrays.items() if key.dtype is None)
         hidden_dtype = next(hidden_dtypes, hidden.dtype)
         for module in self._stand_ins:
             module.dtype = hidden_dtype
@@ -311,13 +311,14 @@ class Stage(ModelAdapter):
 
     def compute_logits(self, hidden: mx.array) -> mx.array:
         """Return the logits [B, V] for the last position of the last layer's frame (first rank only)."""
-        arrays = self._unpack(self._head_pass, hidden[:, -1:, :], downcasts=False)
+        arrays = self._unpack(self._head_pass, hidden[:, -1:, :], casts_to_compute_dtype=False)
         return self._head_pass.run_head(mx.zeros((len(hidden), 1), mx.int32), arrays)[:, -1, :]
 
-    def _unpack(self, partial_pass: PartialPass, frame: mx.array, *, downcasts: bool) -> Arrays:
-        """Unpack a frame. Cast it down to the compute dtype if `downcasts`, or if it was widened for mixed types."""
+    def _unpack(self, partial_pass: PartialPass, frame: mx.array, *, casts_to_compute_dtype: bool) -> Arrays:
+        """Unpack a frame. Cast it down to the compute dtype if asked to, or if it was widened for mixed types."""
         was_widened = any(each.dtype is not None for each in partial_pass.incoming)
-        return unpack_frame(partial_pass.incoming, frame, self._compute_dtype if downcasts or was_widened else None)
+        dtype = self._compute_dtype if casts_to_compute_dtype or was_widened else None
+        return unpack_frame(partial_pass.incoming, frame, dtype)
 
     def _embed_images(self, tokens: mx.array) -> dict[str, mx.array]:
         """Return the model's keyword argument for the embeddings of a pass with images."""
@@ -346,8 +347,13 @@ def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:
         prune_outer_modules(model)
 
 
-def _uses_mla(model: Any) -> bool:
-    return hasattr(get_model_parts(model).language_model.args, "kv_lora_rank")
+def _is_known_to_ignore_padding(model: Any) -> bool:
+    """Return whether left padding is known to leave a model's results unchanged."""
+    if not is_listed(model):  # The architecture is not in exo's table of supported architectures.
+        return False
+    # Latent attention (MLA) masks a score with the most negative float. In a padded position, that can turn into NaN.
+    uses_mla = hasattr(get_model_parts(model).language_model.args, "kv_lora_rank")
+    return not uses_mla
 
 
 def _find_norm_dtype(layer: Any) -> mx.Dtype | None:

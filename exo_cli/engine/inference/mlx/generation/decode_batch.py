@@ -12,7 +12,7 @@ from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
 from exo_cli.engine.inference import EngineError, EngineOutput
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
-from exo_cli.engine.inference.mlx.generation.request import Request
+from exo_cli.engine.inference.mlx.generation.request import NO_CACHE_ID, Request
 from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, concatenate, localize, to_mlx
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
@@ -77,6 +77,8 @@ class DecodeBatch:
 
     The passes in flight are either one decode step, or the windows of a lone request. A window is a pass that verifies
     speculative draft tokens. In the cache, those tokens follow the request's `num_computed_tokens`.
+    A token is first sampled, and later emitted, which means that its output is yielded. Each sampled token comes with a
+    check value, such as the largest logit. A check value that is not finite reveals that sampling has failed.
     """
 
     def __init__(self, model_runner: ModelRunner, cache_manager: KVCacheManager, batch_runner: BatchRunner) -> None:
@@ -105,27 +107,28 @@ class DecodeBatch:
         """Add prefilled requests that share a cache ID, with their first tokens. No step may be in flight."""
         self._batch_runner.add(requests[0].cache_id, len(requests))
         for request in requests:
-            request.cache_id = 0  # Its cache is now a row of the batch.
+            request.cache_id = NO_CACHE_ID  # Its cache is now a row of the batch.
         self.requests += requests
         self._sampled = sampled if self._sampled is None else concat_samples(self._sampled, sampled)
 
     def decode(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Finish the forward passes in flight, yield the output of their tokens, and start the next decode step."""
-        # A lazy runner can start a step on tokens that are still being computed, unless draft tokens are `unverified`.
-        can_start_early = self._model_runner.is_lazy and not self.unverified
-        if not can_start_early:
-            yield from self.synchronize()  # Waits for the tokens and yields their output.
+        """Finish the forward passes in flight, emit their tokens, and start the next decode step."""
+        has_unverified_drafts = bool(self.unverified)
+        # With lazy evaluation, a step can start on tokens that the device has not computed yet.
+        if self._model_runner.is_lazy and not has_unverified_drafts:
+            if self._in_flight:
+                self._sample_step()
+            if not self._will_all_finish_on_emit():
+                self._start_step()  # Start before emitting, so that the device does not idle during the output.
+            yield from self.emit_tokens()
+        else:
+            yield from self.synchronize()  # This waits for the tokens and emits them.
             if self.requests:
                 self._start_step()
-            return
-        # Start the next step before waiting for the tokens, so that the device does not idle during the output.
-        if self._in_flight:
-            self._sample_step()
-        every_row_has_new_token = self._n_emitted_rows == 0
-        are_all_finishing = every_row_has_new_token and all(request.is_last_step for request in self.requests)
-        if not are_all_finishing:
-            self._start_step()
-        yield from self.emit_tokens()
+
+    def _will_all_finish_on_emit(self) -> bool:
+        """Return whether every request has a sampled token left to emit, and reaches its token limit with it."""
+        return self._n_emitted_rows == 0 and all(request.is_last_step for request in self.requests)
 
     def synchronize(self) -> Iterator[tuple[str, EngineOutput]]:
         """Wait for the passes in flight and emit their tokens."""
@@ -159,14 +162,15 @@ class DecodeBatch:
         [request] = self.requests
         logits = localize(self._wait_for_oldest_pass())  # [positions, V]. On a CPU, `localize` converts to NumPy.
         # A GPU samples all positions in advance, to synchronize only once. A CPU samples each one as it is reached.
-        presampled = _sample_window(request, logits, self.unverified) if device.on_gpu() else []
+        presampled = _sample_window(request, logits, self.unverified) if device.on_gpu() else None
         for index in range(len(logits)):
-            if presampled and not request.has_grammar:  # A grammar that starts mid-window voids the early samples.
+            # An emitted token may activate a grammar, which the presampled tokens do not obey.
+            if presampled and not request.has_grammar:
                 sampled = presampled[index]
             else:
                 sampled = sample_batch(self.requests, logits[index : index + 1])
             self._set_tokens_to_emit(sampled)
-            token, _check_value = sampled
+            token, _ = sampled
             draft_token = self.unverified[0] if self.unverified else None  # None after the end of the draft.
             is_accepted = token.item() == draft_token
             if is_accepted:
@@ -177,7 +181,7 @@ class DecodeBatch:
                 self._discard_unverified()
                 return
             del self.unverified[0]
-            request.num_computed_tokens += 1
+            request.num_computed_tokens += 1  # Only an accepted token is already in the KV cache.
 
     def emit_tokens(self) -> Iterator[tuple[str, EngineOutput]]:
         """Wait for sampled tokens not yet emitted, yield their output, and remove finished requests.
@@ -192,7 +196,6 @@ class DecodeBatch:
         finished_rows = []
         for index, request in enumerate(self.requests[self._n_emitted_rows :], start=self._n_emitted_rows):
             try:
-                # Each token comes with a check value, which is not finite if sampling raised or the logits were bad.
                 [check_value] = check_values[index]
                 if not math.isfinite(check_value):
                     raise request.error or EngineError(NON_FINITE_LOGITS)
@@ -228,11 +231,10 @@ class DecodeBatch:
 
         Neither batch may have a forward pass in flight, or a sampled token whose output has not been emitted yet.
         """
-        assert source._sampled is not None, "the batch is not empty"  # Only an empty batch has no sampled tokens.
-        tokens, check_values = source._sampled  # A row's check value is finite if its token is valid.
-        last_request = source._detach_row(len(source) - 1)  # This also lowers the source's `_n_emitted_rows`.
+        tokens, check_values = source._get_sampled()
+        last_request = source._detach_row(len(source) - 1)
         self.add_requests([last_request], sampled=(tokens[-1:], check_values[-1:]))
-        self._n_emitted_rows += 1  # The source has already emitted the new row's token, so do not emit it again.
+        self._n_emitted_rows += 1  # `source` has already emitted the new row's token, so mark the row as emitted.
 
     def _release_rows(self, finished_rows: Sequence[int]) -> None:
         """Remove finished rows and move their KV caches into the prefix cache."""
@@ -240,23 +242,28 @@ class DecodeBatch:
             self._cache_manager.release(self._detach_row(index))
 
     def _detach_row(self, index: int) -> Request:
-        """Remove a row and its queued results. Return its request, with the KV cache detached under a new ID."""
-        self._discard_unverified()  # Keep speculative draft tokens out of the detached KV cache.
+        """Remove a row from the batch and return its request. Store any KV cache under a new `request.cache_id`."""
+        self._discard_unverified()  # Keep speculative draft tokens out of the stored KV cache.
         remaining_rows = mx.array([row for row in range(len(self)) if row != index], mx.int32)
         request = self.requests.pop(index)
-        # A failed or preempted request has no computed tokens, and ID 0 discards its cache.
-        request.cache_id = self._cache_manager.next_cache_id() if request.num_computed_tokens else 0
+        keeps_cache = request.num_computed_tokens > 0  # The count is reset to 0 when a request fails or is preempted.
+        request.cache_id = self._cache_manager.next_cache_id() if keeps_cache else NO_CACHE_ID
         self._batch_runner.remove(index, request.cache_id)
         if index < self._n_emitted_rows:  # The rows that have emitted their latest token come first in the batch.
             self._n_emitted_rows -= 1
-        if self.requests and self._sampled is not None:  # Cut the row out of the samples and the pending logits.
-            tokens, check_values = self._sampled
+        if self.requests:  # Cut the row out of the sampled tokens, and out of the logits of the passes in flight.
+            tokens, check_values = self._get_sampled()
             self._sampled = tokens[remaining_rows], check_values[remaining_rows]
-            self._in_flight = deque(_select_rows(future, remaining_rows) for future in self._in_flight)
-        else:
+            self._in_flight = deque(_select_rows(logits, remaining_rows) for logits in self._in_flight)
+        else:  # The batch is now empty.
             self._sampled = None
             self._in_flight = deque()
         return request
+
+    def _get_sampled(self) -> SampledTokens:
+        """Return the latest sampled token and check value of each row. The batch must not be empty."""
+        assert self._sampled is not None, "the batch is not empty"
+        return self._sampled
 
     def _discard_unverified(self) -> None:
         """Remove the unverified draft tokens from the KV caches, and abandon the forward passes that verify them."""
@@ -280,11 +287,9 @@ class DecodeBatch:
 
     def _start_step(self) -> None:
         """Start a forward pass that feeds each row its latest sampled token."""
-        assert self._sampled is not None, "the batch is not empty"  # Only an empty batch has no sampled tokens.
-        tokens, _check_values = self._sampled
-        # Reshape [B] to [B, 1]. On a CPU, `localize` first converts to NumPy, which is faster there than MLX.
-        input_ids = to_mlx(localize(tokens)[:, None])
-        self._start_forward(input_ids)
+        sampled_ids, _ = self._get_sampled()
+        token_ids = localize(sampled_ids)  # On a CPU, this converts to NumPy, which is faster there than MLX.
+        self._start_forward(to_mlx(token_ids[:, None]))  # [B] -> [B, 1]
         for request in self.requests:
             request.num_computed_tokens += 1
 

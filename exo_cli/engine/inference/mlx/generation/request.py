@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
     from exo_cli.engine.inference.text.structured_output import Constraint, Grammar
 
+NO_CACHE_ID = 0
 _SLICE_CHARACTERS = 1 << 14
 _Logprob = TypeVar("_Logprob", bound=TokenLogprob)
 
@@ -38,9 +39,9 @@ _Logprob = TypeVar("_Logprob", bound=TokenLogprob)
 class Request:
     """A generation request.
 
-    `cache_id` identifies its KV cache outside a decode batch, and is 0 while it waits or decodes. `num_computed_tokens`
-    counts the positions in its KV cache. `scheduled_at` is when its prefill first began. A request that resumes an
-    interrupted response has a checkpoint: the tokens generated so far, whose output is replayed.
+    `cache_id` identifies its KV cache outside a decode batch, and is `NO_CACHE_ID` while it waits or decodes.
+    `num_computed_tokens` counts the positions in its KV cache. `scheduled_at` is when its prefill first began.
+    A resumable request has a checkpoint: the tokens generated before an interruption. It starts out empty.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class Request:
         context_tokens: int,
         images: "PromptImages | None" = None,
     ) -> None:
-        """Raises EngineError if the prompt or schema is invalid, or the prompt is too long (`context_overflow`)."""
+        """Prepare the prompt and sampler. Raises EngineError if the request is invalid or its prompt is too long."""
         self._start_time = time.perf_counter()
         self.task_id = task_id
         self.client_id = params.client_id
@@ -60,33 +61,35 @@ class Request:
         self.images = images
         self._reports_prompt_usage = params.report_prompt
         self.output_tokens: list[int] = []
-        self.cache_id = 0  # 0 means no KV cache. The request gets one when its prefill begins.
+        self.cache_id = NO_CACHE_ID
         self.num_computed_tokens = self.cached_tokens = 0
+        self.draft_tokens = self.accepted_draft_tokens = 0  # Token counts of speculative decoding.
 
-        # Render, tokenize and validate the prompt.
         _precheck_length(params, tokenizer, context_tokens)
         rendered, self._parser = prepare_prompt(task_id, params, tokenizer)
-        if isinstance(rendered.content, str):
-            self.prompt = tokenizer.encode(rendered.content, add_special_tokens=bool(params.raw))
-        else:  # The content already consists of token IDs.
-            self.prompt = list(rendered.content)
-        self._checksums = checksum_prompt(str(rendered.content))
-        # The prefix cache must tell images apart. Besides recording where the images are, `locate` returns a copy of
-        # the prompt in which each image token is replaced with the hash of its image.
-        self._prefix_cache_key = self.prompt if images is None else images.locate(str(rendered.content), self.prompt)
-        if tokenizer.vocab_size is not None:
-            check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
-
-        # Set up generation.
+        self._init_prompt(rendered.content, tokenizer, add_special_tokens=bool(params.raw))
         if params.count_only:  # The client only wants to know the prompt's length.
             self._max_tokens = 0
         else:
             self._max_tokens = _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
-        self.scorer = _create_scorer(params, self.prompt, tokenizer, context_tokens)
+        self.scorer = _create_scorer(params, self.prompt, tokenizer, context_tokens)  # Computes prompt logprobs.
         self._init_sampling(params, tokenizer)
         self._init_output(params, tokenizer, context_tokens, continues_text=rendered.continues_text)
         self._queued_at = time.perf_counter()
         self.scheduled_at: float | None = None
+
+    def _init_prompt(self, content: str | Sequence[int], tokenizer: ModelTokenizer, add_special_tokens: bool) -> None:
+        """Set `prompt` to the token IDs of `content`, which is either text or already token IDs, and validate them."""
+        if isinstance(content, str):
+            self.prompt = tokenizer.encode(content, add_special_tokens=add_special_tokens)
+        else:
+            self.prompt = list(content)
+        self._checksums = checksum_prompt(str(content))  # The result reports these, to help explain cache misses.
+        # The prefix cache must tell images apart. Besides recording where the images are, `locate` returns a copy of
+        # the prompt in which each image token is replaced with the hash of its image.
+        self._prefix_cache_key = self.prompt if self.images is None else self.images.locate(str(content), self.prompt)
+        if tokenizer.vocab_size is not None:
+            check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
 
     def _init_sampling(self, params: ChatParams, tokenizer: ModelTokenizer) -> None:
         self._seed = resolve_seed(params)
@@ -94,15 +97,14 @@ class Request:
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
         )
         self._create_grammar = tokenizer.create_grammar
-        self._vocabulary = tokenizer.grammar_compiler
-        self._constraint: Constraint | None = None
-        self._grammar: Grammar | None = None
+        self._vocabulary = tokenizer.grammar_compiler  # The compiler is kept only to look up the bytes of tokens.
+        self._constraint: Constraint | None = None  # The format that the output must follow, such as a JSON schema.
+        self._grammar: Grammar | None = None  # The compiled form of `_constraint`, which masks the logits.
         self._processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
         self._update_grammar()  # If the output is constrained from the start, this adds a mask to the processors.
         self.sampler = Sampler(params.sampling, self._seed, self._processors, self._logprobs)
         # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
         self.draft_sampler = Sampler(params.sampling, self._seed)
-        self.draft_tokens = self.accepted_draft_tokens = 0
 
     def _init_output(
         self, params: ChatParams, tokenizer: ModelTokenizer, context_tokens: int, *, continues_text: bool
@@ -110,20 +112,26 @@ class Request:
         """Set up detokenization and the stop conditions, and replay the checkpoint of an interrupted response."""
         self.error: Exception | None = None
         self.is_benchmark = bool(params.benchmark)
-        self.allows_drafts = params.benchmark is not True  # A benchmark is either True (no drafts) or "speculative".
+        self.allows_drafts = not self.is_benchmark or params.benchmark == "speculative"
         self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=continues_text)
         self._first_token_seconds: float | None = None
         self._num_generated = 0
+        # A request that only counts its prompt's tokens has nothing to generate, so it is finished from the start.
         self.finish_reason: FinishReason | None = "stop" if params.count_only else None
         checkpoint = params.checkpoint
-        self._reports_token_ids = checkpoint is not None  # The reported tokens make up the next checkpoint.
+        self._is_resumable = bool(checkpoint)  # A resumable request has a checkpoint even on its first attempt.
         self._replayed_outputs = self._replay(checkpoint.tokens, tokenizer, context_tokens) if checkpoint else []
 
     @property
     def tokens(self) -> list[int]:
         """Prompt tokens followed by output tokens. Each token of an image is replaced with its negative cache key."""
         return self._prefix_cache_key + self.output_tokens
+
+    @property
+    def is_prefilling(self) -> bool:
+        """Whether the prefill of this queued request has begun, which is when the request gets a KV cache."""
+        return self.cache_id != NO_CACHE_ID
 
     @property
     def is_scoring(self) -> bool:
@@ -178,7 +186,7 @@ class Request:
         if self._logprobs is not None:
             logprob = self._add_token_bytes(self._logprobs.read(token, len(self.output_tokens)))
         parsed = self._process_token(token, logprob)
-        if self._reports_token_ids:  # The IDs are needed to resume this response after an interruption.
+        if self._is_resumable:  # The IDs are needed to resume this response after an interruption.
             return outputs + attach_tokens(parsed, GeneratedToken(token, logprob))
         return outputs + parsed
 

@@ -109,11 +109,12 @@ class LogprobCollector(LogprobBuffer):
 
     def read(self, token: int, position: int = 0) -> SampledTokenLogprob:
         """Return the logprobs that `gather` collected at `position`, with the most likely alternative first."""
-        rows = [cast("list[Any]", array.tolist())[0] for array in self._gathered.pop(position)]  # Each array is [1, N].
-        [sampled_logprob], *alternatives = rows
+        # `gather` stored arrays of shape [1, N]: the token's logprob, then optionally the top IDs and their logprobs.
+        rows = [cast("list[Any]", array.tolist())[0] for array in self._gathered.pop(position)]
+        [sampled_logprob] = rows[0]
         top: list[tuple[int, float]] = []
-        if alternatives:
-            top_ids, top_values = alternatives
+        if len(rows) > 1:
+            _, top_ids, top_values = rows
             top = sorted(zip(top_ids, top_values, strict=True), key=lambda pair: -pair[1])
         top_logprobs = tuple(
             TokenLogprob(token=token_id, text=self._decode_token(token_id), logprob=max(value, MIN_LOGPROB))

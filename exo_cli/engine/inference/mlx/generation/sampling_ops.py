@@ -61,21 +61,24 @@ def logsumexp(x: Array) -> Array:
 
 
 def gumbel_argmax(scores: Array, seed: int, vocab_size: int, token_ids: Array | None = None) -> Array:
-    """Add Gumbel noise to scores [1, V] and return the best token [1]. All devices agree on a seed, up to rounding.
+    """Add Gumbel noise to scores [1, V] and return the best token [1].
 
+    The MLX and NumPy paths draw the same noise from the same `seed`, apart from rounding errors.
     NumPy scores may cover only part of the vocabulary, in which case `token_ids` gives the token of each column.
     """
     if isinstance(scores, mx.array):
         return mx.argmax(scores + mx.random.gumbel(scores.shape, key=mx.random.key(seed)), axis=-1)
     [row] = scores
-    # Noise cannot lift a token that is further than `SAMPLING_RANGE` below the best, so those are skipped.
-    columns = np.flatnonzero(~(row < row.max() - SAMPLING_RANGE))  # Unlike `>=`, this keeps columns if one is NaN.
-    candidates = columns if token_ids is None else token_ids[columns]
+    # Noise cannot lift a token that is further than `SAMPLING_RANGE` below the best, so such tokens are skipped.
+    cannot_win = row < row.max() - SAMPLING_RANGE  # If a score is NaN, this is False everywhere and nothing is skipped.
+    candidate_columns = np.flatnonzero(~cannot_win)
+    candidate_ids = candidate_columns if token_ids is None else token_ids[candidate_columns]
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.random_kernel import uniform_at
 
-        uniform = uniform_at(seed, vocab_size, candidates)
+        uniform = uniform_at(seed, vocab_size, candidate_ids)
     else:
-        uniform = localize(mx.random.uniform(shape=(vocab_size,), key=mx.random.key(seed)))[candidates]
-    noisy_scores = row[columns] - np.log(-np.log(uniform))  # Gumbel noise is -log(-log(uniform)).
-    return candidates[np.argmax(noisy_scores, keepdims=True)]
+        uniform_by_id = mx.random.uniform(shape=(vocab_size,), key=mx.random.key(seed))
+        uniform = localize(uniform_by_id)[candidate_ids]  # `localize` converts to NumPy.
+    noisy_scores = row[candidate_columns] - np.log(-np.log(uniform))  # Gumbel noise is -log(-log(uniform)).
+    return candidate_ids[np.argmax(noisy_scores, keepdims=True)]

@@ -2,7 +2,7 @@
 
 Each step runs either one prefill chunk (part of a long prompt, or several short ones) or one decode pass per batch.
 While both have work, `time_slicer.py` divides the time. The last prefill chunk yields the first token, so no position
-is computed twice. A queued request has a `cache_id` only once its prefill has begun.
+is computed twice. A request *is scoring* while it computes the logprobs of its prompt.
 """
 
 import math
@@ -83,14 +83,14 @@ def select_prefill_batch(
     Clients are considered in the round-robin order of `turns`. Each request that is considered moves to the back of
     `prefill_queue`, even if it is skipped, so that the requests of one client take turns too.
     """
-    prefilling = [other for other in prefill_queue if other.cache_id]  # A request gets a cache when its prefill begins.
+    prefilling = [other for other in prefill_queue if other.is_prefilling]
     running = [*prefilling, *decoding]
     turns.update([request.client_id for request in prefill_queue])
     blocked_clients: set[ClientId] = set()  # These may not start a new request in this step.
     for request in sorted(prefill_queue, key=lambda request: turns.rank(request.client_id)):
         prefill_queue.remove(request)
         prefill_queue.append(request)
-        if request.cache_id:  # Its prefill has begun, so it already has its memory.
+        if request.is_prefilling:  # The request already has its memory.
             return [request]
         if request.client_id in blocked_clients:
             continue
@@ -98,12 +98,12 @@ def select_prefill_batch(
             continue
         if not cache_manager.can_admit(request, running):
             # The request must wait for memory. Clients with more running requests must not take that memory first.
-            blocked_clients = _find_busier_clients(request.client_id, running)
+            blocked_clients |= _find_busier_clients(request.client_id, running)
             continue
         cache_manager.restore_from_disk(request)
-        # Each prompt that joins the batch delays this request. For fairness, clients with more requests may not join.
-        excluded_clients = blocked_clients | _find_busier_clients(request.client_id, [*prefill_queue, *decoding])
-        batchable = [other for other in prefill_queue if other.client_id not in excluded_clients]
+        # Each prompt that joins the batch delays this request. So clients with more requests in total may not join.
+        blocked_clients |= _find_busier_clients(request.client_id, [*prefill_queue, *decoding])
+        batchable = [other for other in prefill_queue if other.client_id not in blocked_clients]
         return _extend_prefill_batch(request, batchable, running, cache_manager, chunk_tokens)
     return []
 
@@ -135,13 +135,15 @@ def _extend_prefill_batch(
         return [request]
     candidates = [request]
     for other in prefill_queue:
-        if other is request or other.cache_id or other.images or other.is_scoring:
+        if other is request or other.is_prefilling or other.images or other.is_scoring:
             continue
-        if cache_manager.count_reusable_tokens(other, request) > _MAX_WASTED_TOKENS:
-            continue  # It does better to wait and reuse the prefix that `request` computes.
-        if cache_manager.can_admit(other, running + candidates):
+        # In the same batch, `other` would compute a shared prefix again. By waiting, it can reuse the prefix instead.
+        wasted_tokens = cache_manager.count_reusable_tokens(other, prefilling=request)
+        if wasted_tokens > _MAX_WASTED_TOKENS:
+            continue
+        if cache_manager.can_admit(other, running + candidates):  # This may evict cached prefixes to make room.
             candidates.append(other)
-    # Choose by length only now, because admission may have evicted cached prefixes.
+    # An eviction can lengthen the uncached part of a prompt, so compare the lengths only after the loop.
     return _select_similar_lengths(candidates, cache_manager, max_tokens=_MAX_PREFILL_BATCH_CHUNKS * chunk_tokens)
 
 
@@ -167,12 +169,19 @@ def _select_similar_lengths(candidates: list[Request], cache_manager: KVCacheMan
     return prefill_batch
 
 
-def _describe_progress(request: Request) -> PrefillProgress:
-    return PrefillProgress(
-        prefilled_tokens=request.num_computed_tokens,
-        prompt_tokens=len(request.tokens),
-        cached_tokens=request.cached_tokens,
-    )
+def _report_prefill(prefill_batch: list[Request], *, is_last_chunk: bool) -> Iterator[tuple[str, EngineOutput]]:
+    """Yield the prompt logprobs that a prefill chunk has computed, and the prefill's progress if more chunks follow."""
+    for request in prefill_batch:
+        for output in request.pop_prompt_logprobs():
+            yield request.task_id, output
+    if not is_last_chunk:
+        request = prefill_batch[0]  # A prompt that needs several chunks is alone in its batch.
+        progress = PrefillProgress(
+            prefilled_tokens=request.num_computed_tokens,
+            prompt_tokens=len(request.tokens),
+            cached_tokens=request.cached_tokens,
+        )
+        yield request.task_id, TextDelta(text="", tokens=0, prefill=progress)  # Progress travels in an empty delta.
 
 
 INTERLEAVED_CHUNK_TOKENS = 512
@@ -245,16 +254,14 @@ class Scheduler:
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one prefill or decode step and yield (task ID, output) pairs.
 
-        The step's duration is reported to `_time_slicer`, which divides the time between prefill and decode.
-
         Raises:
             GroupLostError: A rank was lost.
         """
         while self._count_only_queue:  # These requests only ask for their prompt's length, and need no forward pass.
             request = self._count_only_queue.popleft()
             yield request.task_id, GenerationResult("stop", Usage(prompt_tokens=len(request.prompt)))
-        # An error while a batch is being prefilled fails only that batch. Any other error fails all running requests.
-        batch_being_prefilled: list[Request] = []
+        # An error fails only the requests in this list. While the list is empty, an error fails all running requests.
+        unfinished_prefill: list[Request] = []
         try:
             self._cache_manager.prepare_step()
             yield from self._finish_cancelled()
@@ -265,26 +272,22 @@ class Scheduler:
                 self._time_slicer.record_decode(self._config.clock() - start_time)
                 return
 
-            batch_being_prefilled = prefill_batch
-            first = prefill_batch[0]
-            delays_others = any(request.client_id != first.client_id for request in self._decoding)
-            n_tokens, sampled = self._prefill(prefill_batch)
-            for request in prefill_batch:
-                for output in request.pop_prompt_logprobs():
-                    yield request.task_id, output
-            if sampled is None:  # More chunks follow. A prompt that needs several chunks is alone in its batch.
-                yield first.task_id, TextDelta(text="", tokens=0, prefill=_describe_progress(first))
-            else:
-                batch_being_prefilled = []  # The prefill is complete.
-                yield from self._start_decoding(prefill_batch, sampled)
+            unfinished_prefill = prefill_batch
+            client_id = prefill_batch[0].client_id
+            is_other_client_decoding = any(request.client_id != client_id for request in self._decoding)
+            n_tokens, first_tokens = self._prefill(prefill_batch)
+            is_last = first_tokens is not None  # Only a prompt's last chunk samples a token.
+            yield from _report_prefill(prefill_batch, is_last_chunk=is_last)
+            if first_tokens is not None:
+                unfinished_prefill = []
+                yield from self._start_decoding(prefill_batch, first_tokens)
             seconds = self._config.clock() - start_time
-            is_last = sampled is not None
-            self._time_slicer.record_prefill(n_tokens, seconds, delays_others=delays_others, is_last=is_last)
-            self._turns.record(first.client_id, n_tokens)  # Clients take turns at prefilling, measured in tokens.
+            self._time_slicer.record_prefill(n_tokens, seconds, delays_others=is_other_client_decoding, is_last=is_last)
+            self._turns.record(client_id, n_tokens)  # Clients take turns at prefilling, measured in tokens.
         except GroupLostError:
             raise
         except Exception as error:  # Keep the scheduler usable for later requests.
-            yield from self._fail_requests(error, batch_being_prefilled)
+            yield from self._fail_requests(error, unfinished_prefill)
 
     @property
     def _decoding(self) -> list[Request]:
@@ -293,7 +296,7 @@ class Scheduler:
     @property
     def _is_prefilling(self) -> bool:
         """Whether a prefill is under way. In a pipeline, a decode pass then waits behind its latest chunk."""
-        return any(request.cache_id for request in self._prefill_queue)
+        return any(request.is_prefilling for request in self._prefill_queue)
 
     @property
     def _effective_chunk_tokens(self) -> int:
@@ -301,19 +304,20 @@ class Scheduler:
         return min(chunk_tokens, self._config.interleaved_chunk_tokens) if any(self._decode_batches) else chunk_tokens
 
     def _next_chunk(self, request: Request, chunk_tokens: int) -> list[int]:
-        """Return the next tokens to prefill: as many as fit in the workspace, up to the next cache checkpoint."""
+        """Return the next tokens to prefill: as many as fit in memory, up to the next cache checkpoint."""
         start = request.num_computed_tokens
         tokens = request.tokens
-        if request.is_scoring:
+        if request.is_scoring:  # Prompt logprobs need every position's hidden state, so such a chunk is kept small.
             chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS)
-        checkpoints = self._cache_manager.list_stops(request)
-        next_stop = min(position for position in (*checkpoints, len(tokens)) if position > start)
+        stops = [*self._cache_manager.list_stops(request), len(tokens)]  # Prefill stops at checkpoints and at the end.
+        next_stop = min(stop for stop in stops if stop > start)
         wanted_tokens = min(chunk_tokens, next_stop - start)
-        end = start + self._config.budget.fit_chunk(wanted_tokens, position=start)
+        end = start + self._config.budget.fit_chunk(wanted_tokens, position=start)  # This applies the memory limit.
         if request.images is None:
             return tokens[start:end]
         end = request.images.align_chunk(start, end)
-        return [max(0, token) for token in tokens[start:end]]  # The tokens of an image are negative cache keys.
+        # At an image's positions, `tokens` holds a negative hash for the prefix cache. The model gets token 0 instead.
+        return [max(0, token) for token in tokens[start:end]]
 
     def _reset_decode_batches(self) -> None:
         draft_model = self._config.speculation.draft_model if self._config.speculation else None
@@ -359,7 +363,7 @@ class Scheduler:
         logprobs is alone in its batch, so the code for those cases looks only at `first`.
         """
         first = prefill_batch[0]
-        if not first.cache_id:  # This is the first chunk.
+        if not first.is_prefilling:  # This is the first chunk.
             self._cache_manager.allocate(prefill_batch)
         # A checkpoint copies the sliding windows and recurrent states, so that later prompts can reuse this prefix.
         self._cache_manager.checkpoint_if_due(first)
@@ -391,7 +395,7 @@ class Scheduler:
         if is_last_chunk:
             # A KV cache normally enters the in-memory prefix cache when its request ends. `snapshot_prompt` adds a
             # copy now if a waiting request shares the prefix, or if the KV cache cannot be rewound after decoding.
-            waiting = [other for other in self._prefill_queue if not other.cache_id]  # Their prefill has not begun.
+            waiting = [other for other in self._prefill_queue if not other.is_prefilling]
             self._cache_manager.snapshot_prompt(request, waiting)
 
     def _cut_chunks(self, prefill_batch: list[Request]) -> list[list[int]]:
@@ -554,20 +558,20 @@ class Scheduler:
         An error in a prefill pass fails only `prefill_batch`. Any other error, or a failed rank, fails all running
         requests. Those that have not started stay queued.
         """
-        self._model_runner.set_image_inputs(None)
+        self._model_runner.set_image_inputs(None)  # The next forward pass must not get the failed pass's images.
         has_rank_failed = getattr(error, "code", None) == "rank_failed"
-        failed_in_prefill = prefill_batch and prefill_batch[0].cache_id  # Without a cache, its pass had not begun.
+        failed_in_prefill = bool(prefill_batch) and prefill_batch[0].is_prefilling
         if failed_in_prefill and not has_rank_failed:
             for failed_request in prefill_batch:
                 self._prefill_queue.remove(failed_request)
                 self._cache_manager.drop(failed_request)
                 yield failed_request.task_id, error
             return
-        prefilling = [request for request in self._prefill_queue if request.cache_id]
+        prefilling = [request for request in self._prefill_queue if request.is_prefilling]
         for request in [*self._decoding, *prefilling]:
             yield request.task_id, error
         self._reset_decode_batches()
-        self._prefill_queue = deque(request for request in self._prefill_queue if not request.cache_id)
+        self._prefill_queue = deque(request for request in self._prefill_queue if not request.is_prefilling)
         self._cache_manager.clear()
 
 

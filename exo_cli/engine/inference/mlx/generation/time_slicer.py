@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from exo_cli.engine.core.fair_share import DECODE_SECONDS_PER_PREFILL_SECOND, ClientId, ClientRotation
 
-_CHUNKS_PER_BUBBLE = 5
+_MAX_CHUNKS_IN_SLICE_PER_EXTRA_STAGE = 5
 """Each switch to decode drains a pipeline, which idles for one chunk per further stage. This keeps that to a sixth."""
 
 
@@ -16,63 +16,62 @@ class TimeSlicer:
 
     A prefill slice is a chunk's worth of tokens. A decode slice is one step, which gives the highest throughput, plus a
     credit of time that decode earns whenever a prefill delays the streams of other clients.
+
+    In a pipeline, a chunk is still running on the later stages when rank 0 starts the next step. If such chunks delay
+    other clients, `_n_chunks_in_slice` counts those of the current prefill slice, and `_n_decode_steps_until_drained`
+    counts the decode steps that may still have to wait for the chunks.
     """
 
     def __init__(self, n_stages: int) -> None:
         self._n_stages = n_stages
-        self._prefill_tokens_since_decode = self._n_pipelined_chunks = self._n_decode_steps_until_drained = 0
+        self._prefill_tokens_since_decode = self._n_chunks_in_slice = self._n_decode_steps_until_drained = 0
         self._seconds_owed_to_decode = 0.0
 
     def allows_prefill(self, chunk_tokens: int, *, is_decoding: bool) -> bool:
-        """Return whether the next step may be a prefill.
-
-        If nothing is decoding, prefill is always allowed, and this call also forgets any time that decode was owed.
-        """
+        """Return whether the next step may be a prefill. If nothing is decoding, also forget what decode was owed."""
         if not is_decoding:
-            self._n_pipelined_chunks = 0
-            self._n_decode_steps_until_drained = 0
+            self._n_chunks_in_slice = self._n_decode_steps_until_drained = 0
             self._seconds_owed_to_decode = 0.0
             return True
-        was_last_step_decode = self._prefill_tokens_since_decode == 0
-        if was_last_step_decode:
-            # Decode continues until no prefill chunk is left in the pipeline, and until it has had the time that it
-            # is owed in return for being delayed by prefill.
-            return self._seconds_owed_to_decode <= 0 and self._n_decode_steps_until_drained == 0
-        # Prefill continues for at least one chunk's worth of tokens, which may take several short prompts.
-        if self._prefill_tokens_since_decode < chunk_tokens:
+        is_in_decode_slice = self._prefill_tokens_since_decode == 0
+        if is_in_decode_slice:
+            is_decode_owed_time = self._seconds_owed_to_decode > 0
+            has_pipeline_drained = self._n_decode_steps_until_drained == 0
+            return has_pipeline_drained and not is_decode_owed_time
+        return self._has_room_in_prefill_slice(chunk_tokens)
+
+    def _has_room_in_prefill_slice(self, chunk_tokens: int) -> bool:
+        if self._prefill_tokens_since_decode < chunk_tokens:  # Several short prompts may share one slice.
             return True
         # Switching to decode leaves pipeline stages idle, so a long prompt may send several chunks in a row.
-        is_prompt_in_pipeline = self._n_pipelined_chunks > 0
-        max_pipelined_chunks = _CHUNKS_PER_BUBBLE * (self._n_stages - 1)
-        return is_prompt_in_pipeline and self._n_pipelined_chunks < max_pipelined_chunks
+        is_prompt_in_pipeline = self._n_chunks_in_slice > 0
+        max_chunks = _MAX_CHUNKS_IN_SLICE_PER_EXTRA_STAGE * (self._n_stages - 1)
+        return is_prompt_in_pipeline and self._n_chunks_in_slice < max_chunks
 
     def record_prefill(self, n_tokens: int, seconds: float, *, delays_others: bool, is_last: bool) -> None:
         """Record a prefill pass of `n_tokens` that took `seconds` on this rank.
 
-        `delays_others` means that other clients are decoding. `is_last` marks a prompt's final chunk; any other chunk
-        is still running on the later stages of a pipeline.
+        `delays_others` means that other clients are decoding. `is_last` marks a prompt's final chunk.
         """
         self._prefill_tokens_since_decode += n_tokens
         if delays_others:  # The other clients get decode time in return for the delay.
             self._seconds_owed_to_decode += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
         is_still_in_pipeline = not is_last and self._n_stages > 1
         if delays_others and is_still_in_pipeline:
-            # The chunk goes on delaying the other clients. Count the decode steps that it can affect, so that
-            # `record_decode` makes up for that delay too. Up to `_n_stages` decode passes are ahead of the chunk in
-            # the pipeline, and one more pass has to wait behind the chunk.
-            self._n_pipelined_chunks += 1
+            self._n_chunks_in_slice += 1
+            # Up to `_n_stages` decode steps are ahead of this chunk in the pipeline, and one more will wait behind it.
             self._n_decode_steps_until_drained = self._n_stages + 1
-        else:
-            self._n_pipelined_chunks = self._n_decode_steps_until_drained = 0
+        else:  # Either this chunk and all earlier chunks have finished, or they delay no other client.
+            self._n_chunks_in_slice = self._n_decode_steps_until_drained = 0
 
     def record_decode(self, seconds: float) -> None:
         """Record a decode step that took `seconds`, and update the time that decode is owed for delays by prefill."""
-        self._prefill_tokens_since_decode = self._n_pipelined_chunks = 0  # A decode step ends the prefill slice.
-        are_prefill_chunks_in_pipeline = self._n_decode_steps_until_drained > 0
-        if are_prefill_chunks_in_pipeline:  # The step's time went into waiting for them, so it counts as prefill time.
+        self._prefill_tokens_since_decode = self._n_chunks_in_slice = 0  # A decode step ends the prefill slice.
+        was_delayed_by_prefill = self._n_decode_steps_until_drained > 0
+        if was_delayed_by_prefill:  # The step waited for chunks on later stages, so its time counts as prefill time.
             self._n_decode_steps_until_drained -= 1
             self._seconds_owed_to_decode += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
-        elif self._seconds_owed_to_decode > 0:
+        elif self._seconds_owed_to_decode > 0:  # A step that was not delayed pays off the debt.
             self._seconds_owed_to_decode -= seconds
 
 

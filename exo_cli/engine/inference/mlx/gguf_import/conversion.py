@@ -51,16 +51,16 @@ def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | N
     Also deletes the folders into which older releases converted the same model.
     """
     gguf_files = list(converter.headers)
-    # The possible names are [oldest format, ..., current format, current format + "-native"]. A native folder leaves
-    # out the weights that the CPU kernels read directly from the GGUF file.
-    *outdated_names, complete_name, native_name = cache_names(gguf_files)
-    folder = cache_folder / (native_name if converter.is_native else complete_name)
+    # Each version of the converter has its own folder name. The last name is a variant for the current version, whose
+    # folder leaves out the weights that the CPU kernels read directly ("natively") from the GGUF file.
+    *outdated_names, current_name, current_native_name = cache_names(gguf_files)
+    folder = cache_folder / (current_native_name if converter.is_native else current_name)
     outdated_folders = [cache_folder / name for name in outdated_names]
 
     def create_folder(temp_dir: Path) -> None:
         converter.write_configs(temp_dir, has_index=True)
-        # exo 0.2.0 saved the KV caches of prompts under a key derived from the files in its own folder. Record those
-        # files' names, sizes and times in the new folder, so that the KV caches can still be found.
+        # exo 0.2.0 saved prompt prefixes to disk under a fingerprint of its converted files, which are deleted below.
+        # Keep that fingerprint in the new folder, so that the saved prefixes can still be found.
         inherit_legacy_identity(temp_dir, replaced=outdated_folders[_INDEX_OF_0_2_0_FOLDER])
 
     create_once(folder, create_folder)

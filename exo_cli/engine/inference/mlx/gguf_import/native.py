@@ -33,28 +33,31 @@ _FLOAT_TYPES = {"F32": mx.float32, "F16": mx.float16, "BF16": mx.bfloat16}
 
 
 class NativeWeights:
-    """The weights that a stage reads from a GGUF file as stored. `placeholders` has a dummy array for each name."""
+    """Reads a stage's native weights: those that the CPU kernels use straight from a GGUF file, without conversion.
+
+    `placeholders` has a dummy array for each weight's name. The model holds these arrays until `read_into` is called.
+    """
 
     def __init__(self, headers: Mapping[Path, Header], layers: range) -> None:
         plan = plan_conversion(list(headers.values()), native=True)
         weights = [weight for weight in plan.weights if weight.is_native and is_needed_by(weight.name, layers)]
         self.placeholders = {weight.name: _create_placeholder(weight) for weight in weights}
         # The model may rename or move a placeholder, so its weight is found by the array's identity.
-        self._weights = {id(self.placeholders[weight.name]): weight for weight in weights}
+        self._by_placeholder_id = {id(self.placeholders[weight.name]): weight for weight in weights}
         self._reader = TensorReader(headers, min(_MAX_THREADS, usable_cpu_count()))
         self._loaded: dict[str, mx.array | GgmlMatrix] = {}
         # All quantized weights share one arena: NumPy uses huge pages, which fill much faster, only in large arrays.
-        arena_floats = 0
+        arena_floats = 0  # The arena is raw memory, but is allocated as float32.
         for weight in weights:
             if weight.tensor.type.name not in _FLOAT_TYPES:
-                padded_bytes = weight.size_bytes + PANEL_ROWS * _count_row_bytes(weight)  # To fill the last panel.
-                arena_floats += padded_bytes // 4 + _CACHE_LINE_FLOATS  # 4 bytes a float, and room for alignment.
+                padding_bytes = PANEL_ROWS * _count_row_bytes(weight)  # Rows are padded to a multiple of `PANEL_ROWS`.
+                arena_floats += (weight.size_bytes + padding_bytes) // 4 + _CACHE_LINE_FLOATS  # With room to align.
         self._arena = aligned_zeros(arena_floats)
 
     def check_unchanged(self, sanitized: Mapping[str, mx.array]) -> None:
         """Raise ValueError if the model's `sanitize` has computed something from a placeholder."""
-        if changed := self._weights.keys() - map(id, sanitized.values()):
-            raise ValueError(f"the model does not take {self._weights[min(changed)].name} as it is stored")
+        if changed := self._by_placeholder_id.keys() - map(id, sanitized.values()):
+            raise ValueError(f"the model does not take {self._by_placeholder_id[min(changed)].name} as it is stored")
 
     def read_into(self, root: Any) -> None:
         """Replace the placeholders under `root` with the file's data: a float `weight` or a quantized `ggml_matrix`.
@@ -63,19 +66,20 @@ class NativeWeights:
             EngineError: The file is unreadable, or the model holds a placeholder other than as a `weight`.
         """
         for module in root.modules():
-            weight = self._weights.get(id(module.get("weight")))
-            if weight is None:
+            placeholder_id = id(module.get("weight"))
+            entry = self._by_placeholder_id.get(placeholder_id)  # This describes a tensor of the GGUF file.
+            if entry is None:
                 continue
-            if weight.name not in self._loaded:  # A head may be tied to the embedding.
-                is_float = weight.tensor.type.name in _FLOAT_TYPES
-                self._loaded[weight.name] = self._read_floats(weight) if is_float else self._read_blocks(weight)
-            loaded = self._loaded[weight.name]
+            if entry.name not in self._loaded:  # A head that is tied to the embedding shares the embedding's data.
+                is_float = entry.tensor.type.name in _FLOAT_TYPES
+                self._loaded[entry.name] = self._read_floats(entry) if is_float else self._read_blocks(entry)
+            loaded = self._loaded[entry.name]
             if isinstance(loaded, mx.array):
                 module.weight = loaded
             else:
-                _install_matrix(module, loaded, weight)
+                _install_matrix(module, loaded, entry)
         parameters: Any = tree_flatten(root.parameters())
-        if unread := [name for name, value in parameters if id(value) in self._weights]:
+        if unread := [name for name, value in parameters if id(value) in self._by_placeholder_id]:
             message = f"the parameter {unread[0]} cannot be read from a GGUF file: use --engine llamacpp"
             raise EngineError(message, "unsupported_model")
 

@@ -92,7 +92,7 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
     Raises:
         EngineError: A file is missing or unreadable.
     """
-    files, partial_index = _find_needed_files(folder, layers)
+    files, weight_map = _find_needed_files(folder, layers)  # `weight_map` is None if all files have been downloaded.
     stored = Weights()
     for file in files:
         try:
@@ -100,8 +100,8 @@ def open_checkpoint(folder: Path, layers: range, n_layers: int) -> Checkpoint:
         except (RuntimeError, ValueError) as error:
             raise EngineError(f"{file} cannot be read: {error}", "bad_model") from error
 
-    # Keep the tensors of `layers`, and only the names of those of the other layers.
-    all_names = partial_index or stored  # After a partial download, only the index names every tensor.
+    # Other ranks hold the remaining layers. The checkpoint needs only the names of those layers' tensors.
+    all_names = weight_map or stored  # `weight_map` also names the tensors of files that have not been downloaded.
     remote_layers = set(range(n_layers)).difference(layers)
     remote_names = [
         name

@@ -2,6 +2,9 @@
 
 For more than one position, mlx-lm expands the whole latent cache into keys and values for every head. The absorbed form
 instead maps the queries into the latent space and the results out of it, so its cost follows the new positions.
+
+exo's CPU kernels implement only the absorbed form. The dense kernels read all keys. In a sparse attention layer, an
+*indexer* selects the keys to attend to, and the sparse kernels read only those keys.
 """
 
 import inspect
@@ -18,8 +21,7 @@ _OPTIONAL_MEMBERS = {"q_proj", "q_a_proj", "q_a_layernorm", "q_b_proj", "rope", 
 def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
     """Patch the model's latent attention modules, so that each call can choose the absorbed form.
 
-    With `has_kernels`, the modules use the CPU kernels. So does a module's indexer, if it has one, which selects the
-    keys for sparse attention.
+    With `has_kernels`, the modules use the CPU kernels. So does a module's indexer, if it has one.
     """
     for module in model.modules():
         if not _is_standard_latent_attention(module):
@@ -48,16 +50,17 @@ def _forward_best_form(self: Any, inner: patches.Method, x: mx.array, *args: Any
     arguments = dict(zip(self.argument_names, args, strict=False)) | kwargs
     layer_cache = arguments.get("cache")
     length = x.shape[1]
-    # A decode step of sparse attention needs only a few selected keys, but the dense kernels would read all keys. Such
-    # a step runs on the sparse kernels if they apply, and otherwise in mlx-lm.
-    uses_dense_kernels = self.has_kernels and not _is_sparse_decode_step(self, length)
-    if uses_dense_kernels or _uses_sparse_kernels(self, layer_cache) or _is_absorbed_cheaper(self, length, layer_cache):
+    if _uses_cpu_kernels(self, length, layer_cache) or _is_absorbed_cheaper(self, length, layer_cache):
         return _forward_absorbed(self, x, **arguments)
     return inner(x, **arguments)
 
 
-def _is_sparse_decode_step(module: Any, length: int) -> bool:
-    return length == 1 and hasattr(module, "indexer")  # Only sparse attention has an indexer, which selects the keys.
+def _uses_cpu_kernels(module: Any, length: int, layer_cache: Any) -> bool:
+    """Return whether the CPU kernels, dense or sparse, suit a call with `length` new positions."""
+    is_sparse_decode_step = length == 1 and hasattr(module, "indexer")
+    if is_sparse_decode_step:  # The step needs only a few selected keys, but the dense kernels would read all keys.
+        return _uses_sparse_kernels(module, layer_cache)
+    return bool(module.has_kernels)
 
 
 def _uses_sparse_kernels(module: Any, layer_cache: Any) -> bool:
@@ -83,9 +86,8 @@ def _is_absorbed_cheaper(module: Any, length: int, layer_cache: Any) -> bool:
 def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = None, attn_scale: Any = None) -> Any:
     """Attend in the latent space, with the sparse CPU kernels, the dense ones, or MLX's fused attention.
 
-    A sparse attention layer has an indexer, which selects the keys to attend to. The `cache` of such a layer is a pair:
-    the KV cache and the indexer's cache. Only the CPU kernels can run without a `cache`. `attn_scale` is a
-    position-dependent factor that some models apply to the queries, on top of the softmax scale `module.scale`.
+    In a layer with an indexer, `cache` is a pair: the KV cache and the indexer's cache. Only the CPU kernels can run
+    without a `cache`. Some models multiply the queries by `attn_scale`, a factor that depends on the position.
     """
     batch_size, length, _ = x.shape
     compressed_queries = module.q_a_layernorm(module.q_a_proj(x)) if "q_a_proj" in module else None
@@ -96,10 +98,11 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
     has_indexer = getattr(module, "indexer", None) is not None
     kv_cache, index_cache = (cache[0], cache[1]) if has_indexer and cache is not None else (cache, None)
     uses_sparse_kernels = _uses_sparse_kernels(module, cache)
-    selected: Any = None
+    uses_dense_kernels = module.has_kernels and not uses_sparse_kernels
+    selected_keys: Any = None
     if uses_sparse_kernels:
         no_mask = None  # The indexer's CPU kernel is causal by itself.
-        selected = module.indexer(x, compressed_queries, no_mask, cache=index_cache)
+        selected_keys = module.indexer(x, compressed_queries, no_mask, cache=index_cache)
     elif has_indexer:
         mask = _mask_unselected_keys(module.indexer, x, compressed_queries, mask, kv_cache, index_cache)
 
@@ -108,19 +111,19 @@ def _forward_absorbed(module: Any, x: mx.array, mask: Any = None, cache: Any = N
         offset = 0 if kv_cache is None else kv_cache.offset
         rope_queries = module.rope(rope_queries, offset)
         rope_keys = module.rope(rope_keys, offset)
-    queries = module.embed_q(queries)
-    latents = module.kv_a_layernorm(latents)
+    queries = module.embed_q(queries)  # [B, H, L, kv_lora_rank]
+    latents = module.kv_a_layernorm(latents)  # [B, 1, L, kv_lora_rank]
 
     # Attend to the latents, which serve as both keys and values.
+    if module.has_kernels:  # The CPU kernels take both parts of the queries as one array.
+        queries = mx.concatenate([queries, rope_queries], axis=-1)
     if uses_sparse_kernels:
         from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import attend_to_selected
 
-        queries = mx.concatenate([queries, rope_queries], axis=-1)
-        out = attend_to_selected(queries, latents, rope_keys, selected, cache, scale=module.scale)
-    elif module.has_kernels:
+        out = attend_to_selected(queries, latents, rope_keys, selected_keys, caches=cache, scale=module.scale)
+    elif uses_dense_kernels:
         from exo_cli.engine.inference.mlx.cpu.layers.attention_layers import attend
 
-        queries = mx.concatenate([queries, rope_queries], axis=-1)
         out = attend(queries, latents, rope_keys, kv_cache, mask, scale=module.scale, is_latent=True)
     else:
         mask = _to_array_mask(mask, length, kv_cache)

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from inspect import signature
 from pathlib import Path
 from types import SimpleNamespace
@@ -227,34 +227,41 @@ def open_model_directory(
 ) -> ModelDirectory:
     """Read a model's config and sampling defaults. A GGUF file is first converted into `cache_folder`, unless cached.
 
-    Only `layers` of it are converted, by default all. With `native_gguf` (see `has_gguf_kernels`), the matrices stay in
-    the GGUF file, and the model needs the CPU kernels.
+    `layers` limits the conversion to the given layers. With `native_gguf` (see `has_gguf_kernels`), the matrices stay
+    in the GGUF file, and the model needs the CPU kernels.
 
     Raises:
         EngineError: The model is missing, unreadable or needs untrusted remote code.
     """
-    directory = path
-    gguf_sampling = gguf_weights = None
-    gguf_headers = model_files.read_gguf_headers(path) if path.is_file() else None
-    if gguf_headers:
-        gguf_sampling = parse_gguf_sampling(gguf_headers[path].metadata)
-        directory = convert_gguf_cached(cache_folder, path, on_conversion, layers, native=native_gguf)
+    if not path.is_file():  # The path is a model directory, and not a GGUF file.
+        return _read_directory(path, load_model_config(path), trusts_code=trusts_code)
+
+    gguf_headers = model_files.read_gguf_headers(path)
+    gguf_sampling = parse_gguf_sampling(gguf_headers[path].metadata)
+    directory = convert_gguf_cached(cache_folder, path, on_conversion, layers, native=native_gguf)
     config = load_model_config(directory)
-    if gguf_headers and native_gguf:
+    gguf_weights = None
+    if native_gguf:
         from exo_cli.engine.inference.mlx.gguf_import.native import NativeWeights
 
         native_layers = range(config["num_hidden_layers"]) if layers is None else layers
         gguf_weights = NativeWeights(gguf_headers, native_layers)
+    folder = _read_directory(directory, config, trusts_code=trusts_code, sampling=gguf_sampling)
+    suppressed_tokens = tuple(config.get("suppress_tokens", ()))  # The conversion copies these from the GGUF header.
+    return replace(folder, gguf_weights=gguf_weights, suppressed_tokens=suppressed_tokens)
+
+
+def _read_directory(
+    directory: Path, config: dict[str, Any], *, trusts_code: bool, sampling: Sampling | None = None
+) -> ModelDirectory:
+    """Check that any remote code may run, and read generation_config.json. A given `sampling` overrides that file's."""
     if "model_file" in config:  # The model has remote code.
         model_files.check_remote_code(directory, config["model_file"], trusts_code=trusts_code)
-
     generation_config = load_optional_model_json(directory, "generation_config.json")
     eos_token_ids = generation_config.get("eos_token_id")
     if eos_token_ids is not None:
         config = {**config, "eos_token_id": eos_token_ids}
-    sampling = gguf_sampling or parse_generation_config(generation_config)
-    suppressed_tokens = tuple(config.get("suppress_tokens", ())) if gguf_headers else ()
-    return ModelDirectory(directory, config, sampling, gguf_weights, suppressed_tokens)
+    return ModelDirectory(directory, config, sampling or parse_generation_config(generation_config))
 
 
 def load_model(
@@ -272,19 +279,19 @@ def load_model(
         OperationCancelledError: Loading was cancelled.
     """
     model, unread_tensors = open_model(folder, stage_spec)
-    if not has_cpu_kernels():
+    if not has_cpu_kernels():  # The CPU kernels have their own fast prefill for gated delta (linear attention) layers.
         install_chunked_gated_delta()
-    shard_weights(model)
+    shard_weights(model)  # The model's weights are lazy, so this does not read them yet.
     total = len(stage_spec.layers)
     for n_loaded, (index, layer) in enumerate(_local_layers(model).items(), start=1):
         if cancelled():
             raise OperationCancelledError("load")
-        # Read before converting or sharding: Metal aborts a command buffer that waits for the disk for a few seconds.
+        # Read the layer before `materialize` computes with it: Metal aborts GPU work that waits long for the disk.
         mx.eval(read_slices(layer, unread_tensors.pop(index, [])))
         if folder.gguf_weights:
             folder.gguf_weights.read_into(layer)
         materialize(layer, precision)
-        on_progress(min(n_loaded, total), total)
+        on_progress(min(n_loaded, total), total)  # An unknown architecture may have more layers than its config says.
 
     # Load what lies outside the layers: the embedding, final norm and LM head.
     if folder.gguf_weights:
@@ -300,21 +307,21 @@ def open_model(folder: ModelDirectory, stage_spec: StageSpec) -> tuple[Any, dict
 
     Raises EngineError if a file or weight is missing or does not match the config.
     """
-    has_known_architecture = folder.is_native
-    if has_known_architecture and _can_load_directly(folder):
-        model, unread = _load_directly(folder, stage_spec)
+    is_known = folder.is_native  # "Native" means that exo knows the architecture.
+    if is_known and _can_load_directly(folder):
+        model, on_disk = _load_directly(folder, stage_spec)
     else:
         model, _ = load_with_mlx_lm(folder)
         if not on_gpu():  # The CPU kernels know only mlx-lm's expert classes.
             use_mlx_lm_experts(model)
-        runs_as_black_box = not has_known_architecture and not stage_spec.is_split
-        if not runs_as_black_box:
+        # Pruning removes other ranks' layers. An unknown architecture on a single rank is run exactly as it was built.
+        if is_known or stage_spec.is_split:
             prune_to_stage(model, stage_spec)
-        unread = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
+        on_disk = {index: list(_flatten_parameters(layer).values()) for index, layer in _local_layers(model).items()}
     has_remote_code = "model_file" in folder.config
     if not has_remote_code:
         check_decoded(model)  # Rejects FP8 weights that are still raw bytes, which only remote code could interpret.
-    return model, unread
+    return model, on_disk
 
 
 def model_bytes(model: Any) -> int:

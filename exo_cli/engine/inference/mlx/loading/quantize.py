@@ -72,22 +72,24 @@ def _prepare_mixed_precision(model: Any, config: dict[str, Any]) -> tuple[dict[s
 
     The new modules' lazy weights are only placeholders: `_save_weights` saves what the quantizers compute instead.
     """
-    # An architecture can exclude a matrix. The bit widths that it asks for are ignored: they could exceed the budget.
+    # A model's `quant_predicate` excludes a module by returning False. The predicate may also return a preferred bit
+    # width. That width is ignored, because `choose_formats` must keep the whole model within a target size.
     can_quantize = getattr(model, "quant_predicate", None) or (lambda *_: True)
     modules = {
         path: module
         for path, module in model.named_modules()
         if hasattr(module, "to_quantized")
-        and "scales" not in module
+        and "scales" not in module  # A module with scales is already quantized.
         and module.weight.shape[-1] % BASE_FORMAT.group_size == 0
         and can_quantize(path, module)
     }
     formats = choose_formats(modules)
+    quantizers: _Quantizers = {path: partial(_quantize_matrix, modules[path].weight, formats[path]) for path in modules}
     settings = {path: {"group_size": target.group_size, "bits": target.bits} for path, target in formats.items()}
     _, config = import_mlx_lm_full("utils").quantize_model(
         model, config, BASE_FORMAT.group_size, BASE_FORMAT.bits, quant_predicate=lambda path, _: settings.get(path)
     )
-    return config, {path: partial(_quantize_matrix, modules[path].weight, formats[path]) for path in modules}
+    return config, quantizers
 
 
 def _quantize_matrix(weight: mx.array, target: Format) -> dict[str, mx.array]:

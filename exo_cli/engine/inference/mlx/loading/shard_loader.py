@@ -54,6 +54,7 @@ from exo_cli.engine.system.machine.cpu_threads import rank_thread_count
 from exo_cli.engine.system.software.model_libraries import runs_on_mlx_vlm
 
 if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce
     from exo_cli.engine.inference.mlx.parallel import StrategyModule
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
@@ -86,6 +87,7 @@ class ShardLoader:
     def __init__(
         self, config: EngineConfig, ring: "Ring | None", path: Path, on_progress: Progress, cancelled: Cancelled
     ) -> None:
+        """Load this rank's shard of the model at `path`, which is a model directory or a GGUF file."""
         self._config = config
         self._ring = ring
         self._path = path
@@ -94,19 +96,21 @@ class ShardLoader:
         self._stage_spec = StageSpec(
             config.shard.layers, is_first_rank=config.shard.rank == 0, is_split=ring is not None
         )
-        # Whether a GGUF model or draft model runs on its quantized blocks as stored, instead of being converted.
-        self._keeps_gguf_blocks = False
-        if not self._is_tensor_parallel:  # Tensor parallelism may cut a matrix in the middle of a block.
-            local_precision = negotiate_precision(config, tensor_ring=None)  # Without a ring, no other rank is asked.
-            self._keeps_gguf_blocks = loader.has_gguf_kernels(local_precision)
-        self._open(on_progress)
-        self._negotiate()
-        self._load(on_progress, cancelled)
-        self._install_extensions()
+        if self._is_tensor_parallel:  # A slice may end inside a quantized block, so any GGUF file must be converted.
+            self._can_run_raw_gguf = False
+        else:
+            local_precision = negotiate_precision(config, tensor_ring=None)  # Without a ring, this is a local choice.
+            self._can_run_raw_gguf = loader.has_gguf_kernels(local_precision)
+        self._open_model_files(on_progress)
+        self._negotiate_with_other_ranks()
+        self._load_weights(on_progress, cancelled)
+        self._set_up_kernels_and_adapter()
+        self._all_reduce = self._open_socket_all_reduce()
+        self._quantize_kv_cache_if_requested()
 
     # The steps of construction
 
-    def _open(self, on_progress: Progress) -> None:
+    def _open_model_files(self, on_progress: Progress) -> None:
         """Read and check everything but the weights, so that a broken model fails quickly."""
         config = self._config
         shard = config.shard
@@ -121,7 +125,7 @@ class ShardLoader:
             trusts_code=config.trusts_code,
             on_conversion=report_conversion,
             layers=shard.layers,
-            native_gguf=self._keeps_gguf_blocks,
+            native_gguf=self._can_run_raw_gguf,
         )
         self._folder = folder
         _check_layer_count(folder, shard.n_layers)
@@ -151,7 +155,7 @@ class ShardLoader:
         if is_pipeline_leader and needs_split_check(folder.config["model_type"]):
             self._supports_batching = _verify_split_and_test_batching(folder, self._config.instance)
 
-    def _negotiate(self) -> None:
+    def _negotiate_with_other_ranks(self) -> None:
         """Agree with the other ranks on precision, devices and the disk cache. All must vote in the same order."""
         tensor_ring = self._ring if self._is_tensor_parallel else None
         self.precision = negotiate_precision(self._config, tensor_ring)
@@ -163,7 +167,7 @@ class ShardLoader:
 
     def _note_requantized_types(self) -> None:
         headers = list(read_gguf_headers(self._path).values())
-        if headers and (types := list_requantized_types(headers, native=self._keeps_gguf_blocks)):
+        if headers and (types := list_requantized_types(headers, native=self._can_run_raw_gguf)):
             self._add_note(f"requantized from the GGUF file: {', '.join(types)}")
 
     def _negotiate_disk_cache(self) -> bool:
@@ -190,28 +194,34 @@ class ShardLoader:
     def _add_note(self, note: str) -> None:
         self.precision = replace(self.precision, note=f"{self.precision.note}; {note}")
 
-    def _load(self, on_progress: Progress, cancelled: Cancelled) -> None:
+    def _load_weights(self, on_progress: Progress, cancelled: Cancelled) -> None:
         self._model = loader.load_model(
-            self._folder, self._stage_spec, self.precision, on_progress, cancelled, self._shard_weights
+            self._folder, self._stage_spec, self.precision, on_progress, cancelled, shard_weights=self._shard_weights
         )
-        # Tensor-parallel ranks must sum arrays of one type, and a CPU rank computes GGUF models in float32.
+        # GGUF stores norms as float32, which would make the activations float32. A GPU casts the norms to 16 bits.
+        # A tensor-parallel GPU rank does not, because it may have to sum its results with a CPU rank's float32 results.
         if self._is_gguf and device.on_gpu() and not self._is_tensor_parallel:
             loader.compute_in_weight_dtype(self._model)
         self.model_bytes = loader.model_bytes(self._model)
 
-    def _install_extensions(self) -> None:
-        """Add the CPU kernels, the LoRA adapter, the socket all-reduce and KV cache quantization, where they apply."""
+    def _set_up_kernels_and_adapter(self) -> None:
+        """Add the CPU kernels and the LoRA adapter to the model, where they apply, and count the adapter's size."""
         self._has_matmul_kernels, self._compute_mode = self._install_kernels_and_adapter(self._model, self._adapter)
         if self.precision.fast_kernels:  # Report it if the fast kernels do not fit this CPU or this model.
             check_instruction_set()
             check_matmul_kernels(self._model)
         if self._adapter is not None:
             self.model_bytes += self._adapter.size_bytes
-        self._all_reduce = None
-        # Tensor-parallel ranks have float32 activations only if all are on CPUs. CPU ranks can sum over direct sockets.
-        if self._ring and self._is_tensor_parallel and self.precision.float32_activations:
-            key = self._config.resources.ring_key
-            self._all_reduce = self._ring.open_all_reduce(is_usable=self.precision.fast_kernels, key=key)
+
+    def _open_socket_all_reduce(self) -> "SocketAllReduce | None":
+        """Connect an all-reduce over direct sockets if all tensor-parallel ranks can use one, or else return None."""
+        all_have_cpu_kernels = self.precision.float32_activations  # See `negotiate_precision`.
+        if not (self._ring and self._is_tensor_parallel and all_have_cpu_kernels):
+            return None
+        # Only the fast kernels can use the sockets. The ranks vote on `is_usable`, so every rank must make this call.
+        return self._ring.open_all_reduce(is_usable=self.precision.fast_kernels, key=self._config.resources.ring_key)
+
+    def _quantize_kv_cache_if_requested(self) -> None:
         if kv_bits := self._config.instance.kv_bits:
             card = self._config.instance.model_card
             if card.layout is None or card.layout.kv_group_size is None:
@@ -267,10 +277,10 @@ class ShardLoader:
         instance = self._config.instance
         budget = reserved_cache_budget(instance, on_cpu=not self._all_on_gpu, fast_kernels=self._all_have_fast_kernels)
         chunk_tokens = budget.memory.chunk_tokens
-        # While other requests are decoding, a prefill runs in quarter chunks, so that those requests wait less.
-        interleaved_chunk_tokens = max(MIN_CHUNK_TOKENS, chunk_tokens // 4)
         if not instance.model_card.layout:  # Without the layers' sizes, placement reserved no memory for large chunks.
             chunk_tokens = min(chunk_tokens, _FALLBACK_CHUNK_TOKENS)
+        # While requests are decoding, the scheduler applies this limit too, so that those requests wait less.
+        interleaved_chunk_tokens = max(MIN_CHUNK_TOKENS, budget.memory.chunk_tokens // 4)
         return SchedulerConfig(
             instance.context_tokens,
             chunk_tokens,
@@ -321,7 +331,7 @@ class ShardLoader:
         if draft is None or path is None:
             return None
         card = draft.model_card
-        folder = loader.open_model_directory(path, self._config.cache_folder, native_gguf=self._keeps_gguf_blocks)
+        folder = loader.open_model_directory(path, self._config.cache_folder, native_gguf=self._can_run_raw_gguf)
         _check_layer_count(folder, card.n_layers)
         if not has_same_vocabulary(self._tokenizer, load_tokenizer(folder.path, folder.config), card.vocab_size):
             raise EngineError(

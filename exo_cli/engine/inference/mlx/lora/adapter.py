@@ -169,25 +169,24 @@ class Adapter:
             raise ValueError(f"{name} is the second update to {path}")
 
     def _add_non_layer_update(self, model: Any, stored: StoredUpdate, paths: Mapping[int, str]) -> None:
-        """Record an update to the embedding, the LM head or another linear module outside the decoder layers."""
+        """Record an update to a module outside the decoder layers. `paths` maps `id(module)` to the module's path."""
         parts = get_model_parts(model)
-        leaf = _leaf_name(stored.name)
+        module_name = _leaf_name(stored.name)
         update = stored.scaled()
-        embedding = parts.backbone[parts.architecture.embedding_name]
-        head = parts.language_model.get(_HEAD)  # None if it is tied to the embedding.
-        modules_by_name = {parts.architecture.embedding_name: embedding, _HEAD: head or embedding}
-        module = modules_by_name.get(leaf)
-        if module is None and isinstance(parts.backbone.get(leaf), nn.Linear | nn.QuantizedLinear):
-            module = parts.backbone[leaf]
+        embedding_name = parts.architecture.embedding_name
+        is_tied = parts.language_model.get(_HEAD) is None
+        module = parts.backbone.get(module_name)
+        if module_name == _HEAD:
+            module = parts.backbone[embedding_name] if is_tied else parts.language_model[_HEAD]
+        elif module_name != embedding_name and not isinstance(module, nn.Linear | nn.QuantizedLinear):
+            module = None  # `_check_update` raises ValueError for None.
         _check_update(stored.name, module, update)
-
-        is_tied = head is None
-        if is_tied and leaf == _HEAD:  # A tied head has no module of its own.
+        if is_tied and module_name == _HEAD:  # A tied head has no module of its own.
             self._tied_head_updates.append(update)
             return
         self._add_update(stored.name, paths[id(module)], update)
-        # In mlx-lm, an update to a tied embedding also applies to the head. In PEFT, it applies only where named.
-        if is_tied and module is embedding and not stored.config.is_peft:
+        # In mlx-lm, an update to a tied embedding also applies to the head. In PEFT, it applies only to the embedding.
+        if is_tied and module_name == embedding_name and not stored.config.is_peft:
             self._tied_head_updates.append(update)
 
 
@@ -206,14 +205,16 @@ def _leaf_name(path: str) -> str:
 
 def _check_update(name: str, module: Any, update: LowRankUpdate) -> None:
     """Raise ValueError unless the module can take an update, and the update has the shape of its weight."""
-    is_unquantized_router = type(module).__name__ == "MoEGate" and "weight" in module and "scales" not in module
-    if not is_adaptable(module) and not is_unquantized_router:
+    # An MoE router is not adaptable, but the caller can merge an update into an unquantized router's weight.
+    is_router = type(module).__name__ == "MoEGate"
+    can_merge = is_router and "weight" in module and "scales" not in module  # An MLX module is a dict of its arrays.
+    if not is_adaptable(module) and not can_merge:
         raise ValueError(f"{name} is not a linear layer of the language model")
-    # The shape of `b @ a` is [(E,) O, I]. Factors that have an axis E of experts or heads must agree on it.
-    expert_shapes = [factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2]
-    factors_disagree = len(set(expert_shapes)) > 1
-    expert_shape = max(expert_shapes, default=())
-    shape = (*expert_shape, update.b.shape[-2], update.a.shape[-1])
+    # A is [rank, inputs] and B is [outputs, rank]. Either factor, or both, may have a leading axis of experts or heads.
+    leading_shapes = sorted({factor.shape[:-2] for factor in (update.a, update.b) if factor.ndim > 2})
+    factors_disagree = len(leading_shapes) > 1
+    leading_shape = leading_shapes[-1] if leading_shapes else ()
+    shape = (*leading_shape, update.b.shape[-2], update.a.shape[-1])
     if shape != weight_shape(module) or factors_disagree:
         raise ValueError(f"{name} has shape {shape}, but the model's has {weight_shape(module)}")
 
@@ -231,18 +232,21 @@ def _replace_embeddings(model: Any, tensors: Mapping[str, mx.array]) -> None:
     base_layers = [name for name in tensors if ".base_layer." in name]
     trained_copies = [name for name in tensors if ".base_layer." not in name]
     for name in base_layers + trained_copies:  # A base layer replaces the shared weight, so it must precede untying.
-        leaf = _leaf_name(name.removesuffix(".weight").removesuffix(".base_layer"))
-        if leaf not in {embedding_name, _HEAD} or not name.endswith(".weight"):
+        module_name = _leaf_name(name.removesuffix(".weight").removesuffix(".base_layer"))
+        if module_name not in {embedding_name, _HEAD} or not name.endswith(".weight"):
             raise ValueError(f"unsupported tensor {name}")
-        if is_tied and name in trained_copies:
-            if _UNTIED_HEAD not in backbone:  # The head starts with the shared weight. `Adapter.attach` puts it to use.
-                backbone[_UNTIED_HEAD] = backbone[embedding_name]
-            key = _UNTIED_HEAD if leaf == _HEAD else embedding_name
-            _replace_module(backbone, key, name, tensors[name])
-        elif is_tied or leaf == embedding_name:  # In a tied model, the head's base layer is the embedding.
+        unties_head = is_tied and name in trained_copies
+        if unties_head and _UNTIED_HEAD not in backbone:
+            # The head starts as an alias of the embedding. `_replace_module` builds a new module, which ends the alias.
+            backbone[_UNTIED_HEAD] = backbone[embedding_name]
+        if module_name == embedding_name:
             _replace_module(backbone, embedding_name, name, tensors[name])
-        else:
+        elif not is_tied:
             _replace_module(parts.language_model, _HEAD, name, tensors[name], is_linear=True)
+        elif unties_head:  # This head must be an embedding module, because the model calls `as_linear` for its logits.
+            _replace_module(backbone, _UNTIED_HEAD, name, tensors[name])
+        else:  # The base layer of a tied head is the embedding.
+            _replace_module(backbone, embedding_name, name, tensors[name])
 
 
 def _replace_module(parent: Any, key: str, name: str, weight: mx.array, *, is_linear: bool = False) -> None:

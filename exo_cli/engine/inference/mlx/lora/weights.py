@@ -93,7 +93,7 @@ def convert_layer(
 
     `module` is None if nothing matches. mlx-lm keeps all experts in one stack per projection. An adapter has either an
     update for each expert, or fused updates that cover all experts. `interleaved` is whether the gate and up rows of
-    a fused `gate_up_proj` alternate. Every yielded update is scaled, either here or by the helper that converts it.
+    a fused `gate_up_proj` alternate. Every yielded update has been multiplied by its LoRA scale.
     """
     experts = next((module for module in layer.modules() if type(module).__name__ in {"SwitchGLU", "SwitchMLP"}), None)
     has_glu_experts = experts is not None and "down_proj" in experts  # A SwitchMLP has `fc1` and `fc2` instead.
@@ -108,7 +108,8 @@ def convert_layer(
             per_expert_updates[projection][int(expert_index)] = stored
         elif has_glu_experts and _FUSED_EXPERTS.fullmatch(path):  # For example, "mlp.experts".
             fused_updates.append(stored)
-        elif leaf == "kv_b_proj" and parent is not None and "embed_q" in parent:  # mlx-lm splits this MLA projection.
+        elif leaf == "kv_b_proj" and parent is not None and "embed_q" in parent:
+            # In latent attention (MLA), mlx-lm has replaced `kv_b_proj` with two modules: `embed_q` and `unembed_out`.
             yield from _split_latent_projection(parent, stored)
         else:
             yield stored.name, _find_module(layer, path), stored.scaled()
@@ -116,9 +117,8 @@ def convert_layer(
         module = _find_module(experts, projection)
         first_name = next(iter(by_expert.values())).name
         yield first_name, module, _stack_experts(module, by_expert)
-    is_only_update = len(fused_updates) == 1  # The layout of a lone fused update is harder to validate.
     for stored in fused_updates:
-        yield from _split_fused_experts(experts, stored, is_only_update=is_only_update, interleaved=interleaved)
+        yield from _split_fused_experts(experts, stored, n_fused_updates=len(fused_updates), interleaved=interleaved)
 
 
 def _find_module(module: Any, path: str) -> Any:
@@ -152,12 +152,12 @@ def pad_rank(update: LowRankUpdate, rank: int) -> LowRankUpdate:
 
 
 def _split_fused_experts(
-    experts: Any, stored: StoredUpdate, *, is_only_update: bool, interleaved: bool
+    experts: Any, stored: StoredUpdate, *, n_fused_updates: int, interleaved: bool
 ) -> Iterator[tuple[str, Any, LowRankUpdate]]:
-    """Convert an update to transformers 5's fused experts into updates to mlx-lm's gate and up, or down, projections.
+    """Convert a fused update, which covers all experts, into one update per mlx-lm projection.
 
-    PEFT stores A as [experts * rank, columns] and B as [rows, rank * experts]. `is_only_update` means that the layer
-    has no other fused update.
+    transformers 5 keeps all experts in two parameters: `gate_up_proj` and `down_proj`. For either one, PEFT stores A as
+    [experts * rank, columns] and B as [rows, rank * experts]. `n_fused_updates` counts the layer's fused updates.
     """
     n_experts, hidden_size, inner_size = weight_shape(experts.down_proj)
     rows = stored.b.shape[0]
@@ -165,16 +165,17 @@ def _split_fused_experts(
     # Only the shape tells which parameter the update is for.
     parameters_by_shape = {(2 * inner_size, hidden_size): "gate_up_proj", (hidden_size, inner_size): "down_proj"}
     parameter = parameters_by_shape.get((rows, columns))
-    # Some versions of PEFT swap rows and columns, which the lookup above cannot detect in a square update. The two
-    # parameters are never both square, so the swap is still detected if the layer also has an update to the other one.
-    may_be_swapped = is_only_update and rows == columns
+    # Some versions of PEFT swap rows and columns. The lookup above then fails, unless the update is square. At most one
+    # of the two parameters is square, so a second fused update would reveal the swap. A lone square update cannot.
+    may_be_swapped = n_fused_updates == 1 and rows == columns
     divides_among_experts = stored.a.shape[0] % n_experts == 0
     if parameter is None or may_be_swapped or not divides_among_experts:
         raise ValueError(f"{stored.name} has an unknown layout of experts; save it with a current version of PEFT")
 
     a = stored.a.reshape(n_experts, -1, columns)  # [experts, rank, columns]
     b = stored.b.reshape(rows, -1, n_experts).transpose(2, 0, 1)  # [experts, rows, rank]
-    parameter_name = f"{stored.name.removesuffix('.base_layer')}.{parameter}"  # The scale is looked up by name.
+    experts_path = stored.name.removesuffix(".base_layer")  # PEFT nests one of two updates under this suffix.
+    parameter_name = f"{experts_path}.{parameter}"  # The LoRA scale is looked up by this name.
     update = StoredUpdate(parameter_name, a, b, stored.config).scaled()
     if parameter == "down_proj":
         yield stored.name, experts.down_proj, update

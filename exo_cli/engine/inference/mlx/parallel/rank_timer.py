@@ -35,11 +35,12 @@ class RankTimer:
         self._wait_seconds += seconds
 
     def collective_pass(self) -> AbstractContextManager[None]:
-        """Mark a block that mixes compute and all-reduces, which cannot be told apart inside an MLX graph.
+        """Return a context manager for a block of code that both computes and waits for all-reduces.
 
-        The block invalidates the measurement unless it calls `mark_collectives_timed`.
+        This timer cannot see the waits inside an MLX graph, so `stop` normally returns None after such a block. To keep
+        the measurement valid, the block must time its own waits and then call `mark_collectives_timed`.
         """
-        return self._check_collectives() if self._is_running else _DISABLED
+        return self._invalidate_unless_collectives_timed() if self._is_running else _DISABLED
 
     def mark_collectives_timed(self) -> None:
         """Declare that every all-reduce of the current pass was counted as wait time."""
@@ -52,7 +53,7 @@ class RankTimer:
         self._wait_seconds += self._clock() - start
 
     @contextmanager
-    def _check_collectives(self) -> Iterator[None]:
+    def _invalidate_unless_collectives_timed(self) -> Iterator[None]:
         self._collectives_timed = False
         yield
         self._is_valid &= self._collectives_timed

@@ -113,10 +113,9 @@ class FrameHeader:
 
     def select_outputs(self, hidden: mx.array) -> mx.array:
         """Return the positions of `hidden` [B, L, D] that need logits, as [N, 1, D]."""
-        needs_prompt_logprobs = self.scores_prompt
-        if self.is_prefill and not needs_prompt_logprobs:
+        if self.is_prefill and not self.scores_prompt:  # Without prompt logprobs, prefill needs only the last position.
             return hidden[:, -1:, :]
-        # After a rejected draft, the first `recomputed` positions of a decode step only rebuild the rolled-back cache.
+        # `recomputed` is 0 except after a rejected draft, when that many leading positions only rebuild the KV cache.
         return positions_to_rows(hidden, start=self.recomputed)
 
     def to_ints(self) -> list[int]:
@@ -493,9 +492,12 @@ class FollowerRank(ABC):
     def _handle_forward_pass(self, header: FrameHeader) -> None:
         """Handle a COMPUTE or FAILED frame, and note whether a failure made this rank skip the forward pass."""
         is_decode = header.op is Op.COMPUTE and not header.is_prefill
-        if is_decode and self._failure is None:
-            with self._failing_group_on_error():
-                self.rows.prepare_decode(header.batch, header.positions, header.tentative)
+        has_failed_before = self._failure is not None
+        if is_decode and not has_failed_before:
+            n_draft_positions = header.tentative  # These positions may be rolled back.
+            with self._raise_errors_as_group_lost():
+                self.rows.prepare_decode(header.batch, header.positions, n_draft_positions)
+        # This call sets `_failure` if the pass fails. After a failure, the call only receives and forwards frames.
         self._handle_compute(header)
         self._release_buffers(header)
         if header.op is Op.FAILED or self._failure is not None:
@@ -510,7 +512,7 @@ class FollowerRank(ABC):
             self._has_skipped_pass = False
             self.rank_cache.clear()  # This also empties the KV cache store, `self.rows`.
         elif self._failure is None and not trims_skipped_pass:
-            with self._failing_group_on_error():
+            with self._raise_errors_as_group_lost():
                 apply_cache_op(self.rows, header)
         if not self._is_last_rank:
             self._ring.send(header)
@@ -538,7 +540,7 @@ class FollowerRank(ABC):
         method, args, earlier_results = self._ring.receive_json(header)
         if header.op is Op.BROADCAST and not self._is_last_rank:
             self._ring.send_json(Op.BROADCAST, [method, args, earlier_results])
-        with self._failing_group_on_error():
+        with self._raise_errors_as_group_lost():
             own_result = None if self._has_skipped_pass else self.rank_cache.call(method, *args)
         if header.op is Op.GATHER:
             self._ring.send_json(Op.GATHER, [method, args, [*earlier_results, own_result]])
@@ -567,7 +569,7 @@ class FollowerRank(ABC):
             mx.clear_cache()
 
     @contextmanager
-    def _failing_group_on_error(self) -> Iterator[None]:
+    def _raise_errors_as_group_lost(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # Usually out of memory. Cache IDs would no longer match across ranks.

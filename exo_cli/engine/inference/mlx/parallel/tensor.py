@@ -31,10 +31,13 @@ def shard_model(model: Any, ring: Ring, shares: Sequence[int] = ()) -> None:
     Raises:
         EngineError: the layers cannot be divided among the ranks.
     """
-    if ring.group is None:  # All-reduces must use our encrypted channel.
+    all_reduce_group: Any = ring.group  # MLX's distributed group, or None if the ring uses an encrypted channel.
+    if all_reduce_group is None:
+        # The layers pass their group to `mx.distributed.all_sum`. The replacement takes the channel as its group.
         patches.replace_function(mx.distributed, "all_sum", all_sum)
+        all_reduce_group = ring.channel
     for layer in get_model_parts(model).backbone.layers:
-        slice_layer(layer, ring.rank, shares or [1] * ring.size, ring.group or ring.channel)
+        slice_layer(layer, ring.rank, shares or [1] * ring.size, all_reduce_group)
 
 
 class Leader(LeaderRank):
@@ -48,18 +51,18 @@ class Leader(LeaderRank):
     def _forward(self, tokens: mx.array, cache: PromptCache, header: FrameHeader) -> HiddenFuture:
         """Send the embeddings to all ranks and run the layers. Return a function that gives the final hidden states.
 
-        On a GPU, a decode step returns while its layers are still running, and a prefill also resizes later chunks.
+        On a GPU, a decode step returns while its layers are still running, and a prefill updates `max_chunk_tokens`.
         """
-        is_on_gpu = self.is_lazy
-        hidden = self._stage.embed(tokens)
+        is_on_gpu = self.is_lazy  # The base class sets `is_lazy` to `device.on_gpu()`.
+        embeddings = self._stage.embed(tokens)
         # On a GPU, this evaluation first waits for the previous step's all-reduces, which may hang or fail.
         guard = _guard_all_reduces(self._ring) if is_on_gpu else nullcontext()
         with guard:
-            mx.eval(hidden)
-        self._ring.send(header, hidden)
-        _sync_before_prefill(self._ring, header)
+            mx.eval(embeddings)
+        self._ring.send(header, embeddings)
+        _wait_for_ranks_if_prefill(self._ring, header)  # A GPU must not wait in an all-reduce for a rank that is late.
         start_time = time.perf_counter()
-        hidden = _run_layers(self._stage, self._ring, hidden, cache, blocking=header.is_prefill or not is_on_gpu)
+        hidden = _run_layers(self._stage, self._ring, embeddings, cache, blocking=header.is_prefill or not is_on_gpu)
         # Metal aborts GPU work that waits too long for an all-reduce, so a slow link needs shorter prefill chunks.
         if is_on_gpu and header.is_prefill and tokens.size >= MIN_CHUNK_TOKENS:
             self._resize_chunks(tokens.size, time.perf_counter() - start_time, n_layers=len(cache))
@@ -80,11 +83,11 @@ class Follower(FollowerRank):
         hidden = self._ring.receive_hidden(header, self._stage.hidden_size)
         if not self._is_last_rank:
             self._ring.send(header, hidden)
-        _sync_before_prefill(self._ring, header)
+        _wait_for_ranks_if_prefill(self._ring, header)
         _run_layers(self._stage, self._ring, hidden, self._select_cache(header), blocking=True)
 
 
-def _sync_before_prefill(ring: Ring, header: FrameHeader) -> None:
+def _wait_for_ranks_if_prefill(ring: Ring, header: FrameHeader) -> None:
     """Wait for all ranks before a prefill, so that no GPU waits in an all-reduce for an idle or busy rank."""
     if header.is_prefill:
         ring.barrier()

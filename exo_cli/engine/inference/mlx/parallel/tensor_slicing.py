@@ -29,7 +29,8 @@ _BY_GROUP = {"k_proj", "k_norm", "v_proj"}
 _FUSED_QKV = {"in_proj_qkv", "conv1d"}
 _REPLICATED = {"q_a_proj", "q_a_layernorm", "kv_a_proj_with_mqa", "kv_a_layernorm", "indexer", "rope", "norm"}
 _HEAD_COUNTS = ("n_heads", "num_heads", "num_attention_heads", "num_v_heads")
-_GROUP_COUNTS = ("n_kv_heads", "num_kv_heads", "num_key_value_heads", "num_k_heads")
+_KV_HEAD_COUNTS = ("n_kv_heads", "num_kv_heads", "num_key_value_heads", "num_k_heads")
+_WEIGHT_INPUT_AXIS = -1
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +97,7 @@ class _BlockSlicer:
         self._head_size = self._width // self._n_heads
         # Only a block with a key projection, separate or fused, has KV heads. Otherwise each head is its own group.
         has_kv_heads = "k_proj" in block or "in_proj_qkv" in block
-        self._n_head_groups = _read_count(block, _GROUP_COUNTS) if has_kv_heads else self._n_heads
+        self._n_head_groups = _read_count(block, _KV_HEAD_COUNTS) if has_kv_heads else self._n_heads
         self._ranges_by_rank = self._divide_heads(shares)
         self._heads, self._head_groups = self._ranges_by_rank[rank]
 
@@ -125,7 +126,7 @@ class _BlockSlicer:
         for name, member in list(block.items()):
             if member is self._output_projection:
                 inputs = _to_axis_range(self._heads, self._n_heads, self._width)
-                _cut_module(member, Cut(axis=-1, ranges=[inputs], size=self._width))
+                _cut_module(member, Cut(axis=_WEIGHT_INPUT_AXIS, ranges=[inputs], size=self._width))
             elif name in _FUSED_QKV:
                 self._cut_fused_qkv(member)
             elif name in _BY_HEAD:
@@ -180,15 +181,17 @@ class _BlockSlicer:
         """Set the head counts and sizes that the block has as attributes to those of this rank's slice."""
         block = self._block
         n_heads = len(self._heads)
-        n_groups = len(self._head_groups)
-        counts = dict.fromkeys(_HEAD_COUNTS, n_heads) | dict.fromkeys(_GROUP_COUNTS, n_groups)
-        counts["num_key_value_groups"] = n_heads // n_groups
-        if "conv1d" in block:
-            counts["key_dim"] = n_groups * block.head_k_dim
+        n_kv_heads = len(self._head_groups)
+        # Architectures use different attribute names for the same count, so list all names and set those that exist.
+        counts = dict.fromkeys(_HEAD_COUNTS, n_heads) | dict.fromkeys(_KV_HEAD_COUNTS, n_kv_heads)
+        counts["num_key_value_groups"] = n_heads // n_kv_heads  # Despite its name, this counts query heads per KV head.
+        is_linear_attention = "conv1d" in block
+        if is_linear_attention:  # Its convolution has a channel for each query, key and value feature.
+            query_dim = counts["key_dim"] = n_kv_heads * block.head_k_dim
             counts["value_dim"] = n_heads * block.head_v_dim
-            counts["conv_dim"] = 2 * counts["key_dim"] + counts["value_dim"]
+            counts["conv_dim"] = query_dim + counts["key_dim"] + counts["value_dim"]
             block.conv1d.groups = counts["conv_dim"]
-        vars(block).update((name, count) for name, count in counts.items() if name in vars(block))
+        vars(block).update({name: count for name, count in counts.items() if name in vars(block)})
 
 
 def _is_weightless_module(member: Any) -> bool:
@@ -206,11 +209,10 @@ def _to_axis_range(items: range, n_items: int, size: int) -> range:
 
 def _cut_module(module: Any, cut: Cut) -> None:
     """Slice a module's weight and quantization parameters, and also its bias unless the cut is on the input axis."""
-    module.cut = cut
+    module.cut = cut  # A LoRA adapter reads this to slice its update in the same way.
     axes = dict.fromkeys(("weight", "scales", "biases"), cut.axis)  # `biases` are the quantization offsets.
-    cuts_outputs = cut.axis != -1
-    if cuts_outputs:
-        axes["bias"] = -1
+    if cut.axis != _WEIGHT_INPUT_AXIS:
+        axes["bias"] = -1  # A bias has no input axis, so its last axis runs over the outputs.
     for name, axis in axes.items():
         if name in module:
             stored_size = module[name].shape[axis]  # Quantization shortens the input axis, so rescale the ranges.

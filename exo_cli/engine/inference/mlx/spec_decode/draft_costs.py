@@ -18,8 +18,8 @@ _MIN_SAMPLES, _MAX_SAMPLES = 2, 5
 _MIN_RELIABLE_SAMPLES = 3
 _EXPIRY_PASSES, _COPY_EXPIRY_PASSES = 1024, 64
 """A draft length that has not been timed for this long gets another chance; the longest sooner during a copy."""
-_MAX_CONTEXT_RATIO, _CONTEXT_OFFSET_TOKENS = 1.5, 2048
-"""Measurements hold until the context changes by this ratio. The offset stands for the cost of the weights."""
+_MAX_CONTEXT_RATIO, _WEIGHTS_COST_TOKENS = 1.5, 2048
+"""Measurements hold until the context changes by this ratio. The cost of the weights counts as extra context tokens."""
 
 
 class WindowCost(NamedTuple):
@@ -55,45 +55,46 @@ class DraftCosts:
     """The measurements of one instance."""
 
     def __init__(self) -> None:
-        # The context size at which the samples were taken. It starts at 1 so that the first `set_context` replaces it.
-        self._measured_context = 1
-        self._step_seconds: deque[float] = deque(maxlen=_MAX_SAMPLES)
+        # A step's work, in tokens, when the samples were taken. It starts at 1 so that `set_context` replaces it.
+        self._measured_work = 1
+        self._step_samples: deque[float] = deque(maxlen=_MAX_SAMPLES)
         self._draft_token_costs: deque[float] = deque(maxlen=_MAX_SAMPLES)  # The draft model's times, in plain steps.
         self._samples_by_length: dict[int, deque[WindowCost]] = {}  # The latest window costs for each draft length.
         self._n_passes = 0  # The number of plain steps and windows that have been timed.
         self._last_pass_by_length: dict[int, int] = {}  # The value of `_n_passes` when each length was last timed.
 
     def set_context(self, context_tokens: int) -> None:
-        """Forget all measurements if the context has grown or shrunk by more than `_MAX_CONTEXT_RATIO` since them."""
-        context = context_tokens + _CONTEXT_OFFSET_TOKENS
-        change_ratio = max(context / self._measured_context, self._measured_context / context)
+        """Forget all measurements if they were taken at a context length that is too far from `context_tokens`."""
+        work = context_tokens + _WEIGHTS_COST_TOKENS  # A step reads the weights as well as the context's KV cache.
+        change_ratio = max(work / self._measured_work, self._measured_work / work)
         if change_ratio > _MAX_CONTEXT_RATIO:
-            self._measured_context = context
+            self._measured_work = work
             self._samples_by_length = {}
-            self._step_seconds.clear()
+            self._step_samples.clear()
             self._draft_token_costs.clear()
 
     def record_step(self, seconds: float) -> None:
         """Record the time of a plain decode step of a lone request."""
-        self._step_seconds.append(seconds)
+        self._step_samples.append(seconds)
         self._count_pass()
 
     def record_window(self, length: int, seconds: float, stage_seconds: float) -> float:
         """Record the time to verify a draft of `length` tokens, while no other request used the model.
 
-        Return the median latency of that length, in plain steps. `stage_seconds` is the slowest pipeline stage's time.
+        Return that length's estimated latency, in plain steps. `stage_seconds` is the slowest pipeline stage's time.
         """
         # Cap the step time at `seconds`, so that the latency below is at least 1. If a window seemed faster than a
         # plain step, drafting would always look worthwhile, and no plain step would run again to correct the step time.
-        step_seconds = min(median_low(self._step_seconds), seconds)
+        step_seconds = min(median_low(self._step_samples), seconds)
         samples = self._samples_by_length.setdefault(length, deque(maxlen=_MAX_SAMPLES))
         stage_seconds = min(seconds, stage_seconds)  # A stage cannot outlast its window.
         samples.append(WindowCost(latency=seconds / step_seconds, stage=stage_seconds / step_seconds))
         self._last_pass_by_length[length] = self._n_passes  # Samples expire if a length is not timed for a while.
         self._count_pass()
-        if len(samples) < _MIN_SAMPLES:  # The first pass may include compilation, so cap it at one step per position.
-            return min(samples[0].latency, length + 1)
-        return median_low(each.latency for each in samples)
+        if len(samples) >= _MIN_SAMPLES:
+            return median_low(each.latency for each in samples)
+        # The first sample may include compilation, so cap it at the cost of decoding the window's tokens one by one.
+        return min(samples[0].latency, length + 1)  # A window has the draft's tokens and the token before the draft.
 
     def estimate_latency_seconds(self, stage_seconds: float) -> float:
         """Return how long a window with this slowest stage would have taken if no other had followed it."""
@@ -110,7 +111,7 @@ class DraftCosts:
 
     def record_draft_token(self, seconds: float) -> None:
         """Record the time that the draft model took per token."""
-        self._draft_token_costs.append(seconds / median_low(self._step_seconds))
+        self._draft_token_costs.append(seconds / median_low(self._step_samples))
 
     def estimate_draft_token(self, prior: float) -> float:
         return median_low(self._draft_token_costs) if len(self._draft_token_costs) >= _MIN_SAMPLES else prior
@@ -124,24 +125,22 @@ class DraftCosts:
 
         With `explore`, the longest draft is assumed to be cheap until it has been measured.
         """
-        if len(self._step_seconds) < _MIN_SAMPLES:
+        if len(self._step_samples) < _MIN_SAMPLES:
             return {}
         measured = {
             length: _median_cost(samples)
             for length, samples in self._samples_by_length.items()
             if len(samples) >= _MIN_SAMPLES
         }
-        # Start with an extrapolated cost for every length. Assume that the slowest pipeline stage takes the same
-        # fraction of the latency as it does for the longest measured draft.
-        extrapolated = _extrapolate_latencies(measured, explore=explore)
-        stage_fraction = self._stage_fraction
-        costs = {length: WindowCost(latency, latency * stage_fraction) for length, latency in extrapolated.items()}
+        # Start with an optimistic cost for every length, extrapolated from the lowest measured cost per draft token.
+        optimistic = _extrapolate_latencies(measured, explore=explore)
+        stage_fraction = self._stage_fraction  # The slowest pipeline stage's share of a latency.
+        costs = {length: WindowCost(latency, stage=latency * stage_fraction) for length, latency in optimistic.items()}
 
-        # Then refine the measured lengths. The first two samples may both be slow, because of a compilation and a
-        # pause. So a length keeps its more optimistic extrapolated latency until it has a third sample.
         for length, cost in measured.items():
-            is_reliable = len(self._samples_by_length[length]) >= _MIN_RELIABLE_SAMPLES
-            latency = cost.latency if is_reliable else extrapolated[length]
+            # A compilation or a pause can distort the median of very few samples, so such a median is not used.
+            has_reliable_median = len(self._samples_by_length[length]) >= _MIN_RELIABLE_SAMPLES
+            latency = cost.latency if has_reliable_median else optimistic[length]
             measured_stage_fraction = cost.stage / cost.latency
             costs[length] = WindowCost(latency, stage=latency * measured_stage_fraction)
         return costs

@@ -90,9 +90,10 @@ class DraftModel:
         return logits, end
 
     def _take_snapshot(self, position: int, stable_length: int) -> None:
-        """Snapshot the cache at `position`. Of the older snapshots, keep only the latest within `stable_length`."""
-        stable_positions = [older for older in self._snapshots if older <= stable_length]
-        kept = {older: self._snapshots[older] for older in stable_positions[-1:]}
+        """Snapshot the cache at `position`, and keep at most one older snapshot, for the conversation's next turn."""
+        # The next turn's prompt will repeat the first `stable_length` tokens, so keep the latest snapshot within those.
+        latest_stable = max((older for older in self._snapshots if older <= stable_length), default=None)
+        kept = {} if latest_stable is None else {latest_stable: self._snapshots[latest_stable]}
         untrimmable_layers = select_checkpointed(self._cache)
         self._snapshots = kept | {position: copy.deepcopy(untrimmable_layers)}
 
