@@ -108,8 +108,8 @@ class Host(OutputPrinter):
         self.json_output = False
         self.interrupt_message = "interrupted"
         self.plugins: Callable[[], Sequence[PluginInfo]] = lambda: ()
-        # A command can wait for several targets at once. This maps each target's position to its progress bars.
-        self._progress_rows: dict[object, list[ProgressRow]] = {}
+        # A `wait` request can watch a list of instances. Each instance's progress bars are keyed by its list index.
+        self._progress_rows: dict[int | None, list[ProgressRow]] = {}
         console.names = DisplayNames(self._list_nodes)
 
     @property
@@ -257,9 +257,9 @@ class Host(OutputPrinter):
         return self.follow(stream).get("item") or {"instance_id": instance_id}
 
     def wait_until_ready(self, client: Client, item: rpc.Instance, timeout_seconds: float | None) -> rpc.Instance:
-        """Wait until the placed instance `item` is ready, report that on stderr, and return the updated item.
+        """Wait until the placed instance `item` is ready, report that on stderr, and return its updated fields.
 
-        If its plan fails and the cluster places the model again, the result describes the replacement instance.
+        If the instance fails and the cluster replaces it, the result describes the replacement.
         """
         instance_id = item["instance_id"]
         previous_message = self.interrupt_message
@@ -268,27 +268,28 @@ class Host(OutputPrinter):
             self.interrupt_message = f"interrupted; {notice}"
         started_at = time.monotonic()
         try:
-            ready = self.wait_instance(client, instance_id, "ready", timeout_seconds)
+            wait_result = self.wait_instance(client, instance_id, "ready", timeout_seconds)
         except ExoError as error:
             if not error.hints:
                 error.hints = ("exo runners", f"exo delete {instance_id}")
             raise
-        self.interrupt_message = previous_message
+        self.interrupt_message = previous_message  # Ctrl-C skips this line, so that the caller can print the notice.
 
-        was_replaced = ready.get("replaced_because") and ready.get("instance_id") != instance_id
+        was_replaced = wait_result.get("replaced_because") and wait_result.get("instance_id") != instance_id
         if was_replaced:
-            item = cast("rpc.Instance", {key: value for key, value in item.items() if key not in _PLAN_KEYS})
-            for line in views.format_replacement(self.with_names(ready)):
+            for line in views.format_replacement(self.with_names(wait_result)):
                 self.console.info(line)
-        item = {**item, **ready}
-        self._report_ready(item, ready, started_at)
-        return item
+            # Drop the fields that describe only the old instance, such as its memory use and speed.
+            item = cast("rpc.Instance", {key: value for key, value in item.items() if key not in _PLAN_KEYS})
+        self._report_ready(item, wait_result, started_at)
+        return {**item, **wait_result}
 
     def _report_ready(self, item: rpc.Instance, wait_result: rpc.Instance, started_at: float) -> None:
         """Print that the instance `item` is ready, and a warning for each fallback that the wait reported."""
         if self.console.can_redraw:
-            model = shorten_model_name(str(item.get("model")))
-            nodes = ", ".join(item.get("nodes") or ())
+            instance: rpc.Instance = {**item, **wait_result}
+            model = shorten_model_name(str(instance.get("model")))
+            nodes = ", ".join(instance.get("nodes") or ())
             elapsed = format_elapsed(time.monotonic() - started_at)
             self.console.success(self.console.names.substitute(f"{model} is ready on {nodes} ({elapsed})"))
         else:

@@ -62,11 +62,12 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
 
 
 def _check_remote_gpus(nodes: Sequence[NodeFacts]) -> Iterator[CheckResult]:
-    """Warn about each idle GPU of other machines, except an integrated one, which may be slower than its CPU."""
+    """Warn about the idle GPUs of other machines. Skip integrated GPUs that may be slower than the CPU anyway."""
     for node in nodes:
-        worthwhile_gpus = [device for device in node.devices if not may_be_slow(device)]
+        fast_gpus = [device for device in node.devices if not may_be_slow(device)]
+        advice_for_idle_gpus = advise(fast_gpus)  # `advise` omits the GPUs that an engine can already use.
         hint = Hint("exo doctor", f"on {node.name}")
-        for advice in advise(worthwhile_gpus).values():
+        for advice in advice_for_idle_gpus.values():
             yield CheckResult("gpu", WARNING, f"on {node.name}, {advice.message}", hint)
 
 
@@ -101,40 +102,40 @@ def _is_test_engine(name: str) -> bool:
 def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Sequence[str]) -> Iterator[CheckResult]:
     """Yield one result for each GPU in `facts`, which was probed in this shell's environment.
 
-    `nodes` are the nodes running on this machine, whose environment may differ. If there are none, `selected_ids` says
-    which GPUs a new node would use.
+    `nodes` are the nodes running on this machine. Each reports only the GPUs that its --device option selects.
+    If no node is running, `selected_ids` are the GPUs that a new node would select.
     """
-    node_devices = {device.device_id: device for node in nodes for device in node.devices}
-    used_ids = node_devices if nodes else selected_ids
-    selected_devices = [device for device in facts.devices if device.device_id in used_ids]
-    advice_by_id: dict[str, Advice] = {}
-    if "llamacpp" in facts.engines:
-        # If llama.cpp drives none of the GPUs, GGUF models run on the CPU. Then even a GPU that MLX uses gets advice.
-        advice_by_id |= advise(selected_devices, engine="llamacpp")
-    advice_by_id |= advise(selected_devices)  # A GPU that no engine can use gets the general advice instead.
-    for device in facts.devices:
-        if device in selected_devices:
-            in_node = node_devices.get(device.device_id, device)
-            yield _check_selected_gpu(in_shell=device, in_node=in_node, advice=advice_by_id.get(device.device_id))
+    node_gpu_by_id = {gpu.device_id: gpu for node in nodes for gpu in node.devices}
+    if nodes:
+        selected_ids = list(node_gpu_by_id)
+    selected_gpus = [gpu for gpu in facts.devices if gpu.device_id in selected_ids]
+    # `advise` says how to enable each idle GPU. If it is given an engine that has no GPU, it covers all the GPUs.
+    llamacpp_advice = advise(selected_gpus, engine="llamacpp") if "llamacpp" in facts.engines else {}
+    idle_gpu_advice = advise(selected_gpus)
+    for gpu in facts.devices:
+        if gpu in selected_gpus:
+            advice = idle_gpu_advice.get(gpu.device_id) or llamacpp_advice.get(gpu.device_id)
+            yield _check_selected_gpu(shell_view=gpu, node_view=node_gpu_by_id.get(gpu.device_id, gpu), advice=advice)
         else:
-            yield CheckResult("gpu", OK, f"{device.device_id}: {device.name}, not selected by the node (--device)")
+            yield CheckResult("gpu", OK, f"{gpu.device_id}: {gpu.name}, not selected by the node (--device)")
 
 
-def _check_selected_gpu(in_shell: Device, in_node: Device, advice: Advice | None) -> CheckResult:
-    """Report whether the engines can use one GPU. A GPU is idle if neither MLX nor llama.cpp can use it.
+def _check_selected_gpu(shell_view: Device, node_view: Device, advice: Advice | None) -> CheckResult:
+    """Report whether the engines can use one GPU.
 
-    `in_shell` is the GPU as this command probed it, and `advice` is based on that probe. `in_node` is the same GPU as
-    the running node reports it, from a possibly different environment. If no node runs, `in_node` is `in_shell`.
+    `shell_view` is the GPU as probed from this shell, and `advice` says how to enable it. `node_view` is the same GPU
+    as the running node reports it. The views can differ, because the node may have another environment.
     """
-    summary = f"{in_shell.device_id}: {describe_device(device_item(in_node))}"
-    if in_node.is_idle and not in_shell.is_idle:
+    summary = f"{shell_view.device_id}: {describe_device(device_item(node_view))}"
+    works_only_in_this_shell = node_view.is_idle and not shell_view.is_idle
+    if works_only_in_this_shell:
         return CheckResult("gpu", WARNING, f"{summary}, but a node started here would use it", _RESTART_COMMAND)
-    # The advice would be wrong if it called the GPU idle while the node runs MLX on it.
-    is_advice_wrong = in_node.runs_mlx and in_shell.is_idle
-    if advice is not None and not is_advice_wrong:
+    works_only_in_node = node_view.runs_mlx and shell_view.is_idle
+    if advice is not None and not works_only_in_node:
         message, commands = advice
-        return CheckResult("gpu", OK if may_be_slow(in_shell) else WARNING, message, commands[0])
-    is_llamacpp_only = not in_node.runs_mlx and not in_node.is_idle
+        status = OK if may_be_slow(shell_view) else WARNING  # Leaving a slow GPU unused is no loss.
+        return CheckResult("gpu", status, message, commands[0])
+    is_llamacpp_only = not node_view.runs_mlx and not node_view.is_idle
     return CheckResult("gpu", OK, f"{summary} (GGUF files only)" if is_llamacpp_only else summary)
 
 
@@ -177,11 +178,9 @@ def _load_configured_options() -> NodeOptions:
     devices = _parse_device_names(device_setting.value) if device_setting else ()
     if server_setting is None:
         return NodeOptions(devices=devices)
-    # A setting's source is either the path of a config file or the variable EXO_NODE_START_LLAMA_SERVER.
-    is_from_config_file = not server_setting.source.startswith("EXO_")
-    if is_from_config_file and os.environ.get(LLAMA_SERVER_ENV):
-        # A second variable, EXO_LLAMA_SERVER, overrides config files. GPU discovery reads it if no server is set here.
-        return NodeOptions(devices=devices)
+    is_from_config_file = not server_setting.source.startswith("EXO_")  # A source is a file path or a variable name.
+    if is_from_config_file and os.environ.get(LLAMA_SERVER_ENV):  # $EXO_LLAMA_SERVER overrides config files.
+        return NodeOptions(devices=devices, llama_server=None)  # None means "use $EXO_LLAMA_SERVER".
     return NodeOptions(devices=devices, llama_server=str(server_setting.value))
 
 

@@ -324,11 +324,13 @@ def _assign_models_to_specs(resolved_specs: Sequence[_ResolvedSpec]) -> dict[str
 def _plan_spec_changes(resolved: _ResolvedSpec, instances: Mapping[str, rpc.Instance]) -> Iterator[InstanceChange]:
     """Return the changes for one spec. `instances` are the existing instances that the spec manages, keyed by ID."""
     spec = resolved.spec
-    if instances and _list_format_ids(resolved):
-        # The node picks a weight format by what is already placed. Pin the model ID, so deletions cannot change it.
+    may_have_several_formats = bool(_list_format_ids(resolved))  # One name can stand for an MLX and a GGUF model.
+    if instances and may_have_several_formats:
+        # The node's choice of format depends on the existing instances, which this plan may delete.
+        # To keep the current choice, replace the name with the exact model ID.
         spec = replace(spec, params={**spec.params, "model": resolved.model})
-    matching_ids = [instance_id for instance_id in resolved.matching_ids if instance_id in instances]
-    return _plan_model_changes(spec, resolved.model, instances, matching_ids)
+    ids_matching_spec = [instance_id for instance_id in resolved.matching_ids if instance_id in instances]
+    return _plan_model_changes(spec, resolved.model, instances, reusable_ids=ids_matching_spec)
 
 
 def _has_reschedule_conflict(spec: ModelSpec, instance: rpc.Instance) -> bool:
@@ -338,17 +340,17 @@ def _has_reschedule_conflict(spec: ModelSpec, instance: rpc.Instance) -> bool:
 
 
 def _plan_model_changes(
-    spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], node_matching_ids: list[str]
+    spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], reusable_ids: list[str]
 ) -> Iterator[InstanceChange]:
     """Yield the changes for one model: keep matching replicas, create the missing ones and delete the rest.
 
-    `node_matching_ids` are the `instances` that the node considers a match for the spec. A different keep-alive is
-    changed in place.
+    `reusable_ids` are the `instances` that a `place` request for the spec could reuse. An instance matches if it is
+    reusable and also agrees with the spec on `reschedule`. A different keep-alive is changed in place.
     """
-    matching_ids = [key for key in node_matching_ids if not _has_reschedule_conflict(spec, instances[key])]
-    working_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
-    ready_first = sorted(working_ids, key=lambda instance_id: instances[instance_id]["status"] != "ready")
-    retained_ids = ready_first[: spec.replicas]
+    matching_ids = [key for key in reusable_ids if not _has_reschedule_conflict(spec, instances[key])]
+    keepable_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
+    keepable_ids.sort(key=lambda instance_id: instances[instance_id]["status"] != "ready")  # ready ones first
+    retained_ids = keepable_ids[: spec.replicas]
 
     wanted_seconds = spec.params.get("keep_alive_seconds")
     for instance_id in retained_ids:
@@ -360,17 +362,17 @@ def _plan_model_changes(
             yield InstanceChange("changed", model, instance_id, reason, {"keep_alive_seconds": wanted_seconds})
 
     for n_existing in range(len(retained_ids), spec.replicas):
-        node_would_reuse_instance = n_existing > 0 or bool(node_matching_ids)
-        params = {**spec.params, "new": node_would_reuse_instance}
+        must_prevent_reuse = n_existing > 0 or bool(reusable_ids)
+        params = {**spec.params, "new": must_prevent_reuse}  # `new` forces the node to create another instance.
         yield InstanceChange("created", model, None, f"{n_existing} of {spec.replicas} replicas exist", params)
 
     for instance_id, instance in instances.items():
         if instance_id in retained_ids:
             continue
-        if instance_id in working_ids:
-            reason = f"exceeds replicas = {spec.replicas}"
-        elif instance_id in matching_ids:
+        if instance_id not in matching_ids:
+            reason = "does not match the file"
+        elif instance["status"] == "failed":
             reason = "has failed"
         else:
-            reason = "does not match the file"
+            reason = f"exceeds replicas = {spec.replicas}"
         yield InstanceChange("deleted", instance["model"], instance_id, reason)

@@ -11,6 +11,7 @@ from exo_cli.completion.command_table import TABLE
 from exo_cli.engine.core.hints import Hint, quote
 
 _MIN_SIMILARITY = 0.75
+_HTTP_SERVER_PORT, _NODE_PORT = "8000", "7101"
 _SIGN_IN = Hint("hf auth login", "exo has no account; this stores a token for gated models on Hugging Face")
 _FOREIGN_COMMANDS = {
     "describe": ("exo runners why {}",),
@@ -58,31 +59,27 @@ def suggest_commands(name: str, arguments: Sequence[str], commands: Iterable[str
 def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
     """Return one hint with the command line corrected for the unknown `option`, or [] if the intent is unclear.
 
-    In order of preference: translate another tool's option, move it after `--` if the command forwards arguments, or
-    fix its spelling.
+    If `option` belongs to another tool, the hint uses exo's equivalent. Otherwise, if the command forwards arguments
+    to another program, the hint moves `option` after `--`. As a last resort, the hint fixes the spelling.
     """
     flags = [flag for param in ctx.command.params for flag in (*param.opts, *param.secondary_opts)]
     position = next((index for index, word in enumerate(argv) if word.partition("=")[0] == option), None)
     if position is None:
         return []
-    before = argv[:position]
-    option_word = argv[position]
-    after = argv[position + 1 :]
-    replacement = _translate_option(option, flags)
-    if replacement == "--listen" and option in ("--host", "--port"):  # Each gives only half of the address.
-        default_port = "8000" if "serve" in argv else "7101"  # of the HTTP server, or of a node
+    equivalent = _translate_option(option, flags)
+    if equivalent == "--listen" and option in ("--host", "--port"):  # The two options merge into --listen HOST:PORT.
+        default_port = _HTTP_SERVER_PORT if "serve" in argv else _NODE_PORT
         return [_join(["exo", *_join_host_and_port(argv, default_port)])]
-    if replacement == "--api-key-file":  # Do not print the secret key that was typed.
+    if equivalent == "--api-key-file":  # The user passed --api-key SECRET, and the hint must not repeat the secret.
         return [f"{ctx.command_path} --api-key-file FILE"]
-    if replacement is None and _passes_arguments_on(ctx.command):
-        passed_on = [later for later in after if later != "--"]
-        command_line = _join(["exo", *before, "--", option_word, *passed_on])
-        return [Hint(command_line, "arguments after -- are passed on")]
-    replacement = replacement or _correct_spelling(option, flags)
-    if replacement is None:
-        return []
-    inline_value = option_word.removeprefix(option)  # Either "=VALUE" or empty.
-    return [_join(["exo", *before, replacement + inline_value, *after])]
+    if equivalent is None and _passes_arguments_on(ctx.command):
+        forwarded = [argv[position], *(word for word in argv[position + 1 :] if word != "--")]
+        return [Hint(_join(["exo", *argv[:position], "--", *forwarded]), "arguments after -- are passed on")]
+    if correct_flag := equivalent or _correct_spelling(option, flags):
+        corrected_argv = list(argv)
+        corrected_argv[position] = argv[position].replace(option, correct_flag, 1)  # This keeps any "=VALUE".
+        return [_join(["exo", *corrected_argv])]
+    return []
 
 
 def _translate_option(option: str, flags: Sequence[str]) -> str | None:

@@ -15,7 +15,6 @@ from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, Unava
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 
 _COMMANDS_WITH_COMPLETE_HINTS = {"place", "launch", "replay", "node restart", "cluster join"}
-"""Commands whose hints already have every option they need, so an option that is missing was left out on purpose."""
 _CONSENT_OPTIONS = ("--yes", "--force")
 """Never copied to a hint: the user approved the typed command, not the suggested one."""
 _PLACEHOLDER = re.compile("[A-Z]+")
@@ -88,7 +87,7 @@ def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
     if not is_completable:
         return hint
     suggested = CommandLine.parse(hint_words[1:])
-    arguments = _merge_arguments(suggested, typed) if suggested.path == typed.path else suggested.arguments
+    arguments = _choose_arguments(suggested, typed) if suggested.path == typed.path else suggested.arguments
     copied_options = _copy_typed_options(suggested, typed, error, explanation)
     options = [*suggested.option_words, *copied_options]
     if "--" in arguments:  # Everything after `--` is positional, so the options must come first.
@@ -116,33 +115,31 @@ def _split_simple_command(command: str) -> list[str]:
         return []
 
 
-def _merge_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
+def _choose_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
     """Choose the positional arguments for a hint that suggests the same subcommand as the one that failed.
 
-    Return the typed arguments if the hint has only a placeholder or omits the arguments. For example, after
-    `exo replay a.log --step`, the hint `exo replay LOG --events` gets `a.log`. Otherwise return the hint's arguments.
+    A hint that suggests options and has room for the typed arguments gets them. For example, after
+    `exo replay a.log --step`, the hint `exo replay LOG --events` gets `a.log`. Any other hint keeps its arguments.
     """
-    global_options = TABLE["options"]
-    are_options_known = all(_accepts_option(typed, name) or name in global_options for name, _ in typed.options)
-    if not are_options_known:
-        return suggested.arguments  # The value of an unknown option looks like an argument.
-    if not suggested.options:
-        return suggested.arguments  # The hint changes no option, so its arguments are what it suggests.
-    has_one_placeholder = len(suggested.arguments) == 1 and _PLACEHOLDER.fullmatch(suggested.arguments[0])
-    if has_one_placeholder and len(typed.arguments) == 1:
-        return typed.arguments
-    if not suggested.arguments and not _omits_on_purpose(suggested):
+    known_options = {*typed.command["options"], *TABLE["options"]}  # the subcommand's options and the global ones
+    if any(name not in known_options for name, _ in typed.options):
+        return suggested.arguments  # `typed.arguments` is unreliable: it may include the unknown option's value.
+    if suggested.options and _has_room_for_arguments(suggested, n_typed=len(typed.arguments)):
         return typed.arguments
     return suggested.arguments
 
 
-def _accepts_option(line: CommandLine, name: str) -> bool:
-    return bool(line.spellings(name))  # An unknown option has no spellings.
+def _has_room_for_arguments(suggested: CommandLine, n_typed: int) -> bool:
+    """Return whether a hint lacks its arguments, or has a placeholder such as LOG for the only typed argument."""
+    if not suggested.arguments:
+        return not _command_has_complete_hints(suggested.path)
+    has_one_placeholder = len(suggested.arguments) == 1 and bool(_PLACEHOLDER.fullmatch(suggested.arguments[0]))
+    return has_one_placeholder and n_typed == 1
 
 
-def _omits_on_purpose(suggested: CommandLine) -> bool:
-    """Return whether this command's hints are written in full, so that whatever a hint omits should stay omitted."""
-    return " ".join(suggested.path) in _COMMANDS_WITH_COMPLETE_HINTS
+def _command_has_complete_hints(command_path: list[str]) -> bool:
+    """Return whether a command writes its hints in full, so that whatever a hint omits should stay omitted."""
+    return " ".join(command_path) in _COMMANDS_WITH_COMPLETE_HINTS
 
 
 def _copy_typed_options(suggested: CommandLine, typed: CommandLine, error: ExoError, explanation: str) -> list[str]:
@@ -158,23 +155,25 @@ def _copy_typed_options(suggested: CommandLine, typed: CommandLine, error: ExoEr
 def _list_candidate_options(
     suggested: CommandLine, typed: CommandLine, error: ExoError, explanation: str
 ) -> list[tuple[str, list[str]]]:
-    """Return the typed options that may be copied to a hint, each as its name and words.
-
-    The hint consists of the `suggested` command and an `explanation` for the user, such as "on HOST".
-    """
+    """Return the typed options that may be copied to a hint, as entries like `("-o", ["-o", "json"])`."""
     options = []
-    is_same_command = suggested.path == typed.path
-    if is_same_command:
-        # A hint to try another model, with the placeholder MODEL or a corrected name, always needs the typed options.
-        suggests_other_model = suggested.arguments == ["MODEL"] or _is_misspelled_model(suggested, error)
-        if suggests_other_model or not _omits_on_purpose(suggested):
-            options = [(name, words) for name, words in typed.options if name != "--endpoint"]
-    # `--endpoint` is copied to any command, unless it may be the cause of the error or does not apply there.
-    is_for_another_machine = explanation.startswith("on ")
-    is_connection_error = isinstance(error, UnavailableError | AuthError)
-    if not is_connection_error and not is_for_another_machine:
+    if _inherits_typed_options(suggested, typed, error):
+        options = [(name, words) for name, words in typed.options if name != "--endpoint"]
+    # Even a hint for another command should reach the same node, so `--endpoint` has its own rule.
+    is_for_another_machine = explanation.startswith("on ")  # The hint's explanation reads "on HOST".
+    may_be_wrong_endpoint = isinstance(error, UnavailableError | AuthError)
+    if not may_be_wrong_endpoint and not is_for_another_machine:
         options += [(name, words) for name, words in typed.options if name == "--endpoint"]
     return options
+
+
+def _inherits_typed_options(suggested: CommandLine, typed: CommandLine, error: ExoError) -> bool:
+    """Return whether a hint repeats the failed command, and needs that command's options to be complete."""
+    if suggested.path != typed.path:
+        return False
+    if suggested.arguments == ["MODEL"] or _is_misspelled_model(suggested, error):
+        return True  # The user should try another model with the same options.
+    return not _command_has_complete_hints(suggested.path)
 
 
 def _is_misspelled_model(suggested: CommandLine, error: ExoError) -> bool:

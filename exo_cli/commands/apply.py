@@ -92,7 +92,7 @@ class ChangeApplier:
             self._deadline = time.monotonic() + self._timeout
 
         self._plan = plan
-        self._starting_ids = list[str]()
+        self._loading_instance_ids = list[str]()
         self._non_deletions = [change for change in plan.changes if change.action != "deleted"]
         self._pending_deletes = [change for change in plan.changes if change.action == "deleted"]
 
@@ -109,29 +109,27 @@ class ChangeApplier:
         if change.instance_id is None:  # The instance does not exist yet.
             instance = self._place_or_free_memory(change)
             change.instance_id = instance["instance_id"]
-            # The master rejects a request unless the plan lists the current placements, so add the new placement.
+            # Later requests send `placement_ids` to detect changes by other clients, so record this client's change.
             placement_id = instance.get("placement_id", change.instance_id)  # An older node reports no placement ID.
             self._plan.placement_ids[change.instance_id] = placement_id
-            self._starting_ids.append(change.instance_id)
-        elif keep_alive_params := change.to_node_request:
-            params: JsonObject = {"instance_id": change.instance_id, **keep_alive_params}
-            self._client.call(rpc.set_keep_alive(**params, **self._host.command_metadata()))
+            self._loading_instance_ids.append(change.instance_id)
+        elif change.action == "changed":  # `to_node_request` is a dict that holds the new keep-alive.
+            rpc_params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
+            self._client.call(rpc.set_keep_alive(**rpc_params, **self._host.command_metadata()))
 
     def _list_reported_changes(self) -> list[InstanceChange]:
-        """Return the last reported change of each instance, across all plans.
+        """Return the change that was last reported for each instance.
 
-        There are several plans if another client interfered and the file was planned again. The instances that only
-        an earlier plan changed, for example by deleting them, come first.
+        If another client interferes, `run` is called again with a new plan. That plan no longer mentions some changed
+        instances, such as those that are already deleted. Their changes come first in the result.
         """
-        planned_ids = [change.instance_id for change in self._plan.changes]
-        earlier = [
+        ids_in_plan = [change.instance_id for change in self._plan.changes]
+        changes_outside_plan = [
             change
             for instance_id, change in self._reported_changes.items()
-            if instance_id not in planned_ids and change.action != "unchanged"
+            if instance_id not in ids_in_plan and change.action != "unchanged"
         ]
-        # If an earlier plan created an instance, the current plan says "unchanged", but the report says "created".
-        latest = [self._reported_changes[instance_id] for instance_id in planned_ids]
-        return earlier + latest
+        return changes_outside_plan + [self._reported_changes[instance_id] for instance_id in ids_in_plan]
 
     def _place_or_free_memory(self, change: InstanceChange) -> rpc.Instance:
         """Place an instance. If it does not fit, delete old instances to make room and try once more."""
@@ -145,19 +143,19 @@ class ChangeApplier:
                 raise
         return self._place(change)
 
-    def _free_memory(self, change: InstanceChange) -> bool:
-        """Once earlier creations are ready, delete the instances whose memory `change` needs.
+    def _free_memory(self, creation: InstanceChange) -> bool:
+        """Delete the old instances whose memory `creation` needs, and return whether there were any."""
+        self._wait_until_ready(self._loading_instance_ids)
+        self._loading_instance_ids = []
+        deletions = self._recompute_deletions(creation)  # The free memory may have changed since the plan was made.
+        self._delete(deletions)
+        return bool(deletions)
 
-        Return whether any instance was deleted.
-        """
-        self._wait_until_ready(self._starting_ids)
-        self._starting_ids = []
-        # `schedule_deletions` updates `delete_first` in place on every pending creation, including `change`.
-        # It raises if the creations no longer fit, or if another client has changed the plan's placements.
-        all_changes = [*self._non_deletions, *self._pending_deletes]
-        schedule_deletions(self._client, all_changes, self._plan.precondition)
-        self._delete(change.delete_first)
-        return bool(change.delete_first)
+    def _recompute_deletions(self, creation: InstanceChange) -> list[InstanceChange]:
+        """Ask the node which deletions must precede `creation`. Raises InfeasibleError or ConflictError."""
+        changes = [*self._non_deletions, *self._pending_deletes]  # `creation` is one of these.
+        schedule_deletions(self._client, changes, self._plan.precondition)  # This updates `creation.delete_first`.
+        return creation.delete_first
 
     def _wait_until_ready(self, instance_ids: list[str]) -> None:
         if not self._wait:

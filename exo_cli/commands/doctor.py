@@ -389,12 +389,12 @@ def check_disk(host: Host) -> Iterator[CheckResult]:
     from exo_cli.engine.store.locations import list_download_locations, model_locations
     from exo_cli.engine.system.hardware import free_disk_bytes
 
-    locations = model_locations(host.paths.models, os.environ)
-    usable = list_download_locations(locations)
-    download_root = usable[0].root
-    meant_for_downloads = [location for location in locations if location.is_writable]
-    for location in meant_for_downloads:
-        if location not in usable:
+    # `is_writable` marks exo's own model directories, whatever their actual permissions are.
+    own_locations = [location for location in model_locations(host.paths.models, os.environ) if location.is_writable]
+    usable_locations = list_download_locations(own_locations)
+    download_root = usable_locations[0].root
+    for location in own_locations:
+        if location not in usable_locations:
             detail = f"{location.root} in EXO_MODELS_DIRS is missing or read-only, so downloads go to {download_root}"
             yield CheckResult("disk", WARNING, detail, f"ls -ld {quote(str(location.root))}")
     for name, directory in (("models", download_root), ("log", host.paths.log)):
@@ -615,18 +615,19 @@ def check_versions(client: Client) -> Iterator[CheckResult]:
 
 
 def check_cluster_health(client: Client) -> Iterator[CheckResult]:
-    """Report the problems listed in the cluster status."""
+    """Report the broken links and the faults in the cluster status. A pending operation also counts as a fault."""
     summary = client.call(rpc.status())["item"]
     for link in summary.get("broken_links") or ():
         if link["fallback"]:  # A broken link without a fallback address is among the faults below.
             yield CheckResult("network", WARNING, f"{link['id']} {link['what']}", "exo cluster topology --measure")
-    problems = summary.get("faults") or ()
-    for problem in problems:
-        is_impairment = "kind" in problem  # Only a fault of a node, link or runner has a kind.
-        status = FAILED if problem.get("fatal") or is_impairment else WARNING
-        remedy = Hint(problem.get("remedy", "exo runners why"), problem.get("advice", ""))
-        yield CheckResult("cluster", status, views.format_fault(problem), remedy)
-    if not problems:
+    faults = summary.get("faults") or ()
+    for fault in faults:
+        # A broken node, link or runner has a `kind`. A pending operation, such as a starting instance, has none.
+        is_component_broken = "kind" in fault
+        status = FAILED if fault.get("fatal") or is_component_broken else WARNING
+        remedy = Hint(fault.get("remedy", "exo runners why"), fault.get("advice", ""))
+        yield CheckResult("cluster", status, views.format_fault(fault), remedy)
+    if not faults:
         yield CheckResult("cluster", OK, "no pending operations")
 
 

@@ -89,28 +89,30 @@ def embed(
 
 
 def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line]:
-    """Return the texts to embed with their line numbers, from the arguments, --file or stdin. Raises UsageError.
-
-    The first line is read immediately, so that missing or empty input is reported before a node starts.
-    """
-    from exo_cli.config.input_files import iter_lines
-
-    if texts == ["-"] and file is None:
-        texts = []
-        file = "-"
+    """Return the texts to embed with their line numbers, from the arguments, --file or stdin. Raises UsageError."""
+    if texts == ["-"] and file is None:  # `exo embed -` is short for `exo embed --file -`.
+        return _read_lines(host, file="-")
     if texts and file is not None:
         raise UsageError("--file cannot be combined with TEXT arguments", "exo embed --help")
     if not all(text.strip() for text in texts):
         raise UsageError("a TEXT argument is empty", "exo embed --help")
     if texts:
         return enumerate(map(replace_invalid_utf8, texts), 1)
+    return _read_lines(host, file)
+
+
+def _read_lines(host: Host, file: str | None) -> Iterator[Line]:
+    """Return the numbered lines of --file, or of piped stdin if `file` is None. Raises UsageError if there are none."""
+    from exo_cli.config.input_files import iter_lines
+
+    no_input_error = UsageError("no input: pass an argument or pipe lines to stdin", 'exo embed "Hello world"')
+    if file is None and host.console.stdin_is_tty:
+        raise no_input_error
     path = "-" if file is None else file
-    option_for_errors = "--file" if file else ""
-    lines = iter_lines(path, option_for_errors, _MAX_LINE_BYTES)
-    is_interactive = file is None and host.console.stdin_is_tty  # Only an explicit `-` waits for typed input.
-    first = None if is_interactive else next(lines, None)
+    lines = iter_lines(path, "--file" if file else "", _MAX_LINE_BYTES)  # Errors name --file only if it was given.
+    first = next(lines, None)  # Read one line now, so that empty input is reported before a node starts.
     if first is None:
-        raise UsageError("no input: pass an argument or pipe lines to stdin", 'exo embed "Hello world"')
+        raise no_input_error
     return chain([first], lines)
 
 
@@ -160,17 +162,15 @@ def _embed_lines(
 
 
 def _run_concurrently(tasks: Iterable[Iterator[T]], max_in_flight: int) -> Iterator[T]:
-    """Run up to `max_in_flight` (at least 3) generators at once, each on its own thread. Yield their items in order."""
+    """Run up to `max_in_flight` (at least 3) generators at once, each on its own thread. Yield their items in order.
 
-    def start_tasks() -> Iterator[Iterable[T]]:
-        for task in tasks:
-            yield _Prefetcher(task, size=1)  # This starts a thread that runs the task.
-
-    # A background thread starts the tasks and queues them. It blocks while the queue is full, which limits concurrency.
-    n_tasks_outside_queue = 2  # The loop below is reading one task, and the blocked thread has started another.
-    running_tasks = _Prefetcher(start_tasks(), size=max_in_flight - n_tasks_outside_queue)
-    for running_task in running_tasks:
-        yield from running_task
+    `_Prefetcher(items, size)` starts a thread that iterates over `items`, and pauses while `size` items are queued.
+    """
+    started_tasks = (_Prefetcher(task, size=1) for task in tasks)  # Each step of this generator starts one task.
+    # Start tasks ahead of the loop below, until the queue of started tasks is full.
+    n_tasks_outside_queue = 2  # the task that the loop is reading, and the task that is waiting to enter the queue
+    for started_task in _Prefetcher(started_tasks, size=max_in_flight - n_tasks_outside_queue):
+        yield from started_task
 
 
 def _batch_lines(lines: Iterable[Line]) -> Iterator[list[Line]]:

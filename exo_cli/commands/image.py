@@ -6,6 +6,7 @@ import math
 import os
 import secrets
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -199,21 +200,28 @@ def _show_progress(host: Host, event: rpc.GenerationEvent, count: int) -> None:
 def _save_image(png: bytes, out: str | None, suffix: str) -> str:
     """Write a PNG and return its path, or `-` for stdout.
 
-    With `out`, replace that file, adding `suffix` to its stem. Otherwise create the first unused image-N.png.
+    `suffix` numbers the images of a batch: `out="cat.png"` with `suffix="-2"` writes cat-2.png.
+    Without `out`, create the first unused image-N.png.
     """
     if out == "-":
         sys.stdout.buffer.write(png)
         sys.stdout.buffer.flush()
         return out
+    if out:
+        return _write_png(png, Path(out).with_stem(Path(out).stem + suffix), overwrite=True)
     numbers = itertools.count(1)
     while True:
-        path = Path(out).with_stem(Path(out).stem + suffix) if out else Path(f"image-{next(numbers)}.png")
-        mode = "wb" if out else "xb"  # Exclusive creation never replaces an earlier image.
-        try:
-            with path.open(mode) as file:
-                file.write(png)
-        except FileExistsError:  # Try the next number.
-            continue
-        except OSError as error:
-            raise FailedError(f"cannot write {path}: {error.strerror}", f"df -h {quote_path(path.parent)}") from None
-        return str(path)
+        with suppress(FileExistsError):
+            return _write_png(png, Path(f"image-{next(numbers)}.png"), overwrite=False)
+
+
+def _write_png(png: bytes, path: Path, *, overwrite: bool) -> str:
+    """Write `png` and return the path. Any OSError other than FileExistsError becomes a FailedError."""
+    try:
+        with path.open("wb" if overwrite else "xb") as file:
+            file.write(png)
+    except FileExistsError:
+        raise
+    except OSError as error:
+        raise FailedError(f"cannot write {path}: {error.strerror}", f"df -h {quote_path(path.parent)}") from None
+    return str(path)

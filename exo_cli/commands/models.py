@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, cast
 
@@ -114,31 +115,32 @@ def add(
     host = Host.of(ctx)
     if file is not None and modelfile is not None:
         raise UsageError("--file cannot be used with --modelfile", "exo models add --help")
-    parsed_modelfile = Modelfile(file="")  # Without --modelfile, it sets no parameters.
-    if modelfile is not None:
-        parsed_modelfile = load_modelfile(modelfile, warn=host.console.info)
-    params = dict(parsed_modelfile.params)
-    if file is not None:
+    parsed_modelfile = None if modelfile is None else load_modelfile(modelfile, warn=host.console.info)
+    params: JsonObject = {}
+    if parsed_modelfile is not None:
+        params = dict(parsed_modelfile.params)
+    elif file is not None:
         params = _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
 
-    # Command-line options override the values from either file.
+    # Command-line options override the values from either file. None marks an option that was not given.
     overrides = {
         "name": name,
-        "from": source and normalize_model_name(source),
-        "system": read_system_prompt(ctx),
-        "stop": stop or None,
-    } | parse_option_flags(flags)
+        "from": normalize_model_name(source) if source else source,
+        "system": read_system_prompt(ctx),  # from `system` or `system_file`
+        "stop": stop or None,  # An empty list also counts as not given.
+    } | parse_option_flags(flags)  # `flags` holds the options that the decorator adds, such as --context.
     params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias:
         params["logit_bias"] = [_parse_logit_bias(bias) for bias in logit_bias]
-    if sampling := build_sampling_params(ctx.params):
+    if sampling := build_sampling_params(ctx.params):  # from `temperature`, `top_p` and the other sampling options
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
 
     required_options = {"name": "NAME", "from": "--from"}
     for key, option in required_options.items():
         if params.get(key) is None:
             raise UsageError(f"{option} is missing", "exo models add brief --from smollm2 --temperature 0.2")
-    with parsed_modelfile.locate_errors(params):
+    # If the node rejects a value from the Modelfile, `locate_errors` adds the value's line number to the error.
+    with nullcontext() if parsed_modelfile is None else parsed_modelfile.locate_errors(params):
         reply = call_model_rpc(host, rpc.add_preset(**params, replace=replace))
     host.show_field(views.MODEL, reply, "model")
 
@@ -455,32 +457,31 @@ def fit(
     """
     host = Host.of(ctx)
     is_terminal_table = host.console.on_terminal and host.format is Format.TABLE and not host.fields
-    wants_model_list = list_all or bool(words)
-    if wants_model_list and recommended:
-        raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
-    if wants_model_list:
-        _print_fits(host, words or (), as_summary=is_terminal_table and not list_all)
+    if recommended:
+        if list_all or words:
+            raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
+        _print_recommendations(host, as_prose=is_terminal_table, skip_if_unavailable=False)
+        return
+    if list_all or words:
+        _print_fits(host, words or (), only_best_matches=is_terminal_table and not list_all)
         return
 
-    wants_recommendations = recommended or is_terminal_table  # They are the default on a terminal.
-    if wants_recommendations:
-        was_printed = _print_recommendations(host, as_summary=is_terminal_table, is_required=recommended)
-        if was_printed:
-            return
-    # List every model that fits. This is the default for scripts, and the fallback if there are no recommendations.
-    _print_fits(host, words=(), as_summary=False)
+    # Without options or keywords, a terminal gets recommendations if possible. Otherwise list every model that fits.
+    if is_terminal_table and _print_recommendations(host, as_prose=True, skip_if_unavailable=True):
+        return
+    _print_fits(host, words=(), only_best_matches=False)
     if host.format is Format.PLAIN:
         host.console.info("for recommendations: exo models fit --recommended")
 
 
-def _print_fits(host: Host, words: Sequence[str], *, as_summary: bool) -> None:
-    """List the catalog models that match `words`, or else all that fit. `as_summary` keeps only the best matches."""
+def _print_fits(host: Host, words: Sequence[str], *, only_best_matches: bool) -> None:
+    """List the catalog models that match `words`, or else all that fit."""
     reply = call_model_rpc(host, rpc.fit_models(words=" ".join(words)))
     if words and not reply["items"]:
         _report_no_match(host, words)
         if host.console.on_terminal and host.format is Format.TABLE:  # Other outputs still get their empty list.
             return
-    if as_summary:
+    if only_best_matches:
         _print_best_matches(host, words, reply["items"])
         return
     host.show_list(views.MODEL_FIT, reply, "no models fit")
@@ -509,25 +510,25 @@ def _print_best_matches(host: Host, words: Sequence[str], items: list[rpc.ModelF
         host.console.prose(sanitize(f"To list the other {len(items) - len(shown)}: {command}"))
 
 
-def _print_recommendations(host: Host, *, as_summary: bool, is_required: bool) -> bool:
-    """Print the recommended models, as prose if `as_summary` and else as a list. Return whether they were printed.
+def _print_recommendations(host: Host, *, as_prose: bool, skip_if_unavailable: bool) -> bool:
+    """Print the recommended models, as prose or as a list. Return whether they were printed.
 
-    If there are none, or the node is too old to recommend any, return False so that the caller can list all models.
-    With `is_required`, print the empty result or raise the node's error instead.
+    Recommendations are unavailable if there are none, or if the node is too old to make any. In that case,
+    return False if `skip_if_unavailable` is set. Otherwise print the empty result or raise the node's error.
     """
     try:
         reply = call_model_rpc(host, rpc.recommend_models())
     except UsageError as error:
         is_old_node = error.message.startswith("unknown method")
-        if is_required or not is_old_node:
+        if not (is_old_node and skip_if_unavailable):
             raise
         host.console.info("the running node is too old to recommend models")
         return False
-    if not reply["items"] and not is_required:
+    if not reply["items"] and skip_if_unavailable:
         return False
 
     notes = reply.get("note", "").splitlines()
-    if as_summary:
+    if as_prose:
         _print_recommendation_summary(host, reply["items"], notes)
     else:
         host.show_list(recommendations.RECOMMENDATION, reply, "no recommended model fits")

@@ -49,9 +49,12 @@ def build_place_params(
     return {"model": normalize_model_name(model), **parse_option_flags(flags), **dry_run_params}
 
 
-def _drop_conflicts(model: str | None, plan: str | None, flags: JsonObject, implicit: Collection[str]) -> JsonObject:
-    """Unset the `implicit` options that conflict with --plan or --layers. Raise UsageError for one that was typed."""
-    flag_by_option = _spell_set_options(model, flags)
+def _drop_conflicts(model: str | None, plan: str | None, values: JsonObject, implicit: Collection[str]) -> JsonObject:
+    """Return the option `values`, with None for each option that conflicts with --plan or --layers.
+
+    `implicit` names the options that are not on the command line. A conflict with any other option raises UsageError.
+    """
+    flag_by_option = _map_set_options_to_flags(model, values)  # such as {"model": "MODEL", "min_nodes": "--min-nodes"}
     if plan:  # A plan fixes every option.
         overriding_flag = "--plan"
         conflicts = list(flag_by_option)
@@ -59,14 +62,14 @@ def _drop_conflicts(model: str | None, plan: str | None, flags: JsonObject, impl
         overriding_flag = flag_by_option["layers"]
         conflicts = [option for option in flag_by_option if option in {"nodes", "min_nodes"}]
     else:
-        return flags
+        return values
     for option in conflicts:
         if option not in implicit:
             raise UsageError(f"{flag_by_option[option]} cannot be used with {overriding_flag}", _HELP_HINT)
-    return flags | dict.fromkeys(conflicts, None)
+    return values | dict.fromkeys(conflicts, None)
 
 
-def _spell_set_options(model: str | None, flags: JsonObject) -> dict[str, str]:
+def _map_set_options_to_flags(model: str | None, flags: JsonObject) -> dict[str, str]:
     """Map the name of each option that is set to its spelling on the command line."""
     spellings = {"model": "MODEL"} if model else {}
     for name, option in _OPTIONS.items():
@@ -199,20 +202,20 @@ def _select_script_rows(candidates: Sequence[rpc.PlanOption]) -> list[rpc.PlanOp
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
-    """Report a placement and wait for it. Text output prints the ID at once; JSON output comes after the wait."""
+    """Report a placement. With `wait`, wait until its instance is ready, and update `reply` with that instance."""
     instance = reply["item"]
-    if host.format not in MACHINE_FORMATS:
+    if host.format not in MACHINE_FORMATS:  # Text output prints the instance ID before the wait.
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, instance)
-    if instance.get("context_tokens"):
+    if instance.get("context_tokens"):  # The summary needs the context length, an optional field of the reply.
         host.console.info(views.format_placement(host.with_names(instance)))
         _print_pools(host, instance)
     if instance.get("pending_reason"):
         host.console.info(f"to place it with other options, first run: exo delete {instance['instance_id']}")
     if wait and instance.get("status") != "ready":
         reply["item"] = host.wait_until_ready(client, instance, timeout)
-    if host.format in MACHINE_FORMATS:
-        host.show_field(views.INSTANCE, reply, "instance_id")
+    if host.format in MACHINE_FORMATS:  # A format such as JSON prints the whole reply after the wait.
+        host.show_item(views.INSTANCE, reply)
 
 
 def _report_other_instances(host: Host, client: Client, model: str, item: rpc.Instance) -> None:

@@ -25,16 +25,16 @@ IMPORT_TIMEOUT_SECONDS = 10.0
 SLOW_IMPORT_MS = 200.0
 
 
-def _column(header: str, key: str, *, wide: bool = False) -> views.Column:
+def _column(header: str, key: str, *, wide: bool = False, may_wrap: bool = False) -> views.Column:
     """Build the table column for the field `key`.
 
-    If the field was renamed, the cells hold the values of earlier releases, such as "runs", because scripts match those
-    in piped output. Only on a terminal, the table applies `value_labels` to show the current values, such as "active".
+    Some fields have an old key and old values. For example, `status: active` used to be `standing: runs`.
+    Piped output keeps the old values, because scripts match them. A terminal shows the new values via `value_labels`.
     """
-    legacy_field = RELEASED_KEYS["Plugin"].get(key)  # None if the field was never renamed
-    format_value = views.field_formatter(legacy_field.key if legacy_field else key)
-    legacy_to_current = legacy_field.standard_values if legacy_field else {}
-    return views.Column(header, format_value, wide=wide, elastic=key == "summary", value_labels=legacy_to_current)
+    old_field = RELEASED_KEYS["Plugin"].get(key)  # None if the field was never renamed
+    format_value = views.field_formatter(old_field.key if old_field else key)
+    old_to_new_values = old_field.standard_values if old_field else {}
+    return views.Column(header, format_value, wide=wide, elastic=may_wrap, value_labels=old_to_new_values)
 
 
 COLUMNS = (
@@ -44,7 +44,7 @@ COLUMNS = (
     _column("PACKAGE", "dist"),
     _column("VERSION", "version"),
     _column("TARGET", "target", wide=True),
-    _column("SUMMARY", "summary"),
+    _column("SUMMARY", "summary", may_wrap=True),
 )
 PLUGIN = views.RenamedKind("Plugin", "plugin", "name", COLUMNS)
 PLUGIN_HEALTH = views.RenamedKind(

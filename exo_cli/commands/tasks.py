@@ -103,5 +103,5 @@ def cancel(
     host = Host.of(ctx)
     reply = host.call(rpc.cancel_task(task_id=task.removeprefix("task/")))
     host.console.info(f"cancelled {sanitize(str(reply['item']['task_id']))}")
-    if not host.allows_summary:
+    if not host.allows_summary:  # The user asked for a format such as JSON, or for --fields.
         host.show_item(views.TASK, reply)

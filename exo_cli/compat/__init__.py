@@ -145,15 +145,19 @@ def _alias_globals(module: ModuleType) -> None:
 
 
 def _alias_members(cls: type, renames: Sequence[tuple[str, str, Mapping[str, str]]]) -> None:
-    """Add each (old, new, keywords) member alias to a class, and let a subclass override under the old name."""
-    for old, new, keywords in renames:
-        # Sharing the function or property, rather than forwarding to it, lets an override call `super().old()`.
+    """Make a class's renamed members available under their old names, which a subclass may also override.
+
+    Each rename has the old name, the new name, and a map from the method's old keyword arguments to its new ones.
+    """
+    for old, new, keyword_renames in renames:
         member = next((vars(base)[new] for base in cls.__mro__ if new in vars(base)), None)
+        # The alias of a property or method runs this class's code directly. If the alias forwarded to `self.new`,
+        # an override that calls `super().old()` would call itself.
         if type(member) is property:  # Copy it, so that its docstring can give the current name.
             doc = f"An alias of `{new}`. {member.__doc__ or ''}".strip()
             setattr(cls, old, property(member.fget, member.fset, member.fdel, doc))
         elif hasattr(member, "__get__"):  # a method or another descriptor
-            setattr(cls, old, _make_alias(old, member, keywords))
+            setattr(cls, old, _make_alias(old, member, keyword_renames))
         else:  # a data attribute
             setattr(cls, old, _forward_to(new))
     _hook_subclasses(cls, renames)

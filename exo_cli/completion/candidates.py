@@ -86,34 +86,34 @@ class _ParsedWords:
 
     Attributes:
         command: The command table's entry for the innermost subcommand.
-        path: The names of the subcommands.
+        command_names: The names of the subcommands.
         arguments: The positional arguments of that subcommand so far.
-        value_kind: The kind of value that the last word expects, if that is an option.
+        awaited_value_kind: The kind of value that the last word expects, if that is an option.
         options_ended: Whether `--` has been given.
     """
 
     def __init__(self, root: "dict[str, Any]", words: list[str]) -> None:
         self.command = root
-        self.path: list[str] = []
+        self.command_names: list[str] = []
         self.arguments: list[str] = []
-        self.value_kind: ValueKind | None = None
+        self.awaited_value_kind: ValueKind | None = None
         self.options_ended = False
         for word in words:
             self._consume(word)
 
     def _consume(self, word: str) -> None:
         """Classify the next word as an option's value, `--`, an option, a subcommand or a positional argument."""
-        if self.value_kind is not None:
-            self.value_kind = None
+        if self.awaited_value_kind is not None:
+            self.awaited_value_kind = None
         elif self.options_ended:
             self.arguments.append(word)
         elif word == "--":
             self.options_ended = True
         elif word.startswith("-") and len(word) > 1:
-            self.value_kind = None if "=" in word else self.option_kind(word)
+            self.awaited_value_kind = None if "=" in word else self.option_kind(word)
         elif word in self.command["commands"] and not self.arguments:
             self.command = self.command["commands"][word]
-            self.path.append(word)
+            self.command_names.append(word)
         else:
             self.arguments.append(word)
 
@@ -127,20 +127,23 @@ class _ParsedWords:
 def find_candidates(
     words: list[str], current: str, plugins: "Callable[[], Candidates]"
 ) -> "tuple[Candidates | None, str]":
-    """Return the candidates for the word `current` after `words` (None for file names) and a prefix for each."""
+    """Return the candidates for the word `current` after `words`, and the text to insert before any candidate.
+
+    For `--output=js`, the candidates are json and jsonl, and the text is "--output=". None stands for file names.
+    """
     from exo_cli.completion.command_table import TABLE
 
     parsed = _ParsedWords(TABLE, words)
-    if parsed.arguments and not parsed.path:  # The command is unknown, but may be an Ollama-style alias, such as `run`.
+    if parsed.arguments and not parsed.command_names:  # An unknown command may be an Ollama alias, such as `run`.
         parsed = _ParsedWords(_build_alias_root(parsed.arguments[0]), words)
     command = parsed.command
-    if parsed.value_kind is not None:
-        return _complete_option_value(parsed.value_kind, current)
+    if parsed.awaited_value_kind is not None:  # The previous word is an option that takes a value.
+        return _complete_option_value(parsed.awaited_value_kind, current)
     if current.startswith("-") and not parsed.options_ended:
         name, equals, value = current.partition("=")
         has_inline_value = equals and name.startswith("--")  # --option=VALUE
         if has_inline_value and (kind := parsed.option_kind(name)) is not None:
-            return _complete_option_value(kind, value, prefix=f"{name}=")
+            return _complete_option_value(kind, value, leading_text=f"{name}=")
         return _complete_option_name(command, current), ""
     expects_subcommand = bool(command["commands"]) and not parsed.arguments and not parsed.options_ended
     if expects_subcommand:
@@ -187,22 +190,23 @@ def _complete_option_name(command: "dict[str, Any]", current: str) -> Candidates
     return _filter_by_prefix(options, current)
 
 
-def _complete_option_value(kind: ValueKind, current: str, prefix: str = "") -> tuple[Candidates | None, str]:
-    """Return the candidates and their prefix. In a comma-separated list, only the last item is completed."""
+def _complete_option_value(kind: ValueKind, current: str, leading_text: str = "") -> tuple[Candidates | None, str]:
+    """Return the candidates for an option's value, and the text to insert before any candidate."""
+    # `kind` is a type name, a tuple of choices (pick one), or a list of choices (pick several, separated by commas).
     is_comma_separated = isinstance(kind, list) or kind in {"nodes", "layers"}
-    if is_comma_separated:
-        completed, comma, current = current.rpartition(",")
-        prefix += completed + comma
-    return _filter_by_prefix(_complete_value(kind, current), current), prefix
+    if is_comma_separated:  # For "a,b,c", complete only "c", and keep "a,b," in front of it.
+        earlier_items, comma, current = current.rpartition(",")
+        leading_text += earlier_items + comma
+    return _filter_by_prefix(_complete_value(kind, current), current), leading_text
 
 
 def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
     """Return the candidates for the next positional argument, without those already given; None for file names."""
     declared = parsed.command["arguments"]
     given = parsed.arguments
-    if given and parsed.path == ["help"]:  # exo help COMMAND... SUBCOMMAND
+    if given and parsed.command_names == ["help"]:  # exo help COMMAND... SUBCOMMAND
         return _complete_help_topic(given)
-    if given and parsed.path == ["config", "set"]:  # exo config set COMMAND.OPTION VALUE
+    if given and parsed.command_names == ["config", "set"]:  # exo config set COMMAND.OPTION VALUE
         return _complete_setting_value(given[0], current)
     if not declared:
         return []

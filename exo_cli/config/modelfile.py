@@ -37,7 +37,7 @@ _IGNORED_INSTRUCTIONS = ("TEMPLATE", "LICENSE", "REQUIRES", "RENDERER", "PARSER"
 _INSTRUCTIONS = ("FROM", "ADAPTER", "DRAFT", "SYSTEM", "PARAMETER", "MESSAGE", *_IGNORED_INSTRUCTIONS)
 
 # An instruction up to its value: PARAMETER and a name, MESSAGE and a role, or any other keyword.
-_HEAD = re.compile(r"(?i:(PARAMETER|MESSAGE))[^\S\n]+(\S+)[^\S\n]*|(\S+)[^\S\n]*")
+_HEAD = re.compile(r"(?i:PARAMETER|MESSAGE)[^\S\n]+\S+[^\S\n]*|\S+[^\S\n]*")
 _BLANKS_AND_COMMENTS = re.compile(r"(?:\s|#.*)*+")
 _TRIPLE_QUOTED = re.compile(r'"""((?s:.*?))"""[^\S\n]*+(?:#.*)?$', re.MULTILINE)
 # A forgotten closing quote must not swallow the instructions that follow it.
@@ -217,21 +217,28 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
     # For MESSAGE, `name` is the role. For any other instruction, such as FROM, `name` is empty.
     for line, instruction, name, value_text in _scan_instructions(text, modelfile):
         key = find_parameter(name) if instruction == "PARAMETER" else instruction.lower()
+        label_in_messages = name or instruction
         if key is None or instruction in _IGNORED_INSTRUCTIONS:
-            warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(name or instruction)}")
+            warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(label_in_messages)}")
             continue
         try:
-            # A special value can imply a different setting. For example, `top_p 0` sets the temperature to 0.
-            key_to_set, value = _parse_value(key, name, value_text)
-            is_draft_method = key_to_set == "draft" and value_text in DRAFT_KEYWORDS  # such as `mtp`: not a model name
-            if key_to_set in {"from", "adapter", "draft"} and not is_draft_method:
-                value = _resolve_model(value_text, file, normalize)
+            if _names_model(key, value_text):
+                modelfile.set(key, _resolve_model(value_text, file, normalize), line, is_implied=False)
+            else:
+                affected_key, value = _parse_value(key, name, value_text)
+                is_implied = affected_key != key  # For example, `top_p 0` implies a temperature of 0.
+                modelfile.set(affected_key, value, line, is_implied=is_implied)
         except ValueError as error:
-            raise modelfile.build_error(line, f"{name or instruction:.40}: {error}") from None
-        modelfile.set(key_to_set, value, line, is_implied=key_to_set != key)
+            raise modelfile.build_error(line, f"{label_in_messages[:40]}: {error}") from None
     if "from" not in modelfile.params:
         raise modelfile.build_error(1, "expected a FROM instruction, which names the model")
     return modelfile
+
+
+def _names_model(key: str, text: str) -> bool:
+    """Return whether `text`, the value of the setting `key`, is the name or path of a model or adapter."""
+    is_draft_method = key == "draft" and text in DRAFT_KEYWORDS  # a speculative decoding method, such as `mtp`
+    return key in {"from", "adapter", "draft"} and text != "" and not is_draft_method
 
 
 def _describe_ignored(name: str) -> str:
@@ -262,32 +269,30 @@ def _resolve_model(name: str, file: str, normalize: Callable[[str], str]) -> str
 
 
 def _scan_instructions(text: str, modelfile: Modelfile) -> Iterator[tuple[int, str, str, str]]:
-    """Yield (line number, keyword, name, value) for each instruction. Raises BadDataError.
+    """Yield (line number, instruction, name, value) for each instruction. Raises BadDataError.
 
     The name is that of a PARAMETER, the role of a MESSAGE, and otherwise empty. `modelfile` only builds the errors.
     """
-    position = 0
-    line = 1
-    while True:
-        start = _match_end(_BLANKS_AND_COMMENTS, text, position)
-        head = _HEAD.match(text, start)
-        if head is None:
-            return
-        line += text.count("\n", position, start)  # the blank lines and comments before the instruction
-        keyword_before_name, name, plain_keyword = head.groups()
-        instruction = (keyword_before_name or plain_keyword).upper()
+    start = _match_end(_BLANKS_AND_COMMENTS, text, 0)
+    line = 1 + text.count("\n", 0, start)
+    while head := _HEAD.match(text, start):
+        words_before_value = head[0].split()  # such as ["FROM"] or ["PARAMETER", "num_ctx"]
+        instruction = words_before_value[0].upper()
+        name = words_before_value[1] if len(words_before_value) > 1 else ""
         if instruction not in _INSTRUCTIONS:
             raise modelfile.build_error(line, f"invalid instruction {head[0].strip()!a:.40}")
-        if instruction in {"PARAMETER", "MESSAGE"} and not name:
+        if instruction in {"PARAMETER", "MESSAGE"} and not name:  # The rest of the line is empty.
             raise modelfile.build_error(line, f"{instruction}: the value is missing")
         if instruction == "PARAMETER" and not re.fullmatch(r"[\w-]+", name):
             raise modelfile.build_error(line, f"expected PARAMETER NAME VALUE, got {name!a:.30}")
         try:
-            value, position = _scan_value(text, head.end())
+            value, value_end = _scan_value(text, head.end())
         except ValueError as error:
             raise modelfile.build_error(line, str(error)) from None
-        yield line, instruction, name or "", value
-        line += text.count("\n", start, position)  # the further lines of its value
+        yield line, instruction, name, value
+        next_start = _match_end(_BLANKS_AND_COMMENTS, text, value_end)
+        line += text.count("\n", start, next_start)
+        start = next_start
 
 
 def _match_end(pattern: re.Pattern[str], text: str, position: int) -> int:

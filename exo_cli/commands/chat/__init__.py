@@ -166,7 +166,7 @@ def chat(
     prompt_argument = " ".join(prompt) if prompt else None
     files = file or []
     images = image or []
-    is_stdin_free = _is_stdin_unused([prompt_argument, tools, json_schema, system_file, *files, *images])
+    is_stdin_free = _is_stdin_free([prompt_argument, tools, json_schema, system_file, *files, *images])
     cli_option_names = ctx.params.keys() - implicit_options(ctx).keys()  # the options on the command line
     requested_model = normalize_model_name(model) if model else model
     conversation = Conversation(
@@ -191,21 +191,22 @@ def chat(
         _warn_if_model_name(host, prompt[0])
     full_prompt = _build_prompt(host, prompt_argument, files, read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in images]
-    # A single prompt and its response are saved to the file that they continue, or else to the file for questions.
-    history_path = find_last_chat(host) if resume else get_question_path(host)
     if resume:
+        history_path = find_last_chat(host)
         resume_last_chat(host, conversation, history_path, cli_option_names)
+    else:
+        history_path = get_question_path(host)  # the history file for one-shot prompts; a session has its own file
 
-    # An image file named in the argument is attached. Text from files and stdin is untrusted, so it is not searched.
-    image_search_text = prompt_argument or ""
+    # Image files that `typed_text` names are attached. Text from files and stdin is untrusted, so it is left out.
     if full_prompt is None or interactive:
         from exo_cli.commands.chat.repl import Repl, run_session
 
         with _connect_session(host, conversation, start) as client:
-            run_session(Repl(host, client, conversation, history, cli_option_names), full_prompt, image_search_text)
+            repl = Repl(host, client, conversation, history, cli_option_names)
+            run_session(repl, full_prompt, typed_text=prompt_argument or "")
         return
     conversation.add_prompt(full_prompt)
-    _run_single_prompt(host, conversation, start, image_search_text)
+    _run_single_prompt(host, conversation, start, typed_text=prompt_argument or "")
     if history:
         _save_exchange(host, conversation, history_path, cli_option_names)
 
@@ -215,11 +216,11 @@ def _warn_if_model_name(host: Host, word: str) -> None:
         host.console.info(f"warning: sending {word!a} as the prompt; to chat with that model: exo chat -m {word}")
 
 
-def _save_exchange(host: Host, conversation: Conversation, path: Path, typed_options: set[str]) -> None:
+def _save_exchange(host: Host, conversation: Conversation, path: Path, cli_option_names: set[str]) -> None:
     """Save a single prompt and its response for --continue, if stdout is a terminal or --history was passed."""
-    if host.console.on_terminal or "history" in typed_options:
+    if host.console.on_terminal or "history" in cli_option_names:
         save_last_chat(host, conversation, path)
-    elif "resume" in typed_options:
+    elif "resume" in cli_option_names:  # `resume` is the parameter name of --continue.
         host.console.info("this exchange was not saved: output to a pipe or file needs --history")
 
 
@@ -231,7 +232,7 @@ def _set_top_logprobs(conversation: Conversation, count: int | None) -> None:
     conversation.request_options["top_logprobs"] = count
 
 
-def _is_stdin_unused(files: Sequence[str | None]) -> bool:
+def _is_stdin_free(files: Sequence[str | None]) -> bool:
     """Return whether no argument or option reads stdin (`-`). Raise UsageError if more than one does."""
     if (count := files.count("-")) > 1:
         raise UsageError("only one argument or option can read stdin (-)", "exo chat --help")

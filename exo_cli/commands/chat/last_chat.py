@@ -129,14 +129,14 @@ def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_o
         host.console.info(line)
 
 
-def _restore_settings(conversation: Conversation, settings: JsonObject, typed_options: Collection[str]) -> list[str]:
-    """Apply the saved settings that no typed option overrides. Return the keys that are unknown or mistyped."""
+def _restore_settings(conversation: Conversation, settings: JsonObject, cli_options: Collection[str]) -> list[str]:
+    """Apply the saved settings that no command-line option overrides. Return the keys of the invalid settings."""
     invalid_keys = []
     for key, value in settings.items():
         if key not in _SETTING_TYPES or not isinstance(value, _SETTING_TYPES[key]):
             invalid_keys.append(key)
             continue
-        is_overridden = key in typed_options or _CONFLICTING_OPTIONS.get(key) in typed_options
+        is_overridden = key in cli_options or _CONFLICTING_OPTIONS.get(key) in cli_options
         if not is_overridden:
             _restore_setting(conversation, key, value)
     return invalid_keys

@@ -1,4 +1,8 @@
-"""The interactive chat loop and its slash commands."""
+"""The interactive chat loop and its slash commands.
+
+A conversation has three model names. `requested_model` is the name that the user gave. `model` is the name sent in
+requests, and placing the model changes it to the full ID. `served_model` is the model that last responded.
+"""
 
 import os
 import re
@@ -35,6 +39,7 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import sanitize, should_use_color
 
@@ -159,13 +164,13 @@ def _split_word(text: str) -> tuple[str, str]:
 def _read_message(repl: Repl, entry: str) -> str:
     """Return the message that starts with `entry`. If it opens triple quotes, read more entries until they close."""
     text = entry.strip()
-    body = text.removeprefix(_MULTILINE_DELIMITER)
-    # Quotes that close before the end of the entry are content, such as a docstring in pasted code.
-    has_inner_quotes = _MULTILINE_DELIMITER in body.removesuffix(_MULTILINE_DELIMITER)
-    if text.startswith(_MULTILINE_DELIMITER) and not has_inner_quotes:
-        return _read_until_closing_quotes(repl, body)
-    is_pasted = "\n" in text  # Pasted code keeps the indentation of its first line.
-    return entry.lstrip("\n").rstrip() if is_pasted else text
+    text_inside_quotes = text.removeprefix(_MULTILINE_DELIMITER).removesuffix(_MULTILINE_DELIMITER)
+    quotes_close_midway = _MULTILINE_DELIMITER in text_inside_quotes  # as in pasted code that starts with a docstring
+    if text.startswith(_MULTILINE_DELIMITER) and not quotes_close_midway:
+        return _read_until_closing_quotes(repl, text.removeprefix(_MULTILINE_DELIMITER))
+    if "\n" in text:  # Several lines were pasted. They may be code, so keep the indentation of the first line.
+        return entry.lstrip("\n").rstrip()
+    return text
 
 
 def _read_until_closing_quotes(repl: Repl, first_part: str) -> str:
@@ -185,20 +190,14 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     client = repl.client
     conversation = repl.conversation
     conversation.start_turn()
-    # The calls below may wait for a model to load. During that wait, they set `host.interrupt_message` to a notice that
-    # the load will go on after Ctrl-C. They restore the default message once the model is ready.
     default_interrupt_message = host.interrupt_message
     try:
         attach_named_images(host, client, conversation, typed_text)
         response = _stream_with_reconnect(host, client, conversation)
-        # Closing the gate disables Ctrl-C, so that a complete response is kept. The next step of the REPL reopens it.
-        repl.gate.is_open = False
+        repl.gate.is_open = False  # Disable Ctrl-C for the rest of this turn, so that a complete response is kept.
     except KeyboardInterrupt:
         conversation.unanswered_prompt = conversation.messages.pop()
-        was_loading_model = host.interrupt_message != default_interrupt_message
-        if was_loading_model:
-            host.console.info(host.interrupt_message)
-            host.interrupt_message = default_interrupt_message
+        _report_unfinished_load(host, default_interrupt_message)
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
         with suppress(ExoError):  # the next request reports the error
             client.reconnect()
@@ -215,6 +214,13 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
     if repl.save_history:
         save_last_chat(host, conversation, get_session_path(host))
     return True
+
+
+def _report_unfinished_load(host: Host, default_message: str) -> None:
+    """If Ctrl-C interrupted the wait for a model, print that the model is still loading."""
+    if host.interrupt_message != default_message:  # An interrupted wait leaves its notice in `interrupt_message`.
+        host.console.info(host.interrupt_message)
+        host.interrupt_message = default_message
 
 
 def _stream_with_reconnect(host: Host, client: Client, conversation: Conversation) -> str:
@@ -340,21 +346,26 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
         return conversation.model or conversation.served_model or "the model is selected at the first prompt"
     name = normalize_model_name(argument)
     switched = replace(conversation, model=name, requested_model=name)  # a copy, in case the switch fails
-    switched.start_turn()
-    default_interrupt_message = repl.host.interrupt_message  # A placement changes it to "is still being placed".
+    instances = _place_if_needed(repl, switched)  # This may change `switched.model` to the full ID.
+    if switched.has_images and not any("vision" in instance.get("capabilities", ()) for instance in instances):
+        raise UsageError(f"{argument} cannot see the images in this conversation", "/clear")
+    conversation.model = switched.model
+    conversation.requested_model = switched.requested_model
+    return f"now chatting with {argument}"
+
+
+def _place_if_needed(repl: Repl, conversation: Conversation) -> list[rpc.Instance]:
+    """Return the instances of the conversation's model, placing the model first if it has none."""
+    conversation.start_turn()  # Restart the --timeout clock, which also limits the wait for the model.
+    default_interrupt_message = repl.host.interrupt_message  # The wait changes it to "is still being placed".
     try:
-        instances = require_model(repl.host, repl.client, switched)
+        return require_model(repl.host, repl.client, conversation)
     except KeyboardInterrupt:
         repl.host.console.info(repl.host.interrupt_message)
         repl.client.reconnect()  # The interrupted request may have stopped mid-frame.
         raise
     finally:
         repl.host.interrupt_message = default_interrupt_message
-    if switched.has_images and not any("vision" in instance.get("capabilities", ()) for instance in instances):
-        raise UsageError(f"{argument} cannot see the images in this conversation", "/clear")
-    conversation.model = switched.model
-    conversation.requested_model = switched.requested_model
-    return f"now chatting with {argument}"
 
 
 def _resume_conversation(repl: Repl, _argument: str) -> None:

@@ -99,15 +99,16 @@ _MAX_MODEL_NAME_BYTES = 4096
 
 
 def preload_model(host: Host, client: Client, conversation: Conversation) -> None:
-    """Prepare the model before the first request. If no model is named, the user may be asked to choose one."""
+    """Let the user choose a model if none is named. On a temporary (solo) node, also load the model."""
     if not conversation.auto_place:
         return
     if conversation.model is None:
         purpose = "vision" if conversation.has_images else "chat"
         if choice := host.offer_model(client, purpose, load_last_model(host)):
-            conversation.requested_model = conversation.model = choice.name
-            conversation.start_turn()  # The time spent choosing does not count toward the timeout.
-    if not client.hello.get("solo"):  # Only a temporary (solo) node loads the model now; any other is left alone.
+            conversation.model = choice.name  # Placing the model replaces this with the full ID.
+            conversation.requested_model = choice.name  # This keeps the name that the user chose.
+            conversation.start_turn()  # Restart the --timeout clock, so that the time spent choosing does not count.
+    if not client.hello.get("solo"):  # On a permanent node, the model is placed later, and only if it is missing.
         return
     instances = client.call(rpc.instances()).get("items") or []
     chat_instances = [item for item in instances if _can_chat(item)]

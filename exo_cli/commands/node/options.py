@@ -241,16 +241,17 @@ def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
 
 @contextmanager
 def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
-    """If the node has other options to keep, rewrite an error's `exo node start` hints to `exo node restart`.
+    """In the hints of an error from the block, replace `exo node start --OPTION` with `exo node restart --OPTION`.
 
-    A start would replace all remembered options, while a restart changes only those that are given.
+    A start would discard the node's options other than OPTION, while a restart keeps them. `has_other_options` says
+    whether there are any. If so, an error with any `exo node start` hint also gets a hint on how to discard them.
     """
     try:
         yield
     except ExoError as error:
         if has_other_options and any(hint.startswith("exo node start") for hint in error.hints):
-            start_with_option = r"^exo node start(?= --(?!help|reset))"  # any option but --help and --reset
-            hints = (re.sub(start_with_option, "exo node restart", hint) for hint in error.hints)
+            start_with_option = r"^exo node start --(?!help|reset)"  # any option but --help and --reset
+            hints = (re.sub(start_with_option, "exo node restart --", hint) for hint in error.hints)
             error.hints = (*hints, Hint("exo node restart --reset", "to forget the remembered options"))
         raise
 

@@ -1,4 +1,8 @@
-"""`exo node restart`."""
+"""`exo node restart`, which also accepts the options of `exo node start`. They arrive in `ctx.params`.
+
+A node saves its options for its next start: these are the remembered options. One-off options, such as --peer, apply
+to a single start and are not saved. A "typed" option is one that the user gave on the command line.
+"""
 
 import shlex
 from typing import Annotated, Any
@@ -48,7 +52,7 @@ def restart(
     """
     host = Host.of(ctx)
     cli_options = collect_typed_options(ctx)
-    reset = ctx.params["reset"]
+    reset = ctx.params["reset"]  # --reset, an option of `exo node start`, discards the remembered options.
     node_selector = node and node.removeprefix("node/")
     _check_options(ctx, node_selector, cli_options, reset=reset)  # before anything is stopped
 
@@ -79,11 +83,11 @@ def _check_options(ctx: typer.Context, node_selector: str | None, cli_options: J
     _warn_about_ignored_settings(ctx)
     if node_selector is not None and (cli_options or reset):
         _check_is_own_node(host, node_selector, cli_options, reset=reset)
-    is_local = host.selected_endpoint is None
-    changes_remembered_options = reset or without_one_offs(cli_options)
-    if is_local and changes_remembered_options:
-        _check_no_service(host, cli_options, reset=reset)
-        _check_server(host, cli_options, reset=reset)
+    is_local = host.selected_endpoint is None  # Without an endpoint, commands talk to the node on this machine.
+    changes_remembered_options = reset or bool(without_one_offs(cli_options))
+    if is_local and changes_remembered_options:  # These checks read files on the node's machine.
+        _check_no_service_is_installed(host, cli_options, reset=reset)
+        _check_http_server_options(host, cli_options, reset=reset)
 
 
 def _wait_and_report(host: Host, target: rpc.Restarting, timeout: float, *, is_connected_node: bool) -> None:
@@ -148,7 +152,7 @@ def _check_is_own_node(host: Host, node_selector: str, cli_options: JsonObject, 
             raise UsageError("a node's options can only be changed on its own machine", Hint(hint, "on that machine"))
 
 
-def _check_no_service(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
+def _check_no_service_is_installed(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
     """Raise ConflictError if a service is installed, whose next start would undo a change of options."""
     service = find_service(host)
     if service is None:
@@ -163,7 +167,7 @@ def _check_no_service(host: Host, cli_options: JsonObject, *, reset: bool) -> No
     raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
 
 
-def _check_server(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
+def _check_http_server_options(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
     """Raise ExoError if a new --serve or --api-key-file cannot work together with the remembered options."""
     merged = _merge_with_remembered(host, cli_options, reset=reset)
     options = NodeOptions(serve=merged.get("serve"), api_key_file=merged.get("api_key_file"))
@@ -174,23 +178,21 @@ def _check_server(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
 def _start_stopped_node(ctx: typer.Context, options: JsonObject) -> None:
     """Start the stopped local node through its service, or else in the background with `options`.
 
-    Raises ConflictError if a service is installed and `options` has one that applies to a single start, such as --peer.
+    Raises ConflictError if a service would have to take one-off options.
     """
     host = Host.of(ctx)
     if (service := find_service(host)) is None:
-        host.console.info(
-            f"starting the node in the background; options: {sanitize(format_options(options)) or 'none'}"
-        )
-        persistent_options = without_one_offs(options)  # `ctx.params` already has the options for a single start.
-        effective_options = parse_node_options(ctx.params | persistent_options)
-        arguments = ["--reset", *to_arguments(options)]  # With --reset, `options` replace the remembered ones.
-        start_detached(host, effective_options, arguments)
+        options_text = sanitize(format_options(options)) or "none"
+        host.console.info(f"starting the node in the background; options: {options_text}")
+        options_to_validate = parse_node_options(ctx.params | without_one_offs(options))
+        node_arguments = ["--reset", *to_arguments(options)]  # With --reset, `options` replace the remembered ones.
+        start_detached(host, options_to_validate, node_arguments)
         return
-    if single_start_options := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
+    if one_off_options := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
         # The first restart starts the service. The second passes the options to the node, which is then running.
-        hint = f"exo node restart && exo node restart {format_options(single_start_options)}"
+        hint = f"exo node restart && exo node restart {format_options(one_off_options)}"
         raise ConflictError(f"the service in {service.file} is stopped, and starts only with its own options", hint)
-    service.start(changed=True)  # This forces a start even if the service manager still has the job loaded.
+    service.start(changed=True)  # Claim that the service file has changed, or launchd would not start a loaded job.
     host.console.info(f"started the service defined in {service.file}")
 
 

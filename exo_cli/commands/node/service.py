@@ -60,22 +60,22 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     needs neither, and still runs as you.
     """
     host = Host.of(ctx)
-    cli_options = collect_typed_options(ctx)
-    reset = ctx.params["reset"]
+    cli_options = collect_typed_options(ctx)  # the options that the user gave on the command line
+    reset = ctx.params["reset"]  # `ctx.params` also holds the options of `exo node start`, such as --reset.
     options = parse_node_options(ctx.params | recall_options(host, cli_options, reset=reset))
     if options.record is not None:  # the service has another working directory
         options = replace(options, record=options.record.absolute())
     check_devices(options)
 
-    reset_flag = ["--reset"] if reset else []
-    node_argv = [*reset_flag, *_pin_llama_server(options).argv]
+    reset_flag = ["--reset"] if reset else []  # A node that gets no options would otherwise use the remembered ones.
+    node_argv = [*reset_flag, *_with_llama_server_path(options).argv]
     spec = build_service_spec(host.paths, node_argv, os.environ)
     service = create_service(sys.platform, spec, os.environ, system=system)
     if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):
         raise UsageError(
             "--system: run this without sudo, or the node would run as root", "exo node service install --system"
         )
-    _warn_of_withheld_variables(host)
+    _warn_that_secrets_are_not_inherited(host)
     if show:
         host.console.text(service.content.decode())
         return
@@ -84,19 +84,20 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
         if (installed := find_installed_service(sys.platform, spec, os.environ)) is not None:
             raise ConflictError(f"a service is already defined in {installed.file}", "exo node service uninstall")
         check_no_node_running()  # a manually started node would hold the lock
-    check_typed_server(host, options, cli_options, "exo node service install")
-    is_new = install_service(service)
-    _report_installation(host, service, options, is_new=is_new)
+    check_typed_server(host, options, cli_options, "exo node service install")  # checks --serve and --api-key-file
+    has_file_changed = install_service(service)
+    _report_installation(host, service, options, has_file_changed=has_file_changed)
 
 
-def _warn_of_withheld_variables(host: Host) -> None:
+def _warn_that_secrets_are_not_inherited(host: Host) -> None:
     for variable in withheld_variables(os.environ):
         remedy = "; store the token with: hf auth login" if variable == "HF_TOKEN" else ""
         host.console.info(f"warning: the service does not inherit {variable}, which contains a secret{remedy}")
 
 
-def _report_installation(host: Host, service: Service, options: NodeOptions, *, is_new: bool) -> None:
-    host.console.info(f"node is {'now' if is_new else 'already'} running as a service, defined in {service.file}")
+def _report_installation(host: Host, service: Service, options: NodeOptions, *, has_file_changed: bool) -> None:
+    adverb = "now" if has_file_changed else "already"
+    host.console.info(f"node is {adverb} running as a service, defined in {service.file}")
     if options.serves_http:
         host.console.hint(Hint("exo status --wait 1m", "shows the address of the HTTP server"))
     for hint in service.hints:
@@ -119,7 +120,7 @@ def find_service(host: Host) -> Service | None:
     return find_installed_service(sys.platform, build_service_spec(host.paths, (), os.environ), os.environ)
 
 
-def _pin_llama_server(options: NodeOptions) -> NodeOptions:
+def _with_llama_server_path(options: NodeOptions) -> NodeOptions:
     """Replace `auto` with the path of the llama-server on this shell's PATH, since a service has another PATH."""
     from exo_cli.engine.system.software.llama_server import choose_build, find_installed_program
 

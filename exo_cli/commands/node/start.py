@@ -1,4 +1,8 @@
-"""`exo node start` and `stop`."""
+"""`exo node start` and `stop`.
+
+A node's options come from the command line (the "typed" options), from its last start (the remembered options), or
+from the config and defaults. One-off options, such as --peer, apply to a single start and are not remembered.
+"""
 
 from typing import Annotated
 
@@ -115,15 +119,14 @@ def start(
     the node accepts only local connections.
     """
     host = Host.of(ctx)
-    cli_options = collect_typed_options(ctx)  # only the options that the user gave on the command line
+    cli_options = collect_typed_options(ctx)
     # --solo starts a temporary node for one command, which neither uses nor changes the remembered options.
     remembered = {} if solo else recall_options(host, cli_options, reset=reset)
-    # An error's hint to run `exo node start --OPTION` would discard the remembered options, so suggest a restart then.
-    with suggest_restart(has_other_options=bool(remembered)):
+    with suggest_restart(has_other_options=bool(remembered)):  # This only adjusts the hints of errors.
         options = parse_node_options(ctx.params | remembered)  # `ctx.params` includes the defaults and the config.
         if detach:  # The background process loads the remembered options itself, so pass it only `cli_options`.
             check_no_node_running()
-            check_typed_server(host, options, cli_options)
+            check_typed_server(host, options, cli_options)  # checks --serve and --api-key-file
             reset_flag = ["--reset"] if reset else []
             start_detached(host, options, [*reset_flag, *to_arguments(cli_options)])
             return
@@ -132,12 +135,12 @@ def start(
         if check:  # Only validate the options, for a running node that is about to restart with them.
             check_devices(options)
             return
-        options_to_remember = remembered | without_one_offs(cli_options)  # without --peer and the like
+        options_to_remember = remembered | without_one_offs(cli_options)
 
         def on_ready(info: rpc.Node) -> None:
             if not solo:
                 _remember_options(host, options_to_remember)
-            _print_ready(host, info)
+            _print_ready(host, info, with_log_dir=True)
 
         host.interrupt_message = "stopped"
         run_node(options, on_ready, options_to_remember)
@@ -150,12 +153,12 @@ def _remember_options(host: Host, options: JsonObject) -> None:
         host.console.info(f"warning: cannot remember the options in {host.paths.data}: {error.strerror}")
 
 
-def _print_ready(host: Host, info: rpc.Node) -> None:
+def _print_ready(host: Host, info: rpc.Node, *, with_log_dir: bool) -> None:
     listening = f" listening on {info['listen']}," if info.get("listen") else ""
     host.console.info(f"node {info.get('node_id')} ({info.get('name')}){listening} pid {info.get('pid')}")
     if info.get("client"):
         host.console.info("this node is a client: it holds no models and does not vote")
-    if info.get("log_dir"):
+    if with_log_dir and info.get("log_dir"):
         host.console.info(f"event log: {info['log_dir']}")
 
 
@@ -171,16 +174,18 @@ def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> No
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
     if node.get("chaos"):
         host.console.info(f"warning: --chaos {node['chaos']} is on: this node drops or delays messages")
-    if host.allows_summary:
-        _print_ready(host, node | {"log_dir": None})  # Leave out the line about the event log.
-    fields: JsonObject = {key: node.get(key) for key in _STARTUP_FIELDS}
-    if "server" in node:
+    is_text_output = host.allows_summary  # The user asked neither for a format such as JSON nor for --fields.
+    if is_text_output:
+        _print_ready(host, node, with_log_dir=False)
+    server_field: JsonObject = {}
+    if "server" in node:  # The node runs an HTTP server. Print its address, and keep its status for the output below.
         with Client(local_endpoint()) as client:
-            fields["server"] = report_server(host, client)
-    if host.allows_summary:
+            server_field["server"] = report_server(host, client)
+    if is_text_output:
         host.console.data(f"{node['node_id']} {node['pid']}")
     else:
-        host.show_item(views.NODE, {"item": fields})
+        node_fields: JsonObject = {key: node.get(key) for key in _STARTUP_FIELDS}
+        host.show_item(views.NODE, {"item": node_fields | server_field})
 
 
 def stop(

@@ -263,26 +263,31 @@ def _remove(call: Call, name: str) -> None:
 
 def _create(call: Call) -> None:
     """Create a preset from a Modelfile. If that replaces a preset, back up the old one and say how to restore it."""
-    from exo_cli.commands.models import load_modelfile
-
-    ollama_options = call.arguments.own
+    ollama_options = call.arguments.own  # the options that Ollama defines
+    exo_options = call.arguments.options  # all other options, which are passed on
     name = call.arguments.positional[0].removesuffix(":latest")
     file = ollama_options.get("--file") or ollama_options.get("-f") or "Modelfile"
-    if quantization := ollama_options.get("--quantize") or ollama_options.get("-q"):  # Refuse, with a hint to convert.
-        source = load_modelfile(file, call.host.console.info).params["from"]
-        target = name.replace(":", "-")  # Only a preset can have a tag.
-        bits_option = " --bits 8" if "8" in quantization else ""
-        hint = f"exo models convert {quote(source)}{bits_option} --to {quote(target)}"
-        raise UsageError("a preset cannot quantize its model", hint)
+    if quantization := ollama_options.get("--quantize") or ollama_options.get("-q"):
+        raise UsageError("a preset cannot quantize its model", _suggest_conversion(call.host, file, name, quantization))
 
     old_preset = _find_preset(call.host, name)
     backup = call.host.back_up_preset(old_preset) if old_preset else None
-    call.run("models", "add", "--replace", f"--modelfile={file}", *call.arguments.options, "--", name)
+    call.run("models", "add", "--replace", f"--modelfile={file}", *exo_options, "--", name)
     if backup:
         call.host.console.info(f"replaced the preset {name}")
         selected = call.host.selected_endpoint
         endpoint = f" --endpoint {quote(selected.address)}" if selected else ""
         call.host.console.hint(Hint(f"exo models add --replace -f {quote(backup)}{endpoint}", "restores the old one"))
+
+
+def _suggest_conversion(host: Host, modelfile: str, name: str, quantization: str) -> str:
+    """Return the `exo models convert` command to run instead of `ollama create NAME --quantize QUANTIZATION`."""
+    from exo_cli.commands.models import load_modelfile
+
+    source = load_modelfile(modelfile, host.console.info).params["from"]
+    target = name.replace(":", "-")  # A converted model's name cannot have a tag, so `llama:q4` becomes `llama-q4`.
+    bits_option = " --bits 8" if "8" in quantization else ""  # Ollama's q8_0 has 8 bits. Others get exo's default.
+    return f"exo models convert {quote(source)}{bits_option} --to {quote(target)}"
 
 
 def _find_preset(host: Host, name: str) -> rpc.Model | None:

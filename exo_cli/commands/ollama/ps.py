@@ -42,13 +42,13 @@ def format_expiry(item: rpc.Instance) -> str:
         return views.format_cell(item.get("status"))
     if not item.get("keep_alive_seconds"):
         return "forever"
-    if not (expires_at := item.get("expires_at")):
+    if not (expires_at := item.get("expires_at")):  # An older release did not record when a model was last used.
         return "-"
-    seconds_left = datetime.fromisoformat(expires_at).timestamp() - time.time()  # noqa: TID251 - the CLI is the shell
+    seconds_left = datetime.fromisoformat(expires_at).timestamp() - time.time()  # noqa: TID251 - needs the wall clock
     for unit, unit_seconds in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):
         if seconds_left >= 2 * unit_seconds:  # the largest unit that gives at least 2, so that rounding loses little
             return f"{format_count(round(seconds_left / unit_seconds), unit)} from now"
-    return "when idle"
+    return "when idle"  # The keep-alive has (almost) run out, so the model is unloaded once no request uses it.
 
 
 _LOADED_MODEL = views.HardwareKind(

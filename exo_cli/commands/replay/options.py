@@ -284,8 +284,12 @@ def select_mode(args: ReplayArgs) -> ReplayMode:
 
 
 def _list_active_options(args: ReplayArgs) -> list[str]:
-    """Return the non-default options on the command line or, if there are none, those from the settings."""
-    options = [field for field in fields(ReplayOptions) if field.name != "logs"]
+    """Return the names of the options that have a non-default value. An empty list counts as a default.
+
+    `args.implicit_options` are those that are not on the command line, but may be set by the config or environment.
+    They count only if the command line sets no option, so that they cannot conflict with the command line.
+    """
+    options = [field for field in fields(ReplayOptions) if field.name != "logs"]  # `logs` is the positional argument.
     non_default = [option.name for option in options if getattr(args, option.name) not in (option.default, [])]
     on_command_line = [name for name in non_default if name not in args.implicit_options]
     return on_command_line or non_default

@@ -69,20 +69,18 @@ def run_stepper(args: ReplayArgs) -> int:
     """Open the interactive stepper at the --at record and run it until the user quits."""
     if not Screen.is_supported():
         raise UsageError("--step requires stdin and stdout to be a terminal", "exo replay LOG --events")
-    # --at is a record index (a negative one counts from the end), a timestamp string, or None if it was not given.
-    at, _, _ = resolve_negative_indexes(args.path, args.stop_point, first=None, last=None)
-    index = find_last_index(args.path, parse_timestamp(at)) if isinstance(at, str) else at
+    start_index = _resolve_at_option(args)
     log, names = debug_modes.load_log_with_names(args.path, skip_bad=args.skip_bad, skip_unknown=args.skip_unknown)
-    records = log.placed  # all of the log's events, each with its index
+    records = log.placed  # the log's events, each with its record index
     if not records:
         raise BadDataError(f"{args.path} contains no records", "exo replay --help")
     findings = log.check_invariants(records).sorted_by_index()
     cursor = LogCursor(log, findings)
-    position = 0 if index is None else cursor.find_position(index)
+    position = 0 if start_index is None else cursor.find_position(start_index)  # an offset into `records`
     if position is None:
         last = records[-1].index
         raise NotFoundError(
-            f"the log has no record {index}; the last record is {last}", "exo replay LOG --step --at -1"
+            f"the log has no record {start_index}; the last record is {last}", "exo replay LOG --step --at -1"
         )
     console = args.host.console
     console.end_progress()
@@ -90,6 +88,12 @@ def run_stepper(args: ReplayArgs) -> int:
         color = should_use_color(console.out, console.color, os.environ)
         _run_stepper_loop(screen, cursor, position, names, color=color)
     return 0
+
+
+def _resolve_at_option(args: ReplayArgs) -> int | None:
+    """Convert --at, a timestamp or an index (-1 is the last record), to a record index. Return None if it is unset."""
+    at, _first, _last = resolve_negative_indexes(args.path, args.stop_point, first=None, last=None)
+    return find_last_index(args.path, parse_timestamp(at)) if isinstance(at, str) else at
 
 
 def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: Names, *, color: bool) -> None:

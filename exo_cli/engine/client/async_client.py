@@ -70,15 +70,16 @@ class AsyncClient:
     async def call(self, method: Any, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any) -> Any:
         """Send a short-running request and return its result, like `Client.call`.
 
-        Raises:
-            UnavailableError: the node is absent or did not respond in time.
+        `method` is a request object, such as `rpc.nodes()`, or the name of an RPC method that takes `params`.
+        Raises UnavailableError if the node is absent or does not respond in time.
         """
         with trio.move_on_after(deadline_seconds):
             async with self.stream(method, **params) as events:
                 async for _ in events:
                     pass
-                return to_request(method, params).method.add_aliases(events.result)
-        raise unavailable_error(self.endpoint, "the node is not responding", "hung")
+                rpc_method = to_request(method, params).method
+                return rpc_method.add_aliases(events.result)  # This adds the old names of renamed JSON keys.
+        raise unavailable_error(self.endpoint, "the node is not responding", reason="hung")
 
     @overload
     def stream(

@@ -57,30 +57,25 @@ class NodeProcess:
         """Wait until a node responds and return a client. With `match_pid`, accept only this process.
 
         Raises:
-            FailedError: the process exited or timed out. The error includes its last lines of output.
+            FailedError: the process exited, or it timed out and was terminated. The error includes its last output.
         """
         deadline = time.monotonic() + timeout_seconds
-        is_in_grace_period = False
         while True:
             exit_code = self._process.poll()
             if (client := _try_connect(endpoint)) is not None:
                 if not match_pid or client.hello.get("pid") == self.pid:
                     return client
                 client.close()
-            if exit_code is not None and not is_in_grace_period:
-                # A conflict means that another node holds the home's lock. That node is about to respond or exit.
-                awaits_other_node = exit_code == ExitCode.CONFLICT and not match_pid
-                if not awaits_other_node:
-                    break
-                is_in_grace_period = True
-                deadline = time.monotonic() + CONFLICT_GRACE_SECONDS
+            if exit_code is not None:
+                is_other_node_running = exit_code == ExitCode.CONFLICT  # Only one node can run per data directory.
+                if is_other_node_running and not match_pid and (client := _wait_for_other_node(endpoint)) is not None:
+                    return client
+                raise self._error_with_log_tail(f"the node exited with code {exit_code}", exit_code)
             if time.monotonic() >= deadline:
-                break
+                self._process.terminate()
+                message = f"the node did not respond within {timeout_seconds:.0f} s"
+                raise self._error_with_log_tail(message, ExitCode.FAILED)
             time.sleep(0.02)
-        if exit_code is not None:
-            raise self._error_with_log_tail(f"the node exited with code {exit_code}", exit_code)
-        self._process.terminate()
-        raise self._error_with_log_tail(f"the node did not respond within {timeout_seconds:.0f} s", ExitCode.FAILED)
 
     def terminate(self) -> None:
         """Send SIGTERM without waiting for the process to exit."""
@@ -107,6 +102,16 @@ class NodeProcess:
         is_known_failure = code != ExitCode.OK and code in set(ExitCode)
         exit_code = ExitCode(code) if is_known_failure else ExitCode.FAILED
         return FailedError("\n".join((message, *log_tail)), f"cat {quote(self.log)}", exit_code=exit_code)
+
+
+def _wait_for_other_node(endpoint: Endpoint) -> Client | None:
+    """Connect to a node that another command has started. Return None if it does not respond within a few seconds."""
+    deadline = time.monotonic() + CONFLICT_GRACE_SECONDS
+    while time.monotonic() < deadline:
+        time.sleep(0.02)
+        if (client := _try_connect(endpoint)) is not None:
+            return client
+    return None
 
 
 @contextmanager

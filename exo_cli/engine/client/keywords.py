@@ -22,7 +22,7 @@ def check_request(method: rpc.Request[Any, Any] | str, keywords: JsonObject) -> 
         for key in keywords:
             _warn(f"{name}: the keyword {key!r} is ignored beside a request object; pass it to the request")
     for key in _find_unknown_keys(name, request.params):
-        _warn(f"{name}: the unknown keyword {key!r} is ignored{_suggest_parent(name, key)}")
+        _warn(f"{name}: the unknown keyword {key!r} is ignored{_suggest_nesting(name, key)}")
     return request
 
 
@@ -62,13 +62,14 @@ def _is_placement_option(name: str, key: str) -> bool:
     return key in options_of(PlacementOptions if name == "place" else PresetOptions)
 
 
-def _suggest_parent(name: str, key: str) -> str:
+def _suggest_nesting(method_name: str, key: str) -> str:
+    """Return advice if the unknown keyword `key` belongs inside the method's `sampling` or `placement` parameter."""
     from exo_cli.engine.core.sampling import Sampling
 
-    declared = _METHODS[name].params.__annotations__
+    declared = _METHODS[method_name].params.__annotations__
     if "sampling" in declared and key in Sampling.model_fields:
         return f"; pass sampling={{{key!r}: ...}}"
-    if "placement" in declared and _is_placement_option("place", key):
+    if "placement" in declared and _is_placement_option("place", key):  # an option of the `place` RPC
         return f"; pass placement={{{key!r}: ...}}"
     return ""
 

@@ -27,9 +27,10 @@ _OFFER_SECONDS = 8.0  # the node first finishes any bandwidth test
 _MAX_PATH_PROBES = 5
 PORT_HEALTHY = "ok"
 PORT_ROLES = ((CONTROL_PORT_OFFSET, "control"), (PUBLISH_PORT_OFFSET, "events"), (DATA_PORT_OFFSET, "data"))
+_EMPTY_POLL = messages.PollRequest(after={}, wait_seconds=0.0)
 _PROBE_REQUESTS: dict[int, tuple[messages.Message, type]] = {
     CONTROL_PORT_OFFSET: (messages.ControlRequest(method="node"), messages.ControlResponse),
-    DATA_PORT_OFFSET: (messages.PollRequest(after={}, wait_seconds=0.0), messages.PollResponse),
+    DATA_PORT_OFFSET: (_EMPTY_POLL, messages.PollResponse),
 }
 
 
@@ -109,12 +110,13 @@ def _probe_until_settled(diagnosis: PathDiagnosis, host: str, port: int) -> Path
 def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
     """Test whether this machine can reach a node's ring ports, over which the ranks of a split model connect.
 
-    Such a port listens only on demand, so this requests a bandwidth test. The status is "off" if none is offered.
+    A node opens a ring port only on demand, so ask it to open one for a bandwidth test.
+    If the node declines or the request fails, the result keeps its initial status, "off".
     """
     host, _ = split_address(address)
     result: PortProbe = {
         "peer": address,
-        "port": RING_PORTS[0],
+        "port": RING_PORTS[0],  # This stands for the whole range until the node opens a port.
         "service": "ring",
         "status": "off",
         "round_trip_ms": None,
@@ -127,15 +129,14 @@ def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
             return messages.decode_peer_envelope(payload)
 
         # The response to an empty poll reveals the cluster ID, which the next request carries.
-        empty_poll, _ = _PROBE_REQUESTS[DATA_PORT_OFFSET]
-        cluster = request(empty_poll).cluster
+        cluster = request(_EMPTY_POLL).cluster
         offer = request(messages.LinkProbe(bandwidth_host=host), cluster).body
         if isinstance(offer, messages.BandwidthTestOffer):
-            status, _, seconds = _probe_tcp(host, offer.port, port_offset=0)
+            status, _detail, rtt_seconds = _probe_tcp(host, offer.port, port_offset=0)
             is_open = status == PORT_HEALTHY
             result["port"] = offer.port
             result["status"] = PORT_HEALTHY if is_open else "blocked"
-            result["round_trip_ms"] = None if seconds is None else round(seconds * 1000, 2)
+            result["round_trip_ms"] = None if rtt_seconds is None else round(rtt_seconds * 1000, 2)
             result["detail"] = None if is_open else describe_ring_firewall(host)
     return result
 
@@ -161,17 +162,18 @@ def diagnose_address(address: str) -> str:
     return "" if status == PORT_HEALTHY else detail or status
 
 
-def _probe_tcp(host: str, port: int, port_offset: int) -> tuple[str, str | None, float | None]:
-    """Try a TCP connection and return (status, detail, round-trip seconds)."""
+def _probe_tcp(host: str, base_port: int, port_offset: int) -> tuple[str, str | None, float | None]:
+    """Try a TCP connection to `base_port + port_offset`, and return (status, detail, round-trip seconds)."""
     start = time.monotonic()
     try:
-        socket.create_connection((host, port + port_offset), timeout=TCP_CONNECT_SECONDS).close()
+        socket.create_connection((host, base_port + port_offset), timeout=TCP_CONNECT_SECONDS).close()
     except socket.gaierror as error:
         return "unknown host", f"{host}: {error.strerror}", None
     except ConnectionRefusedError:
         return "connection refused", "the host is up, but nothing is listening on this port", None
     except TimeoutError:
-        return "blocked", f"timed out: the host is down or firewalled (open TCP {port} to {port + 2})", None
+        last_port = base_port + 2  # A node listens on three consecutive ports.
+        return "blocked", f"timed out: the host is down or firewalled (open TCP {base_port} to {last_port})", None
     except OSError as error:
         return "unreachable", describe_network_error(error), None
     return PORT_HEALTHY, None, time.monotonic() - start

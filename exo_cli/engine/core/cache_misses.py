@@ -2,6 +2,9 @@
 
 The node that accepts a request knows what the client changed since the conversation's previous request, and where that
 one ran. The runner knows how much of the rendered prompt stayed the same, and how much of it was cached.
+
+A `PreviousTurn` holds the previous prompt's size and checksums, and also how the current request differs from it:
+`client_change`, `runner_change`, `is_branch`, `new_chars` (the added text) and `message` (the first changed message).
 """
 
 from typing import Literal
@@ -18,6 +21,7 @@ MissCause = Literal[ClientChange, "history_rewritten", "evicted", RunnerChange]
 
 # An ordinary follow-up loses a few tokens too: the generation suffix, or the distance to a checkpoint.
 MIN_LOST_TOKENS, MIN_LOST_FRACTION = 64, 0.01
+_NOT_APPLICABLE = 0
 
 
 class CacheMiss(FrozenModel):
@@ -57,28 +61,23 @@ class PreviousTurn(FrozenModel):
     needs_checkpoints: bool = False
 
 
-def _estimate_ideal_hits(
-    previous: PreviousTurn,
-    checksums: PromptChecksums,
-    prompt_tokens: int,
-    shared_prefix_tokens: int,
-    min_lost_tokens: float,
+def _estimate_history_tokens(
+    previous: PreviousTurn, prompt_tokens: int, prompt_chars: int, shared_prefix_tokens: int, min_lost_tokens: float
 ) -> int:
-    """Estimate how many prompt tokens would be cache hits if no earlier text had been edited and nothing was evicted.
+    """Estimate how many tokens of the current prompt are history, which the previous request has already prefilled.
 
-    `checksums` and `prompt_tokens` describe the current prompt. Its first `shared_prefix_tokens` tokens equal those of
-    the previous prompt. An edit that costs fewer than `min_lost_tokens` tokens is ignored.
+    History that was edited counts too. The two prompts start with `shared_prefix_tokens` identical tokens.
     """
-    if previous.is_branch:  # The client replaced the end of the conversation, so only the shared prefix is reusable.
+    if previous.is_branch:  # The current request replaces the conversation's end, so only the shared prefix is history.
         return min(prompt_tokens, shared_prefix_tokens)
-    max_hits = min(prompt_tokens, previous.prompt_tokens)
-    is_history_edited = max_hits - shared_prefix_tokens >= min_lost_tokens
-    if not is_history_edited:
-        return max_hits
-    # An edit may have shortened the history. Estimate the history's length as the prompt without its new messages.
-    new_message_chars = previous.new_chars  # the length of the messages added since the previous request
-    history_tokens = round(prompt_tokens * (1 - new_message_chars / max(1, checksums.n_chars)))
-    return max(shared_prefix_tokens, min(max_hits, history_tokens))
+    upper_bound = min(prompt_tokens, previous.prompt_tokens)
+    differing_tokens = upper_bound - shared_prefix_tokens
+    if differing_tokens < min_lost_tokens:  # So small a difference is normal, and is not an edit.
+        return upper_bound
+    # An edit may have shortened the history, so estimate its length from the fraction of the text that is not new.
+    history_fraction = 1 - previous.new_chars / max(1, prompt_chars)
+    estimate = round(prompt_tokens * history_fraction)
+    return max(shared_prefix_tokens, min(upper_bound, estimate))
 
 
 def _is_prompt_change_the_cause(previous: PreviousTurn, *, lost_to_change: int, lost_by_runner: int) -> bool:
@@ -96,19 +95,19 @@ def classify_miss(
 ) -> CacheMiss | None:
     """Return how many tokens a request prefilled again and why, or None if they are too few to count as a miss.
 
-    `previous` describes the conversation's previous request, and what the client and the runner have changed since.
-    The other arguments describe the current request. A token is lost either because the prompt changed before that
-    token, or because the runner no longer had it cached. Only the main cause is reported.
+    Ideally, all of the prompt's history is cached. A history token is lost either because the prompt changed before
+    that token, or because the runner no longer had it cached. Only the main cause is reported.
     """
     shared_prefix_tokens = round(previous.prompt_tokens * previous.checksums.measure_shared_prefix(checksums))
     min_lost_tokens = max(MIN_LOST_TOKENS, MIN_LOST_FRACTION * max(prompt_tokens, previous.prompt_tokens))
-    # These are the tokens that would be cache hits if no earlier text had been edited and nothing was evicted.
-    ideal_hits = _estimate_ideal_hits(previous, checksums, prompt_tokens, shared_prefix_tokens, min_lost_tokens)
-    lost_tokens = ideal_hits - cached_tokens
-    if lost_tokens < min_lost_tokens:
+    history_tokens = _estimate_history_tokens(
+        previous, prompt_tokens, checksums.n_chars, shared_prefix_tokens, min_lost_tokens
+    )
+    lost_tokens = history_tokens - cached_tokens
+    if lost_tokens < min_lost_tokens:  # Even an ordinary follow-up loses a few tokens.
         return None
 
-    lost_to_change = ideal_hits - shared_prefix_tokens
+    lost_to_change = history_tokens - shared_prefix_tokens
     lost_by_runner = shared_prefix_tokens - cached_tokens
     cause: MissCause
     if _is_prompt_change_the_cause(previous, lost_to_change=lost_to_change, lost_by_runner=lost_by_runner):
@@ -116,8 +115,8 @@ def classify_miss(
         changed_at_token = shared_prefix_tokens
     else:
         cause = previous.runner_change or "evicted"
-        changed_at_token = 0
-    changed_message_number = previous.message if cause == "message_changed" else 0  # counted from 1; 0 means none
+        changed_at_token = _NOT_APPLICABLE
+    changed_message_number = previous.message if cause == "message_changed" else _NOT_APPLICABLE
     return CacheMiss(
         cause=cause,
         lost_tokens=lost_tokens,

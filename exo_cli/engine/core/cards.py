@@ -171,42 +171,40 @@ def card_from_config(
     """
     with suppress(ValueError):  # The card needs few settings, so errors in the others are left to the loader.
         config = normalize_config(config)
-    fields = _resolve_aliases(get_text_config(config))
-    hidden_size = _require_positive_int(fields, "hidden_size")
+    text_config = _resolve_aliases(get_text_config(config))  # A multimodal config nests the language model's part.
+    hidden_size = _require_positive_int(text_config, "hidden_size")
     # A recurrent model has no attention heads. With one head, the KV cache estimate reserves memory for its state.
-    n_heads = _require_positive_int(fields, "num_attention_heads", default=1)
-    vocab_size = _require_positive_int(fields, "vocab_size")
+    n_heads = _require_positive_int(text_config, "num_attention_heads", default=1)
+    vocab_size = _require_positive_int(text_config, "vocab_size")
 
     # Size the weights. A "foreign" quantization is another library's, such as AWQ, which MLX converts while loading.
-    quantization = fields.get("quantization") or fields.get("quantization_config")
-    stored_bits = _read_bits(fields, quantization)  # bits per weight; None means 16
+    quantization = text_config.get("quantization") or text_config.get("quantization_config")
+    bits = _read_bits(text_config, quantization)  # bits per weight; None means unquantized (16 bits)
     foreign = read_foreign_quantization(config)
-    embedding_bits = None if foreign else stored_bits  # Other libraries do not quantize embeddings.
-    embedding_bytes = _estimate_embedding_bytes(fields, quantization, vocab_size * hidden_size, embedding_bits)
+    embedding_bits = None if foreign else bits  # Other libraries leave the embeddings unquantized.
+    embedding_bytes = _estimate_embedding_bytes(text_config, quantization, vocab_size * hidden_size, embedding_bits)
     embedding_bytes = min(storage_bytes, embedding_bytes)  # The estimate must not exceed the real size of the files.
-    loaded_bits = stored_bits
-    loaded_bytes = None  # None means the same as `storage_bytes`.
-    if foreign:
-        loaded_bits = foreign.bits or stored_bits
-        # The conversion multiplies the size of the layers by the factor `growth`.
-        loaded_bytes = embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
+    converted_bytes = None
+    if foreign:  # The conversion can change the bits, and multiplies the size of the layers by `growth`.
+        bits = foreign.bits or bits
+        converted_bytes = embedding_bytes + math.ceil((storage_bytes - embedding_bytes) * foreign.growth)
 
     card = ModelCard(
         model_id=model_id,
-        n_layers=len(list_blocks(fields)) or _require_positive_int(fields, "num_hidden_layers"),
+        n_layers=len(list_blocks(text_config)) or _require_positive_int(text_config, "num_hidden_layers"),
         hidden_size=hidden_size,
         n_heads=n_heads,
-        n_kv_heads=_require_positive_int(fields, "num_key_value_heads", n_heads),
-        head_dim=_require_positive_int(fields, "head_dim", max(1, hidden_size // n_heads)),
+        n_kv_heads=_require_positive_int(text_config, "num_key_value_heads", n_heads),
+        head_dim=_require_positive_int(text_config, "head_dim", max(1, hidden_size // n_heads)),
         vocab_size=vocab_size,
         storage_bytes=storage_bytes,
         embedding_bytes=embedding_bytes,
-        loaded_bytes=loaded_bytes,
-        context_length=_require_positive_int(fields, "max_position_embeddings", 2048),
-        family=str(config.get("model_type") or fields.get("model_type", "unknown"))[:64],
-        bits=loaded_bits,
+        loaded_bytes=converted_bytes,
+        context_length=_require_positive_int(text_config, "max_position_embeddings", 2048),
+        family=str(config.get("model_type") or text_config.get("model_type", "unknown"))[:64],
+        bits=bits,
         group_size=_group_size(quantization),
-        inner_size=_read_inner_size(fields),
+        inner_size=_read_inner_size(text_config),
         source=source,
         path=path,
         commit=commit,
@@ -217,8 +215,10 @@ def card_from_config(
         tensor_units=count_tensor_units(config),
     )
     if card.supports("embedding") or card.supports("rerank"):
-        return card.model_copy(update={"context_length": _limit_embedding_context(card, fields)})
-    return card.model_copy(update={"layout": layout_from_config(_get_loaded_dimensions(card, embedding_bits), fields)})
+        return card.model_copy(update={"context_length": _limit_embedding_context(card, text_config)})
+    dimensions_in_memory = _get_loaded_dimensions(card, embedding_bits)
+    layout = layout_from_config(dimensions_in_memory, text_config)  # the size of each layer's weights and cache
+    return card.model_copy(update={"layout": layout})
 
 
 def _get_loaded_dimensions(card: ModelCard, embedding_bits: int | None) -> CardDimensions:

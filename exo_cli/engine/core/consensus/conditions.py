@@ -5,6 +5,7 @@ placement avoids the node (`AVOID`), or that the master removes the node as if i
 """
 
 from collections.abc import Iterable, Iterator
+from itertools import filterfalse
 
 from exo_cli.engine.core.consensus.effects import Now
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS, FailureDetector
@@ -17,8 +18,11 @@ from exo_cli.engine.core.state import State
 class ConditionTracker:
     """Holds the conditions that this node observes, and merges them with those of its peers.
 
-    A condition is an impairment of a node, link or runner. Each node publishes the conditions that it observes in its
-    heartbeats, and the master copies them into the log.
+    Each node publishes the conditions that it observes (`own`) in its heartbeats, and the master copies them into the
+    log. A lag condition is the master's observation that a follower has fallen behind the master's log.
+
+    A master cannot log the failure of its own disk right away. It keeps the failure in `_unlogged_disk_failure`, and
+    logs it once the disk works again.
     """
 
     def __init__(self, node_id: str, name: str, membership: FailureDetector) -> None:
@@ -29,7 +33,6 @@ class ConditionTracker:
         self._lag_conditions: tuple[Condition, ...] = ()  # one per lagging follower, while this node is master
         self.own: tuple[Condition, ...] = ()  # both of the above, as published in this node's heartbeats
         self._is_master = False
-        # A master cannot log the failure of its own disk right away, so the failure is kept here until it can.
         self._unlogged_disk_failure: Condition | None = None
 
     def set_reported(self, conditions: Iterable[Condition], state: State, now: Now) -> None:
@@ -38,65 +41,63 @@ class ConditionTracker:
         self._update_own(state, now)
 
     def tick(self, lagging: tuple[Condition, ...] | None, state: State, now: Now) -> None:
-        """Update this node's role and lag conditions, and forget a disk failure that no longer needs to be logged.
+        """Update this node's role, its lag conditions and its unlogged disk failure.
 
-        A master passes one condition per lagging follower in `lagging`. A follower passes None.
+        `lagging` is None if this node is a follower. A master passes one condition per lagging follower, if any.
         """
         self._is_master = lagging is not None
-        lag_conditions = () if lagging is None else lagging
+        lag_conditions = lagging or ()
         if lag_conditions != self._lag_conditions:
             self._lag_conditions = lag_conditions
             self._update_own(state, now)
-        is_own_disk_failure_logged = any(map(self._is_own_disk, state.conditions))
-        # Check the log and not the role: a master that has stepped down may resume until another node replaces it.
-        is_other_master_logged = state.master != self._node_id
-        if is_own_disk_failure_logged or is_other_master_logged:
+        self._expire_unlogged_disk_failure(state)
+
+    def _expire_unlogged_disk_failure(self, state: State) -> None:
+        """Forget this node's disk failure once it is logged, or once writing the log is another master's job."""
+        is_disk_failure_logged = any(map(self._is_own_disk, state.conditions))
+        # Check the log rather than `_is_master`: a master that steps down can return until the log names a successor.
+        has_other_master = state.master != self._node_id
+        if is_disk_failure_logged or has_other_master:
             self._unlogged_disk_failure = None
 
     def _update_own(self, state: State, now: Now) -> None:
-        """Rebuild `own`. A new condition gets its host names and start time, and a known one keeps them."""
-        previous = {condition.key: condition for condition in self.own}
-        current = {condition.key: condition for condition in (*self._lag_conditions, *self._reported)}
-        own: list[Condition] = []
-        for key, condition in current.items():
-            if key in previous:
-                own.append(copy_with(previous[key], {"detail": condition.detail, "is_mutual": condition.is_mutual}))
+        """Rebuild `own` from the lag conditions and the monitors' reports, and remember any disk failure among them."""
+        known_by_key = {condition.key: condition for condition in self.own}
+        observed_by_key = {condition.key: condition for condition in (*self._lag_conditions, *self._reported)}
+        updated: list[Condition] = []
+        for key, condition in observed_by_key.items():
+            if key in known_by_key:  # A known condition keeps its host names and start time.
+                changes: dict[str, object] = {"detail": condition.detail, "is_mutual": condition.is_mutual}
+                updated.append(copy_with(known_by_key[key], changes))
             else:
                 named = name_hosts(condition, state, {self._node_id: self._name})
-                own.append(copy_with(named, {"since": now.at}))
+                updated.append(copy_with(named, {"since": now.at}))
         # Disabling conditions sort first (as False), so that `MAX_CONDITIONS` drops the others.
-        own.sort(key=lambda condition: impact_of(condition) is not Impact.DISABLE)
-        self.own = tuple(own[:MAX_CONDITIONS])
-        # Remember a failure to write the log. If this node stays master, it logs that once its disk works again.
+        updated.sort(key=lambda condition: impact_of(condition) is not Impact.DISABLE)
+        self.own = tuple(updated[:MAX_CONDITIONS])
         if self._unlogged_disk_failure is None:
-            self._unlogged_disk_failure = next(filter(self._is_own_disk, self.own), None)
+            disk_failures = filter(self._is_own_disk, self.own)
+            self._unlogged_disk_failure = next(disk_failures, None)
 
     def _is_own_disk(self, condition: Condition) -> bool:
         return condition.kind is ConditionKind.LOG_UNWRITABLE and condition.node_id == self._node_id
 
     def list_current(self, state: State, now: float) -> list[Condition]:
-        """Return the current conditions: from each observer's recent heartbeat, or else from the log.
-
-        A master omits any lag that another master measured, because that lag refers to another log. Every node omits
-        the `AVOID` conditions of other client nodes, because clients run no models anyway.
-        """
+        """Return the current conditions: from each observer's recent heartbeat, or else from the log."""
         by_observer = {self._node_id: self.own}
         for node_id, peer in self._membership.peers.items():
             if peer.conditions is not None and now - peer.seen_at <= LOST_SECONDS:
                 by_observer[node_id] = peer.conditions
-        current = [condition for conditions in by_observer.values() for condition in conditions]
-        for logged in state.conditions:
-            if logged.observer_id in by_observer:  # The heartbeat supersedes the log.
-                continue
-            # The master drops the conditions of an observer that is silent and no longer a member. A follower keeps
-            # them, because the master may still receive that observer's heartbeats.
-            if self._is_master and logged.observer_id not in state.nodes:
-                continue
-            current.append(logged)
-        relevant = (condition for condition in current if not self._is_from_other_master(condition))
-        return self.without_clients(relevant, state)
+        from_heartbeats = [condition for conditions in by_observer.values() for condition in conditions]
+        from_log = [condition for condition in state.conditions if condition.observer_id not in by_observer]
+        # Drop the conditions of silent observers that have left the cluster. A follower keeps those conditions,
+        # because the master may still receive the observer's heartbeats.
+        if self._is_master:
+            from_log = [condition for condition in from_log if condition.observer_id in state.nodes]
+        current = filterfalse(self._is_lag_behind_other_master, from_heartbeats + from_log)
+        return self.without_clients(current, state)  # Client nodes run no models, so drop their `AVOID` conditions.
 
-    def _is_from_other_master(self, condition: Condition) -> bool:
+    def _is_lag_behind_other_master(self, condition: Condition) -> bool:
         """Return whether a condition measures lag behind the log of a rival or predecessor of this master."""
         is_lag = condition.kind is ConditionKind.LOG_LAGGING
         return self._is_master and is_lag and condition.observer_id != self._node_id
