@@ -157,7 +157,7 @@ class _Match(NamedTuple):
     is_branch: bool
 
     @property
-    def rank(self) -> tuple[int, int, bool]:
+    def similarity(self) -> tuple[int, int, bool]:
         return self.n_common, self.recurring_chars, self.has_same_tools
 
 
@@ -183,17 +183,18 @@ class ConversationHistory:
     def _find_best_match(self, conversation: Conversation, model_id: str) -> _Candidate | None:
         """Return the model's finished turn that best matches the conversation, or None if none does."""
         if not conversation.replies:
-            return None
-        digests = set(conversation.messages)
-        reply_indexes = {digest: index for index, digest in conversation.replies}
+            return None  # A request without an assistant message is the first turn of its conversation.
+        message_digests = set(conversation.messages)
+        reply_index_by_digest = {digest: index for index, digest in conversation.replies}
         candidates = list[_Candidate]()
         for turn in reversed(self._turns.values()):  # The most recent one wins a tie.
-            is_related = turn.destination.model_id == model_id and _has_overlap(turn, digests, reply_indexes)
-            if is_related and (match := _match_turn(turn, conversation, reply_indexes)):
+            if turn.destination.model_id != model_id or not _has_overlap(turn, message_digests, reply_index_by_digest):
+                continue
+            if match := _match_turn(turn, conversation, reply_index_by_digest):
                 candidates.append(_Candidate(match, turn))
         if not candidates:
             return None
-        return max(candidates, key=lambda candidate: candidate.match.rank)
+        return max(candidates, key=lambda candidate: candidate.match.similarity)
 
     def record(self, turn: Turn, finish: Finish, reply: tuple[str, str]) -> None:
         """Store a successful turn as its conversation's latest. `reply` is the response's text and first call ID.
@@ -243,36 +244,32 @@ def _has_overlap(turn: _FinishedTurn, digests: set[bytes], reply_indexes: dict[b
 
 
 def _match_turn(
-    turn: _FinishedTurn, conversation: Conversation, reply_indexes: dict[bytes | None, int]
+    turn: _FinishedTurn, request: Conversation, reply_index_by_digest: dict[bytes | None, int]
 ) -> _Match | None:
-    """Compare a new request (`conversation`) with a finished `turn`.
+    """Compare a new request with a finished turn. Return None if the request does not continue that conversation.
 
-    `reply_indexes` maps the digest of each assistant message in the request to its index. Return None if the request
-    is a branch that shares only the system prompt with the turn.
+    Example: the turn had the messages [system, Q1, A1, Q2] and got the reply A2. The request is [system, edited Q1, A1,
+    Q2, A2, Q3]. The common prefix is [system]. A1, Q2 and A2 recur after it, and the new messages start at A2.
     """
-    old_messages = turn.conversation.messages
-    n_common = _count_common_prefix(old_messages, conversation.messages)
+    n_common = _count_common_prefix(turn.conversation.messages, request.messages)
+    old_tail = turn.conversation.messages[n_common:]
 
-    # Look in the request for the old messages beyond the common prefix. What follows the last one found is new.
-    old_tail = old_messages[n_common:]
-    old_message_indexes = _find_recurring(old_tail, conversation.messages, start=n_common)
-    first_new_index = max(old_message_indexes) + 1 if old_message_indexes else n_common
-    reply_index = reply_indexes.get(turn.reply) if turn.reply else None
-    if reply_index is not None and reply_index >= n_common:
-        # The request also contains the turn's reply. The new messages then start no earlier than that reply.
-        first_new_index = max(first_new_index, reply_index)
-        recurring_indexes = old_message_indexes | {reply_index}
-    else:
-        recurring_indexes = old_message_indexes
+    # Every index below is a position in the request.
+    recurring_indexes = _find_recurring(old_tail, request.messages, start=n_common)
+    first_new_index = max(recurring_indexes) + 1 if recurring_indexes else n_common
+    turn_reply_index = reply_index_by_digest.get(turn.reply) if turn.reply else None
+    if turn_reply_index is not None and turn_reply_index >= n_common:
+        recurring_indexes.add(turn_reply_index)
+        first_new_index = max(first_new_index, turn_reply_index)
 
-    first_change_is_reply = any(index == n_common for index, _ in conversation.replies)
+    first_change_is_reply = any(index == n_common for index, _ in request.replies)
     is_branch = _is_branch(len(old_tail), len(recurring_indexes), first_change_is_reply=first_change_is_reply)
-    if is_branch and n_common <= conversation.n_system:
-        return None
+    if is_branch and n_common <= request.n_system:
+        return None  # The request has replaced everything after the system prompt.
     return _Match(
         n_common=n_common,
-        recurring_chars=sum(conversation.sizes[index] for index in recurring_indexes),
-        has_same_tools=turn.conversation.tools == conversation.tools,
+        recurring_chars=sum(request.sizes[index] for index in recurring_indexes),
+        has_same_tools=turn.conversation.tools == request.tools,
         first_new_index=first_new_index,
         is_branch=is_branch,
     )

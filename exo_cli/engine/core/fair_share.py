@@ -71,12 +71,12 @@ class ClientRotation:
         """
         turns: dict[ClientId, int] = {}
         for client in clients:
-            for level in _list_levels(client):
-                turns[level] = self._turns[level] if level in self._turns else next(self._next_turn)
+            for key in (_get_account(client), client):  # An account's key is the first part of its clients' IDs.
+                turns[key] = self._turns[key] if key in self._turns else next(self._next_turn)
         if served is not None:
-            served_levels_with_work = turns.keys() & _list_levels(served)
-            for level in served_levels_with_work:
-                turns[level] = next(self._next_turn)
+            for key in {_get_account(served), served}:
+                if key in turns:  # This account or client still has work.
+                    turns[key] = next(self._next_turn)
         self._turns = turns
 
     def __contains__(self, client: ClientId) -> bool:

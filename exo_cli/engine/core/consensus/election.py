@@ -18,7 +18,7 @@ A partition can therefore have a master on each side, and each is the other's *r
 more followers (on a tie, the earlier one) continues in an epoch above both. The other steps down and reports the
 acknowledged commands that were rolled back.
 
-In messages, `trial` marks a pre-vote, and `leads` is the sender's follower count, which is 0 unless it is master.
+In messages, `trial` marks a pre-vote. `leads` counts a master and its live followers, and is 0 for any other sender.
 Each `*_PROTOCOL` constant is the protocol version that introduced a rule. An older version applies only when the
 recorded inputs of an older release are replayed, which must give the same results as they did then.
 """
@@ -138,22 +138,21 @@ class Election:
     def _tick_as_follower(self, now: Now, effects: Effects) -> None:
         """Seek leadership, unless this node is joining a cluster or another node may have its identity."""
         context = self._context
-        state = context.state
-        if context.node_id not in state.nodes:
+        if context.node_id not in context.state.nodes:
             return  # not a member yet
         masterless_seconds = now.seconds - context.last_master_contact
-        # The only member of a cluster is normally its master. As a follower, it is trying to join another cluster.
-        is_joining_other_cluster = state.is_sole_member(context.node_id)
-        if is_joining_other_cluster and not self._is_awaited_by_former_member(masterless_seconds):
+        if self._should_keep_joining_other_cluster(masterless_seconds) or self._identity.is_suspected_duplicate:
             return
-        if not self._identity.is_suspected_duplicate:
-            self._seek_leadership(now, masterless_seconds, effects)
+        self._seek_leadership(now, masterless_seconds, effects)
 
-    def _is_awaited_by_former_member(self, masterless_seconds: float) -> bool:
-        """Return whether a former member of this cluster has no master, and may be waiting for this node to lead."""
-        if self.is_expected_master:  # the former member has named this node as its last master
-            return True
-        return self.has_masterless_peer and masterless_seconds > LOST_SECONDS
+    def _should_keep_joining_other_cluster(self, masterless_seconds: float) -> bool:
+        """Return whether this follower is trying to join another cluster, and is not needed as master of its own."""
+        if not self._context.state.is_sole_member(self._context.node_id):
+            return False  # only a node that is alone gives up its cluster
+        if self.is_expected_master:
+            return False  # a former member has returned, and expects this node to be its master
+        is_former_member_waiting = self.has_masterless_peer and masterless_seconds > LOST_SECONDS
+        return not is_former_member_waiting
 
     def _seek_leadership(self, now: Now, masterless_seconds: float, effects: Effects) -> None:
         """Try to become master when that is due: by election, or by starting an epoch if the quorum is lost."""
@@ -235,22 +234,22 @@ class Election:
     # Votes -------------------------------------------------------------------------------------------------------
 
     def _campaign(self, now: Now, effects: Effects, *, pre_vote: bool) -> None:
-        """Start a round of voting or pre-voting, in which this node votes for itself.
-
-        In the pre-vote of a leadership transfer, the outgoing master is not asked yet, because it steps down as soon as
-        it agrees. `_tally_votes` asks that master once enough other voters have agreed.
-        """
+        """Start a round of voting or pre-voting, in which this node votes for itself."""
         context = self._context
         state = self._context.state
         term = self._choose_campaign_term()
-        is_transfer = state.successor == context.node_id and self.has_master(now.seconds)
-        master_steps_down_at_pre_vote = self._hands_over_at_pre_vote()  # false only in older protocols
-        outgoing_master = state.master if pre_vote and is_transfer and master_steps_down_at_pre_vote else None
         deadline = now.seconds + CAMPAIGN_TIMEOUT_SECONDS
-        self._current_campaign = _Campaign(term, pre_vote, deadline, outgoing_master, votes={context.node_id})
+        campaign = _Campaign(term=term, pre_vote=pre_vote, deadline=deadline, master=None, votes={context.node_id})
+        voters_to_ask = set(state.voters)
+        is_leadership_transfer = state.successor == context.node_id and self.has_master(now.seconds)
+        if pre_vote and is_leadership_transfer and self._hands_over_at_pre_vote():
+            # The current master steps down as soon as it grants a pre-vote, so `_tally_votes` asks that master last.
+            campaign.master = state.master
+            voters_to_ask.discard(state.master)
+        self._current_campaign = campaign
         if not pre_vote:
             self._persist_vote(term, context.node_id, effects)
-        self._request_votes(self._current_campaign, set(state.voters) - {outgoing_master}, effects)
+        self._request_votes(campaign, voters_to_ask, effects)
         self._tally_votes(now, effects)
 
     def _choose_campaign_term(self) -> int:
@@ -433,25 +432,26 @@ class Election:
                 context.follower.contact_master(heartbeat.address, effects)
 
     def _check_for_rival(self, source: str, heartbeat: PeerHeartbeat, now: Now, effects: Effects) -> None:
-        """As master, note whether the peer `source` follows a rival, and resolve any conflict in its heartbeat."""
+        """As master, track whether the peer `source` follows a rival, and resolve any conflict with that peer."""
         if self._follows_unheard_rival(source, heartbeat):
-            return  # reacting to this peer again would make the two masters raise their epochs forever
-        if heartbeat.term == self._context.log.term:  # the peer follows this master
+            return  # a conflict cannot be resolved with a rival whose heartbeats never arrive here
+        follows_this_master = heartbeat.term == self._context.log.term
+        if follows_this_master:
             self._rival_followers.discard(source)
-        elif self._is_from_follower_in_higher_epoch(heartbeat):
+        if self._is_from_follower_in_higher_epoch(heartbeat):
             self._rival_followers.add(source)
         self.resolve_master_conflict(source, heartbeat, now, effects)
 
     def _follows_unheard_rival(self, source: str, heartbeat: PeerHeartbeat) -> bool:
         """Return whether the peer `source` follows a rival whose own heartbeats do not reach this master.
 
-        The first time that a follower shows a higher epoch, this master moves above that epoch. If the same follower
-        later shows a higher epoch again, then the rival has heard this master and has moved above it in turn.
+        When a peer first follows a rival, this master starts a higher epoch to win that peer back. If the peer then
+        appears in a still higher epoch, the rival has done the same. The two masters would keep this up forever.
         """
         if self._context.protocol_version < _IGNORE_UNHEARD_RIVAL_PROTOCOL:
             return False
-        was_in_higher_epoch_before = source in self._rival_followers
-        return was_in_higher_epoch_before and self._is_from_follower_in_higher_epoch(heartbeat)
+        has_followed_rival_before = source in self._rival_followers
+        return has_followed_rival_before and self._is_from_follower_in_higher_epoch(heartbeat)
 
     def _is_from_follower_in_higher_epoch(self, heartbeat: PeerHeartbeat) -> bool:
         """Return whether the sender is a follower in a higher epoch than the term that this master has started."""
@@ -460,29 +460,32 @@ class Election:
         return is_follower and context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
 
     def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
-        """As master, step down or move to a higher epoch when a peer is a rival master or has a higher term."""
-        context = self._context
-        if not context.term_started:
+        """As master, check the message `other` from the peer `source` for a conflict, and step down if the peer wins.
+
+        Within one epoch, the higher term wins, as in Raft. Across epochs, the master with more followers wins.
+        """
+        if not self._context.term_started:
             return  # this master has not yet proposed the first record of its term
         own_term = self._context.log.term
-        peer_term = other.term
-        is_peer_master = other.leads != 0  # `leads` is a follower count, in which a master includes itself
-        has_conflict = peer_term > own_term or is_peer_master
-        if not has_conflict:
-            return
-        if term_epoch(own_term) == term_epoch(peer_term):
-            remains_master = own_term >= peer_term
-            if not remains_master and context.protocol_version >= _CAMPAIGN_ABOVE_PEER_PROTOCOL:
+        is_peer_term_higher = other.term > own_term
+        is_peer_master = other.leads != 0
+        if term_epoch(other.term) != term_epoch(own_term):
+            if is_peer_master or is_peer_term_higher:
+                self._resolve_epoch_conflict(source, other, now, effects)
+        elif is_peer_term_higher:
+            if self._context.protocol_version >= _CAMPAIGN_ABOVE_PEER_PROTOCOL:
                 # Make this node's next campaign start above the peer's term, or the peer would depose it again.
-                self._highest_voter_term = max(self._highest_voter_term, peer_term)
-        else:
-            remains_master = self._outranks_other_epoch(other, now.seconds)
-        if not remains_master:
+                self._highest_voter_term = max(self._highest_voter_term, other.term)
             self._transitions.step_down(other.address, now, effects)
-        elif peer_term > own_term:
-            # This node goes on as master. It needs a higher term, because the peer never follows an older one.
-            effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {source}"}))
-            self._transitions.become_master(next_epoch_term(peer_term, context.node_id), now, effects)
+
+    def _resolve_epoch_conflict(self, peer_id: str, message: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
+        """Step down for a peer in another epoch, or else remain master in a term that the peer can follow."""
+        if not self._outranks_other_epoch(message, now.seconds):
+            self._transitions.step_down(message.address, now, effects)
+        elif message.term > self._context.log.term:
+            # This node goes on as master. The peer never follows a lower term, so start an epoch above the peer's.
+            effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {peer_id}"}))
+            self._transitions.become_master(next_epoch_term(message.term, self._context.node_id), now, effects)
 
     def _outranks_other_epoch(self, other: Hello | PeerHeartbeat, now: float) -> bool:
         """Return whether this master wins a conflict with a peer in another epoch.
@@ -490,9 +493,9 @@ class Election:
         The node with more followers wins. On a tie, the node that became master in the lower (earlier) term wins. The
         current terms are not compared, because either node may have raised its term on seeing the other.
         """
-        own_follower_count = len(self._progress.match_indexes(now))  # one entry per live follower, and this master
-        peer_follower_count = other.leads  # 0 unless the peer is a master
-        if own_follower_count != peer_follower_count:
-            return own_follower_count > peer_follower_count
+        own_group_size = len(self._progress.match_indexes(now))  # this master and its live followers
+        peer_group_size = other.leads  # the peer and its live followers, or 0 if the peer is not a master
+        if own_group_size != peer_group_size:
+            return own_group_size > peer_group_size
         peer_master_since_term = other.since
         return self._context.master_since_term < peer_master_since_term

@@ -51,8 +51,6 @@ _BACKOFF_RESET_PROTOCOL = 4
 class MasterLink:
     """A follower's connection to the master.
 
-    `phase` is "seeking" (no master), "joining" (awaiting a snapshot), "catching" (fetching the tail) or "following".
-
     `log_matches` is true once the local log is known to be a prefix of the master's in `term`. Matching indexes do not
     prove this, because a master that lost its log tail reuses them for other events.
 
@@ -183,13 +181,16 @@ class Follower:
             self.send_request(address, message, effects)
 
     def step_down(self, peers: Iterable[str], next_index: int) -> None:
-        """Reset the link to seek a new master after this node steps down."""
-        self.link = MasterLink(self.link.seeds, peers=dict.fromkeys(peers), contacted=self.link.contacted)
+        """Do the follower's part of stepping down: reset the link, and seek a master at the seeds and at `peers`."""
+        probed_addresses = self.link.contacted  # these need no second probe if this node becomes master again
+        self.link = MasterLink(self.link.seeds, contacted=probed_addresses)
+        for address in peers:
+            self.add_peer(address)
         self.reorder_buffer = ReorderBuffer(next_index)
         self._next_hello_at = float("-inf")
-        # Drop the backoff, because rejoining takes several handshakes and requests wait for it.
-        if (self.facts.protocol or 1) >= _BACKOFF_RESET_PROTOCOL:  # An older node's recording must replay unchanged.
-            self._hello_attempts = 0
+        protocol_version = self.facts.protocol or 1  # None means version 1
+        if protocol_version >= _BACKOFF_RESET_PROTOCOL:  # An older node's recording must replay unchanged.
+            self._hello_attempts = 0  # reset the backoff, because clients are waiting for this node to find a master
 
     def send_request(self, address: str, message: Message, effects: Effects) -> None:
         """Queue a request to a peer. Its response or failure arrives as `ResponseReceived`."""
@@ -206,23 +207,32 @@ class Follower:
     def handle_response(
         self, request_id: int, envelope: Envelope | None, error: str, now: Now, effects: Effects
     ) -> Message | None:
-        """Complete an in-flight request, and return the response body if the caller must act on it.
+        """Complete an in-flight request. Return the response if the caller must act on it, and otherwise None.
 
         If no response arrived, `envelope` is None and `error` says why.
         """
         request = self._inflight.pop(request_id, None)
-        request_body = request.message if request else None
         response = envelope.body if envelope else None
-        # These requests may go to any peer, so their failure does not affect the link to the master.
-        if isinstance(request_body, VoteRequest | AddressUpdate):
-            return response if isinstance(response, VoteResponse) else None
-        if request and isinstance(request_body, Hello) and not isinstance(response, Welcome):
-            self._record_failed_hello(request.address, response, error, effects)
-            return response  # the caller handles rejections such as `no_master`
+        match request:
+            case SendRequest(message=VoteRequest() | AddressUpdate()):
+                return response if isinstance(response, VoteResponse) else None  # an `Ack` or a failure needs no action
+            case SendRequest(message=Hello()):
+                if not isinstance(response, Welcome):
+                    self._record_failed_hello(request.address, response, error, effects)
+                return response
+            case _:
+                return self._handle_master_response(request, response, now, effects)
 
-        if isinstance(request_body, SubmitRequest):
+    def _handle_master_response(
+        self, request: SendRequest | None, response: Message | None, now: Now, effects: Effects
+    ) -> Message | None:
+        """Handle the master's `response`, which is None if none arrived. Return it if the caller must act on it.
+
+        `request` is None if the request had already been completed. A failure then does not restart the catch-up.
+        """
+        if request is not None and isinstance(request.message, SubmitRequest):
             self._submitting = False
-            is_from_previous_master = request_body.term != self.link.term
+            is_from_previous_master = request.message.term != self.link.term
             if is_from_previous_master:
                 return None  # the commands stay in `outbox`, and will be sent to the current master
         if response is None or isinstance(response, ErrorResponse):
@@ -269,12 +279,9 @@ class Follower:
         return tail
 
     def record_peer_error(self, address: str, error: str, effects: Effects) -> None:
-        """Record a peer's handshake error, and journal it only if it changed, since peers are retried indefinitely.
-
-        This node's previous address is probed only once, to detect a copy of this node, and a failure there is normal.
-        """
+        """Record a peer's handshake error, and journal it only if it changed, since peers are retried indefinitely."""
         if address == self.previous_address:
-            self.link.contacted.add(address)
+            self.stop_probing(address)  # this node itself had that address before it restarted, so a failure is normal
         elif self.link.peer_errors.get(address) != error:
             self.link.peer_errors[address] = error
             effects.journal.append(JournalEntry("peer failed", {"address": address, "why": error}))
@@ -401,9 +408,9 @@ class Follower:
         is_backing_off = now.seconds < self._next_submit_at
         if not self.outbox or self._submitting or is_backing_off:
             return
-        is_in_sync = self.link.phase == "following" and self.link.log_matches
-        if not is_in_sync:  # the master's log may lack earlier reports, which must be resubmitted first
-            return
+        is_in_sync_with_master = self.link.has_caught_up and self.link.log_matches
+        if not is_in_sync_with_master:
+            return  # syncing may reveal that the master lacks earlier commands, and those must be sent first
         self._submitting = True
         batch = tuple(self.outbox[:MAX_SUBMIT_BATCH])
         self.send_request(self.link.master_address, SubmitRequest(term=self.link.term, submissions=batch), effects)

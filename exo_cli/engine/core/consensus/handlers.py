@@ -1,9 +1,11 @@
 """Handlers for published messages, responses and requests from peers.
 
-A *report* is a command that tells the master a node's own status. `context.follower.link` is this node's connection to
-the master. Its phase is "seeking" (no master), "joining" (awaiting a snapshot), "catching" (fetching the missing tail
-of the log) or "following" (caught up). `context.state.cluster_id` is the cluster in the local log. `context.cluster_id`
-is the same, except that while this node joins another cluster, it already names that cluster.
+A *report* is a command that tells the master a node's own status. `MasterRole` submits reports in either role: on a
+follower, it forwards them. A *placement* is a request to keep a model running, and an *instance* is the running model.
+
+`context.follower.link` is this node's connection to the master. Its phase is "seeking" (no master), "joining" (awaiting
+a snapshot), "catching" (fetching the missing tail of the log) or "following" (caught up). `context.state.cluster_id` is
+the cluster in the local log. `context.cluster_id` is the same, or else the cluster that this node has begun to join.
 
 Each `*_PROTOCOL` constant is the protocol version that introduced a rule. An older version applies only when the
 recorded inputs of an older release are replayed, which must give the same results as they did then.
@@ -119,7 +121,7 @@ class PeerMessageHandler:
             if follower.link.log_matches:  # Otherwise the master's indexes may denote other records than ours.
                 context.set_fully_replicated_index(body.held)  # `held` is the highest index that every live node has
             self._verify_state_hash(body, effects)
-            self._join_if_caught_up(now, effects)
+            self._check_own_membership(now, effects)
         elif follower.check_log_match(body.term, context.state.term, effects):
             records = follower.receive_records(body, effects)
             self._append_records(records, effects)
@@ -150,8 +152,8 @@ class PeerMessageHandler:
                 self._handle_welcome(body, address, now, effects)
             case ErrorResponse() if body.code == "duplicate_id":
                 self._identity.handle_duplicate_rejection(response, body, address, now, effects)
-            case ErrorResponse() if body.code == "no_master":
-                self._handle_no_master(response, body, now, effects)
+            case ErrorResponse() if body.code == "no_master" and response.envelope is not None:
+                self._handle_no_master(response.envelope, body, now, effects)
             case Snapshot() | LogTail() | SubmitResponse() if self._context.is_master:
                 pass  # this node has become master since it sent the request, so the response is obsolete
             case Snapshot():
@@ -167,27 +169,33 @@ class PeerMessageHandler:
                 pass
 
     def _append_tail(self, tail: LogTail, now: Now, effects: Effects) -> None:
-        """Append the records that the master sent, and ask to join the cluster if this node has now caught up."""
+        """Resend lost reports, append the tail's records and ask to join. Ignore a master of an outdated term."""
         follower = self._context.follower
         master_term = follower.link.term
         if self._election.is_stale(master_term):
-            return  # this node has moved on to a later term
-        # The previous master may have acknowledged reports beyond the local log, which a new master may lack.
-        self._resubmit_if_new_term(after_index=self._context.state.index, now=now, effects=effects)
+            return
+        # The master sends a tail only if it has every record of the local log.
+        self._resubmit_reports_to_new_master(last_shared_index=self._context.state.index, now=now, effects=effects)
         records = follower.receive_records(tail, effects)
         self._append_records(records, effects)
-        self._join_if_caught_up(now, effects)
+        self._check_own_membership(now, effects)
 
     def _handle_welcome(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
-        """Follow the master named in a `Welcome`, unless this node stays master or may not join that cluster."""
-        context = self._context
-        self._merger.record_seed_cluster(welcome, address)
-        if context.is_master and self._merger.should_merge_into(welcome, address):
-            self._merger.start_merge(now, effects)  # steps down, so `is_master` is false below
-        if context.is_master or self._would_abandon_followers(welcome) or not self._merger.can_join(welcome, address):
-            self._identity.record_probe_result(welcome, address, effects)
-        else:
+        """Follow the master named in a `Welcome` if allowed. A master first steps down if the clusters should merge."""
+        self._merger.record_seed_cluster(welcome, address)  # if `--peer` named this address, remember its cluster
+        if self._context.is_master and self._merger.should_merge_into(welcome, address):
+            self._merger.start_merge(now, effects)
+        if self._may_follow(welcome, address):
             self._follow_master(welcome, address, now, effects)
+        else:
+            # The `Welcome` may still reveal a rival master to watch, or a foreign cluster to warn the operator about.
+            self._identity.record_probe_result(welcome, address, effects)
+
+    def _may_follow(self, welcome: Welcome, address: str) -> bool:
+        """Return whether this node may follow the master named in `welcome`, which came from `address`."""
+        if self._context.is_master or self._would_abandon_followers(welcome):
+            return False
+        return self._merger.can_join(welcome, address)
 
     def _would_abandon_followers(self, welcome: Welcome) -> bool:
         """Return whether `welcome` is from another cluster, while the log names this node master of other members."""
@@ -195,20 +203,16 @@ class PeerMessageHandler:
         has_followers = state.master == self._context.node_id and len(state.nodes) > 1
         return has_followers and welcome.cluster_id != state.cluster_id
 
-    def _handle_no_master(
-        self, response: ResponseReceived, rejection: ErrorResponse, now: Now, effects: Effects
-    ) -> None:
-        """Handle a peer's answer that it has no master either: allow a campaign, or bootstrap the cluster."""
+    def _handle_no_master(self, envelope: Envelope, rejection: ErrorResponse, now: Now, effects: Effects) -> None:
+        """Handle a peer's answer that it has no master either: inform the election, or bootstrap the cluster."""
         self._identity.clear_rejection()  # the peer did not reject this node's ID as a duplicate
         context = self._context
-        envelope = response.envelope
-        if envelope is None:
-            return
         if envelope.cluster == context.state.cluster_id:
-            # A peer of this cluster is waiting for a master. These flags let this node campaign even if it is alone.
-            peer_last_master = rejection.details.get("expects")
-            self._election.is_expected_master |= peer_last_master == context.node_id
-            self._election.has_masterless_peer = context.protocol_version >= _TRACK_MASTERLESS_PEERS_PROTOCOL
+            last_master_in_peer_log = rejection.details.get("expects")  # see `_build_no_master_error`
+            if last_master_in_peer_log == context.node_id:
+                self._election.is_expected_master = True
+            if context.protocol_version >= _TRACK_MASTERLESS_PEERS_PROTOCOL:
+                self._election.has_masterless_peer = True
         if self._should_bootstrap(envelope.source, rejection):
             self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
 
@@ -226,12 +230,16 @@ class PeerMessageHandler:
             return is_peer_log_empty  # the node that has a log wins
         return context.node_id < peer_id
 
-    def _resubmit_if_new_term(self, after_index: int, now: Now, effects: Effects) -> None:
-        """Resubmit the reports beyond `after_index`, once per term, when the log matches a new master's."""
+    def _resubmit_reports_to_new_master(self, last_shared_index: int, now: Now, effects: Effects) -> None:
+        """Once per term, resend the reports that the previous master may have acknowledged but never replicated.
+
+        The new master is known to have the log up to `last_shared_index`. Any report logged after that is resent.
+        """
         link = self._context.follower.link
-        if link.log_matches and link.term != self._matched_term:
+        is_new_master = link.term != self._matched_term
+        if is_new_master and link.log_matches:
             self._matched_term = link.term
-            self._transitions.resubmit_reports(after_index, now, effects)
+            self._transitions.resubmit_reports(last_shared_index, now, effects)
 
     def _follow_master(self, welcome: Welcome, sender_address: str, now: Now, effects: Effects) -> None:
         """Link to the master in a `Welcome`, then request its log tail, or a snapshot if it leads another cluster."""
@@ -293,7 +301,7 @@ class PeerMessageHandler:
         # `repair` lets the local log keep the records that it shares with the master's. Two clusters share no records.
         effects.log_repair = snapshot.repair if old_state.cluster_id == new_state.cluster_id else None
         context.follower.link.log_matches = True
-        self._resubmit_if_new_term(context.fully_replicated_index, now, effects)
+        self._resubmit_reports_to_new_master(context.fully_replicated_index, now, effects)
         if context.protocol_version >= _REPORT_ROLLED_BACK_RUNNERS_PROTOCOL:
             # Reports that were already discarded cannot be resubmitted, so make new ones from the runners' status.
             reports = context.reconciler.report_rolled_back_runners(new_state)
@@ -301,17 +309,18 @@ class PeerMessageHandler:
         context.follower.request_tail(snapshot.term, effects)
 
     def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:
-        """Send the master the local changes to model placements that its snapshot lacks. Return whether any exist."""
+        """Send the master the local placement changes that a partition kept from it. Return whether any exist."""
         context = self._context
         link = self._context.follower.link
         if context.state.cluster_id != snapshot.cluster_id:
             return False
-        # `is_member` is false after a restart, which ends the model runners that the local state lists.
-        is_running = context.is_member and context.protocol_version >= _KEEP_LIVE_RUNNERS_PROTOCOL
-        # If another side of the partition has already offered its running instance of a placement, that instance wins.
-        yields_to_rejoining = context.protocol_version >= _YIELD_TO_REJOINING_PROTOCOL
+        are_instances_running = context.is_member  # a restart ends both this node's membership and its instances
         command = diff_placements(
-            context.state, snapshot, is_running=is_running, yields_to_rejoining=yields_to_rejoining
+            context.state,
+            snapshot,
+            is_running=are_instances_running and context.protocol_version >= _KEEP_LIVE_RUNNERS_PROTOCOL,
+            # Other nodes may be rejoining the master too. Do not displace the instances that they have brought along.
+            yields_to_rejoining=context.protocol_version >= _YIELD_TO_REJOINING_PROTOCOL,
         )
         if command is None:
             return False
@@ -345,24 +354,25 @@ class PeerMessageHandler:
                 self._context.follower.request_tail(state.term, effects)
             else:
                 link.phase = "following"
-        self._join_if_caught_up(now, effects)
+        self._check_own_membership(now, effects)
 
-    def _join_if_caught_up(self, now: Now, effects: Effects) -> None:
-        """Ask to become a member once the local log has caught up. Stop this node if a newer one has taken its ID.
-
-        A node asks to become a member by submitting a `ReportNode` command.
-        """
+    def _check_own_membership(self, now: Now, effects: Effects) -> None:
+        """Request a shutdown if a newer node has taken this node's ID. Independently, ask to join if that is due."""
         self._identity.stop_if_superseded(effects)
+        if self._should_ask_to_join(now):
+            self._master_role.report_node(now, effects)  # a non-member's `ReportNode` command is its request to join
+
+    def _should_ask_to_join(self, now: Now) -> bool:
+        """Return whether this node has caught up, has not joined or asked yet, and is healthy enough to be a member."""
         context = self._context
         if not context.follower.link.has_caught_up:
-            return
+            return False
         has_asked = any(isinstance(submission.command, ReportNode) for submission in context.follower.outbox)
         if context.is_member or has_asked:
-            return
+            return False
         is_firewalled = context.conditions.is_firewalled(context.state, now.seconds)
-        if context.is_disabled(context.node_id, now.seconds) or is_firewalled:
-            return  # the master would remove a disabled node at once, and a firewalled one after a timeout
-        self._master_role.report_node(now, effects)  # on a follower, this forwards the command to the master
+        has_disabling_fault = context.is_disabled(context.node_id, now.seconds)  # e.g. the log cannot be written
+        return not (is_firewalled or has_disabling_fault)
 
 
 def _journal_discarded_state(local: State, snapshot: State, effects: Effects) -> None:
@@ -390,20 +400,25 @@ def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
 
 
 def _list_missing_changes(local: State, snapshot: State) -> list[tuple[str, str]]:
-    """Return the distinct (change, subject) pairs of the command outcomes and instances that the snapshot lacks."""
-    oldest_index = -1
-    if len(snapshot.outcomes) >= MAX_OUTCOMES:  # Earlier outcomes may have been evicted rather than lost.
-        oldest_index = next(iter(snapshot.outcomes.values())).index
-    lost_outcomes = (
-        outcome
-        for command_id, outcome in local.outcomes.items()
-        if command_id not in snapshot.outcomes and outcome.index > oldest_index
-    )
-    changes = [(outcome.changed, outcome.subject) for outcome in lost_outcomes if outcome.subject is not None]
-    # No client command creates a migrated instance, but clients may already know it.
+    """Return each change in `local` that the snapshot lacks, as a (verb, ID) pair such as ("deleted", INSTANCE_ID)."""
+    evicted_up_to_index = _find_outcome_eviction_index(snapshot)
+    changes = list[tuple[str, str]]()
+    for command_id, outcome in local.outcomes.items():  # the results of the latest commands
+        is_lost = command_id not in snapshot.outcomes and outcome.index > evicted_up_to_index
+        if is_lost and outcome.subject is not None:
+            changes.append((outcome.changed, outcome.subject))  # `changed` is the verb
+    # An instance that the master created on its own initiative has no outcome, so compare the instances as well.
     lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
     changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
-    return list(dict.fromkeys(changes))
+    return list(dict.fromkeys(changes))  # without duplicates
+
+
+def _find_outcome_eviction_index(state: State) -> int:
+    """Return the log index up to which `state` may have evicted command outcomes, or -1 if it has evicted none."""
+    if len(state.outcomes) < MAX_OUTCOMES:
+        return -1
+    oldest_outcome = next(iter(state.outcomes.values()))
+    return oldest_outcome.index
 
 
 @dataclass(eq=False)
@@ -420,22 +435,18 @@ class PeerRequestHandler:
         """Serve a peer's request or reject it. Only `Hello` is served for a node outside this node's cluster."""
         context = self._context
         body = request.envelope.body
-        # The cluster in the log differs from the current one only while this node is joining another cluster.
-        is_from_logged_cluster = request.envelope.cluster == context.state.cluster_id
-        is_from_current_cluster = request.envelope.cluster == context.cluster_id
+        sender_cluster_id = request.envelope.cluster
         if isinstance(body, Hello):
             context.reply(request.reply_to, self._handle_hello(request, body, now, effects), effects)
-        elif isinstance(body, VoteRequest) and is_from_logged_cluster:
+        elif isinstance(body, VoteRequest) and sender_cluster_id == context.state.cluster_id:
+            # A vote compares two logs, so the candidate must be in the cluster of the local log.
             context.reply(request.reply_to, self._election.handle_vote_request(request, body, now, effects), effects)
-        elif isinstance(body, AddressUpdate) and is_from_current_cluster:
+        elif isinstance(body, AddressUpdate) and sender_cluster_id == context.cluster_id:
+            # Addresses already matter while this node is still joining the sender's cluster.
             handle_address_update(context, request.envelope, body.address, effects)
             context.reply(request.reply_to, Ack(), effects)
-        elif (rejection := self._validate_master_request(request)) is not None:
-            # This branch also rejects the vote requests and address updates of other clusters.
-            effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
-            context.reply(request.reply_to, rejection, effects)
         else:
-            self._handle_master_request(request, now, effects)
+            self._serve_as_master_or_reject(request, now, effects)
 
     def _validate_master_request(self, request: RequestReceived) -> ErrorResponse | None:
         """Return why this node cannot serve a request meant for the master, or None if it can."""
@@ -452,8 +463,12 @@ class PeerRequestHandler:
             return ErrorResponse(code="other_term", reason=f"this node is master of term {context.log.term}")
         return None
 
-    def _handle_master_request(self, request: RequestReceived, now: Now, effects: Effects) -> None:
+    def _serve_as_master_or_reject(self, request: RequestReceived, now: Now, effects: Effects) -> None:
         context = self._context
+        if rejection := self._validate_master_request(request):
+            effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
+            context.reply(request.reply_to, rejection, effects)
+            return
         body = request.envelope.body
         match body:
             case SubmitRequest():
@@ -472,21 +487,20 @@ class PeerRequestHandler:
     def _handle_hello(
         self, request: RequestReceived, hello: Hello, now: Now, effects: Effects
     ) -> Welcome | ErrorResponse:
-        """Tell a node which master to follow, or why it cannot join yet."""
+        """Tell a node which master to follow, or why it cannot join yet. A rival's `Hello` may depose this master."""
         context = self._context
         envelope = request.envelope
         if rejection := self._identity.check_duplicate_id(request, hello, now):
             effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": rejection.reason}))
             return rejection
-        # Answer from the link as it was when the `Hello` arrived. Stepping down in a conflict replaces the link.
-        link = context.follower.link
+        link = context.follower.link  # stepping down below would replace this with an empty link that names no master
         if context.is_master and envelope.cluster == context.cluster_id:
             self._election.resolve_master_conflict(envelope.source, hello, now, effects)
         if self._has_established_master(link, now):
             return self._welcome_sender(envelope, hello, link, now, effects)
-        is_from_logged_cluster = envelope.cluster != "" and envelope.cluster == context.state.cluster_id
-        if context.protocol_version >= _TRACK_MASTERLESS_PEERS_PROTOCOL and is_from_logged_cluster:
-            # The sender may have restarted at a new address, and an election may need its vote.
+        may_sender_be_voter = envelope.cluster != "" and envelope.cluster == context.state.cluster_id
+        if may_sender_be_voter and context.protocol_version >= _TRACK_MASTERLESS_PEERS_PROTOCOL:
+            # An election may need the sender's vote, so listen for heartbeats at its address, which may have changed.
             effects.messages.append(Subscribe(hello.address, "gossip"))
         return self._build_no_master_error()
 

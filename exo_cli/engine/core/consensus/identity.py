@@ -200,17 +200,13 @@ class ClusterMerger:
     """
 
     def __init__(self, context: ReplicaContext, transitions: RoleTransitions, seeds: Sequence[str]) -> None:
-        """Start with the `seeds` given by `--peer`.
-
-        `_seed_cluster_id` is the cluster last seen at a seed, and `_joined_seed_cluster_id` the one this node joined
-        there. `_multi_node_cluster_id` is this node's last cluster that had other members.
-        """
+        """Start with the `seeds` given by `--peer`."""
         self._context = context
         self.seeds = tuple(seeds)
         self._transitions = transitions
-        self._seed_cluster_id: str | None = None
-        self._joined_seed_cluster_id: str | None = None
-        self._multi_node_cluster_id: str | None = None
+        self._cluster_last_seen_at_seed: str | None = None
+        self._cluster_joined_through_seed: str | None = None
+        self._last_cluster_with_other_members: str | None = None
         self._discovery_enabled = False
         self._merge_started_at: float | None = None
 
@@ -220,17 +216,23 @@ class ClusterMerger:
             self._discovery_enabled = True
             self._context.follower.set_discovered(update.addresses)
         elif update.addresses:
-            self._restore_peers(update.addresses)
+            self._restore_cluster_history(update.addresses)
+            self._probe_former_members(update.addresses)
 
-    def _restore_peers(self, addresses: tuple[str, ...]) -> None:
-        """Treat the previous run's peers as lost members to probe, and note what they show about this cluster."""
-        follower = self._context.follower
+    def _restore_cluster_history(self, member_addresses: tuple[str, ...]) -> None:
+        """After a restart, recall that this cluster had other members, and whether a seed was one of those members."""
         cluster_id = self._context.state.cluster_id
-        self._multi_node_cluster_id = cluster_id  # the cluster had other members, so it does not count as unused
-        was_seed_a_member = not set(self.seeds).isdisjoint(addresses)
-        self._seed_cluster_id = cluster_id if was_seed_a_member else None  # the cluster last seen at a seed
-        already_probed = follower.link.seeds  # the seeds, and the members in the log
-        follower.lost_addresses |= dict.fromkeys(address for address in addresses if address not in already_probed)
+        self._last_cluster_with_other_members = cluster_id
+        was_seed_a_member = any(seed in member_addresses for seed in self.seeds)
+        self._cluster_last_seen_at_seed = cluster_id if was_seed_a_member else None
+
+    def _probe_former_members(self, member_addresses: tuple[str, ...]) -> None:
+        """Add the members from before a restart to the lost members, so that they are probed."""
+        follower = self._context.follower
+        for address in member_addresses:
+            is_probed_anyway = address in follower.link.seeds
+            if not is_probed_anyway:
+                follower.lost_addresses[address] = None  # this dict is an ordered set
 
     def probe_other_master(self, address: str) -> None:
         """Schedule a new probe of another cluster's master at `address`, if this node may merge into that cluster.
@@ -247,11 +249,11 @@ class ClusterMerger:
     def is_cluster_unused(self) -> bool:
         """Whether this cluster has only ever had this node, and has no instances or settings for a merge to lose."""
         state = self._context.state
+        has_other_members_now = not state.is_sole_member(self._context.node_id)
+        had_other_members_before = state.cluster_id == self._last_cluster_with_other_members
         has_had_instances = state.instances or state.past_instances
-        has_operator_settings = state.cordons or state.is_strict  # a cordoned node, or the quorum-only mode
-        had_other_members = state.cluster_id == self._multi_node_cluster_id  # the last cluster with several members
-        is_used = had_other_members or has_had_instances or has_operator_settings
-        return not is_used and state.is_sole_member(self._context.node_id)
+        has_operator_settings = state.cordons or state.is_strict  # a node was cordoned, or `--strict` was given
+        return not (has_other_members_now or had_other_members_before or has_had_instances or has_operator_settings)
 
     def can_merge_with(self, address: str) -> bool:
         """Return whether this node may abandon its cluster for the one at `address`."""
@@ -269,22 +271,22 @@ class ClusterMerger:
     def can_join(self, welcome: Welcome, address: str) -> bool:
         """Return whether this follower may join the cluster of the peer at `address`, which sent `welcome`."""
         context = self._context
-        own_cluster_id = context.state.cluster_id
-        if own_cluster_id == "":  # this node has no cluster to leave
+        has_no_cluster = context.state.cluster_id == ""
+        is_own_cluster = welcome.cluster_id == context.state.cluster_id
+        is_already_joining = welcome.cluster_id == context.cluster_id  # this ID changes as soon as a join begins
+        if has_no_cluster or is_own_cluster or is_already_joining:
             return True
-        target_cluster_id = context.cluster_id  # the cluster that this node has begun to join, or else its own
-        if welcome.cluster_id in {own_cluster_id, target_cluster_id}:
-            return True
-        # With `--peer`, the operator asks this node to join the seed's cluster. That request is honored only once, so
-        # the node does not move again if another cluster later appears at the seed's address.
-        has_joined_seed_cluster = own_cluster_id == self._joined_seed_cluster_id
-        if address in self.seeds and not has_joined_seed_cluster:
-            return True
-        return self.can_merge_with(address)
+        return self._is_seed_yet_to_join(address) or self.can_merge_with(address)
+
+    def _is_seed_yet_to_join(self, address: str) -> bool:
+        """Return whether `address` is a seed, and this node has not yet joined a seed's cluster as `--peer` asks."""
+        # After that join, the node must not move again just because another cluster appears at the seed's address.
+        has_joined_through_seed = self._context.state.cluster_id == self._cluster_joined_through_seed
+        return address in self.seeds and not has_joined_through_seed
 
     def record_seed_cluster(self, welcome: Welcome, address: str) -> None:
         if address in self.seeds:
-            self._seed_cluster_id = welcome.cluster_id
+            self._cluster_last_seen_at_seed = welcome.cluster_id
 
     def start_merge(self, now: Now, effects: Effects) -> None:
         """Step down in order to join another cluster."""
@@ -298,25 +300,24 @@ class ClusterMerger:
             self._abandon_merge(now, effects)
 
     def _record_cluster_history(self) -> None:
-        """While this cluster has several members, record the facts that later keep this node from abandoning it."""
+        """If this cluster has other members, remember that, and remember whether this node joined through a seed."""
         state = self._context.state
         if len(state.nodes) <= 1:
             return
-        self._multi_node_cluster_id = state.cluster_id  # this cluster never counts as unused again
-        is_seed_in_this_cluster = state.cluster_id == self._seed_cluster_id
+        self._last_cluster_with_other_members = state.cluster_id
+        is_seed_in_this_cluster = state.cluster_id == self._cluster_last_seen_at_seed
         if self._context.is_member and is_seed_in_this_cluster:
-            self._joined_seed_cluster_id = state.cluster_id  # the join that `--peer` asked for is done
+            self._cluster_joined_through_seed = state.cluster_id
 
     def _abandon_merge(self, now: Now, effects: Effects) -> None:
-        """Drop the link to the cluster that this node failed to join, and resume as master of its own."""
+        """If this node is still trying to join another cluster, give up and go on as master of its own cluster."""
         context = self._context
         link = context.follower.link
         is_linked_to_other_cluster = bool(link.cluster_id) and link.cluster_id != context.state.cluster_id
         if context.is_master or not is_linked_to_other_cluster:
             return
-        # Journal why this node goes on with its own cluster.
         effects.journal.append(JournalEntry("goes on", {"why": f"cluster {link.cluster_id} cannot be joined"}))
         effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
-        # `Follower.step_down` changes no role. It only resets the link, which forgets the other cluster's master.
-        context.follower.step_down(peers={}, next_index=context.state.index + 1)
+        next_log_index = context.state.index + 1
+        context.follower.step_down(peers=(), next_index=next_log_index)  # forget the other cluster's master and peers
         self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)

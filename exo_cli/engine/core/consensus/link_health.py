@@ -37,6 +37,9 @@ _KEEP_PROBING_SECONDS = 60.0
 """How long a peer that is not a member is still probed after its last sign of life."""
 _INDIRECT_DELAY_SECONDS = SUSPECT_SECONDS + HEARTBEAT_INTERVAL_SECONDS
 """How long another member may still report a peer as reachable after it has died."""
+_TAKE_OVER_REPORT_SECONDS = LOST_SECONDS / 2  # well before the conditions in a peer's last heartbeat expire
+_BLACK_HOLE_REPORT_SECONDS = LOST_SECONDS
+_NEVER = inf
 _MAX_PEERS = 256
 _MILDEST_FIRST = (ConditionKind.LINK_SLOW, ConditionKind.LINK_LOSSY, ConditionKind.LINK_MTU, ConditionKind.LINK_REFUSED)
 
@@ -63,7 +66,7 @@ class _Peer:
     connected_at: float = -inf
     heartbeat_at: float = -inf
     has_heartbeats: bool = False
-    next_greeting_at: float = inf
+    next_greeting_at: float = _NEVER
     inbound_black_hole_until: float = -inf
 
     def record_sign_of_life(self, at: float, valid_seconds: float = CONTACT_SECONDS) -> None:
@@ -76,15 +79,38 @@ class _Peer:
         self.record_sign_of_life(now)
 
     def record_inbound_black_hole(self, now: float) -> None:
-        """Start or extend a report that the peer's full-size packets do not reach this node, as the peer has found."""
+        """Handle a greeting in which the peer says that its full-size packets do not reach this node.
+
+        The peer normally reports this black hole to the cluster in its heartbeats. If those heartbeats have stopped,
+        this node takes over the report. Each further such greeting extends the report.
+        """
         if self.find_fault(now) is not None:
             return  # this node reports what its own probes have found instead
-        is_already_reported = now < self.inbound_black_hole_until
-        # Normally the peer reports the fault itself, in its heartbeats. A heartbeat expires after `LOST_SECONDS`, so
-        # this node takes over the report when the peer's heartbeats have been missing for half that time.
-        lacks_heartbeats = now - self.heartbeat_at > LOST_SECONDS / 2
-        if is_already_reported or lacks_heartbeats:
-            self.inbound_black_hole_until = now + LOST_SECONDS
+        has_taken_over_report = now < self.inbound_black_hole_until
+        have_heartbeats_stopped = now - self.heartbeat_at > _TAKE_OVER_REPORT_SECONDS
+        if has_taken_over_report or have_heartbeats_stopped:
+            self.inbound_black_hole_until = now + _BLACK_HOLE_REPORT_SECONDS
+
+    def record_probe(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
+        """Update the diagnosis of the probed path, and adjust how this peer is probed and reported from now on."""
+        path = self.paths[probe.address]
+        path.record(probe, sample, now)
+        has_no_healthy_path = self.find_fault(now) is not None
+        if has_no_healthy_path:
+            self.inbound_black_hole_until = -inf  # report this fault instead of a black hole that the peer has found
+        elif path.fault:
+            path.postpone(now)  # another path may work, so probe this faulty path less often
+        if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
+            # Probing normally ends when a peer stays silent. A black hole may cause that silence, so keep probing.
+            self.probe_until = now + _KEEP_PROBING_SECONDS
+
+    def recheck_if_heartbeats_changed(self, poll_time: float) -> None:
+        """Probe every path again if the peer's heartbeats have stopped or resumed since the previous poll."""
+        had_heartbeats = self.has_heartbeats
+        self.has_heartbeats = self.heartbeat_at == poll_time  # a poll that sees heartbeats stores its exact time
+        if had_heartbeats != self.has_heartbeats:
+            for path in self.paths.values():
+                path.recheck()
 
     def list_faults(self, now: float) -> dict[str, LinkFault]:
         """Return the faults to report, by address.
@@ -143,7 +169,7 @@ class LinkHealth:
             is_member_or_alive = node_id in state.nodes or membership.is_alive(node_id, now)
             if is_member_or_alive and node_id != self._node_id:
                 self._update_peer(node_id, state, membership, now)
-        self._update_unknown_peers(sought, now)
+        self._rebuild_peers(sought, now)
         self._update_paths(state, facts, membership, now)
 
     def _update_peer(self, node_id: str, state: State, membership: FailureDetector, now: float) -> None:
@@ -162,44 +188,37 @@ class LinkHealth:
             peer.record_sign_of_life(at=now - _INDIRECT_DELAY_SECONDS)  # another member's word may be this old
 
     def _update_paths(self, state: State, facts: NodeFacts, membership: FailureDetector, now: float) -> None:
-        """Refresh each peer's paths, reprobe them if its heartbeats stopped or resumed, and schedule greetings."""
+        """Refresh each peer's paths, and schedule a greeting for each peer that may not get this node's heartbeats."""
         own_hosts = {"localhost", "::1", *map(address_host, facts.all_addresses)}
         for peer in self._peers.values():
             peer.update_paths(own_hosts, now)
-            had_heartbeats = peer.has_heartbeats
-            # The caller has just set `heartbeat_at` to `now` for each peer whose heartbeats are arriving.
-            peer.has_heartbeats = peer.heartbeat_at == now
-            if had_heartbeats != peer.has_heartbeats:
-                for path in peer.paths.values():
-                    path.recheck()
-            are_members = self._node_id in state.nodes and peer.node_id in state.nodes
-            peer_hears_this_node = are_members and membership.is_reachable_from(peer.node_id, self._node_id, now)
-            if peer_hears_this_node:
-                peer.next_greeting_at = inf
+            peer.recheck_if_heartbeats_changed(now)
+            are_both_members = self._node_id in state.nodes and peer.node_id in state.nodes
+            if are_both_members and membership.is_reachable_from(peer_id=peer.node_id, node_id=self._node_id, now=now):
+                peer.next_greeting_at = _NEVER  # the peer receives this node's heartbeats
             else:
-                peer.next_greeting_at = min(peer.next_greeting_at, now + GREETING_SECONDS)
+                peer.next_greeting_at = min(peer.next_greeting_at, now + GREETING_SECONDS)  # keep an earlier time
 
     def _get_peer(self, node_id: str, now: float) -> _Peer:
         if node_id not in self._peers:
             self._peers[node_id] = _Peer(node_id, "", now + _KEEP_PROBING_SECONDS)
         return self._peers[node_id]
 
-    def _update_unknown_peers(self, sought: Iterable[str], now: float) -> None:
-        """Forget the known peers whose probing has ended, and rebuild the placeholders for unknown peers.
+    def _rebuild_peers(self, target_addresses: Iterable[str], now: float) -> None:
+        """Keep the known peers that are still being probed, and add a placeholder for each other target address.
 
-        `sought` has the addresses that this node tries to reach. Each one that belongs to no known peer gets a
-        placeholder. In `_peers`, a known peer is keyed by its node ID, and a placeholder by its address.
+        A placeholder stands for a node whose ID is not known yet, so its key in `_peers` is its address.
         """
-        previous = self._peers
-        known_peers = (peer for peer in previous.values() if peer.node_id != UNKNOWN_NODE)
-        self._peers = {peer.node_id: peer for peer in known_peers if now < peer.probe_until}
-        known_addresses = {address for peer in self._peers.values() for address in peer.addresses}
-        for address in sought:
-            if address and address not in known_addresses and len(self._peers) < _MAX_PEERS:
-                # Reuse an existing placeholder even if its probing has ended, so that the probing does not start over.
-                self._peers[address] = previous.get(address) or _Peer(
+        known_peers = (peer for peer in self._peers.values() if peer.node_id != UNKNOWN_NODE)
+        new_peers = {peer.node_id: peer for peer in known_peers if now < peer.probe_until}
+        known_addresses = {address for peer in new_peers.values() for address in peer.addresses}
+        for address in filter(None, target_addresses):  # the master's address is "" until a master is found
+            if address not in known_addresses and len(new_peers) < _MAX_PEERS:
+                # An existing placeholder keeps its deadline, so that a dead address is not probed forever.
+                new_peers[address] = self._peers.get(address) or _Peer(
                     node_id=UNKNOWN_NODE, name="", probe_until=now + _KEEP_PROBING_SECONDS, addresses=(address,)
                 )
+        self._peers = new_peers
 
     def _iter_paths(self) -> Iterator[PathDiagnosis]:
         return (path for peer in self._peers.values() for path in peer.paths.values())
@@ -212,21 +231,10 @@ class LinkHealth:
         return [probe for probe in probes if probe]
 
     def record(self, probe: PathProbe, sample: PathSample | None, now: float) -> None:
-        """Apply a probe's result, which is None if this machine could not send it."""
+        """Pass a probe's result to each peer at the probed address. `sample` is None if the probe could not be sent."""
         for peer in self._peers.values():
-            path = peer.paths.get(probe.address)
-            if path is None:
-                continue
-            path.record(probe, sample, now)
-            may_have_working_path = peer.find_fault(now) is None
-            if may_have_working_path:
-                path.postpone(now)  # this call only affects a faulty path, which is then probed less often
-            else:
-                # The fault that this node has found supersedes any black hole that the peer has reported to this node.
-                peer.inbound_black_hole_until = -inf
-            if path.fault and path.fault.kind is ConditionKind.LINK_MTU:
-                # Probing normally ends when a peer stays silent. A black hole may cause that silence, so keep probing.
-                peer.probe_until = now + _KEEP_PROBING_SECONDS
+            if probe.address in peer.paths:
+                peer.record_probe(probe, sample, now)
 
     def suspect(self, host: str, now: float) -> None:
         """Probe the paths to a host thoroughly, because real traffic to it is slow or is being retransmitted."""
@@ -341,24 +349,21 @@ class LinkHealth:
                 conditions.append(self._build_inbound_black_hole_condition(peer))
         return conditions
 
-    def _build_outbound_condition(self, peer: _Peer, address: str, fault: LinkFault) -> Condition:
-        """Describe a fault on the path from this node to `peer` at `address`.
-
-        In a `Condition`, `node_id` and `host` name the receiving end, and `peer_id` and `peer_host` the sending end.
-        """
-        # A live peer connects to this node to greet it. If other signs of life continue for two greeting intervals
-        # after the peer's last connection, then the peer cannot connect to this node either.
-        peer_cannot_connect = peer.contact_at - peer.connected_at > 2 * GREETING_SECONDS
+    def _build_outbound_condition(self, receiver: _Peer, address: str, fault: LinkFault) -> Condition:
+        """Describe a fault on the path from this node to `receiver` at `address`."""
+        # A live receiver connects to this node once per greeting interval, unless its connections fail too.
+        seconds_alive_without_connecting = receiver.contact_at - receiver.connected_at
+        cannot_connect_back = seconds_alive_without_connecting > 2 * GREETING_SECONDS
         return Condition(
             kind=fault.kind,
-            node_id=peer.node_id,
+            node_id=receiver.node_id,
+            host=_display_name(receiver),
+            subject=address if receiver.node_id == UNKNOWN_NODE else "",  # only the address tells unknown nodes apart
+            peer_id=self._node_id,  # a condition calls the sending end its "peer"
+            peer_host=self._greeting.name or "",  # this node's name
             observer_id=self._node_id,
-            peer_id=self._node_id,
-            subject=address if peer.node_id == UNKNOWN_NODE else "",  # only the address tells unknown peers apart
             detail=fault.detail[:MAX_DETAIL_CHARS],
-            host=_display_name(peer),
-            peer_host=self._greeting.name or "",
-            is_mutual=peer_cannot_connect and fault.kind is ConditionKind.LINK_REFUSED,  # neither end can connect
+            is_mutual=cannot_connect_back and fault.kind is ConditionKind.LINK_REFUSED,  # neither end can connect
         )
 
     def _build_inbound_black_hole_condition(self, peer: _Peer) -> Condition:

@@ -45,7 +45,7 @@ from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
 from exo_cli.engine.core.scheduler.decider import check_precondition, orphan_cleanup_commands, reject_no_quorum
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
-from exo_cli.engine.core.state import with_reachable_nodes
+from exo_cli.engine.core.state import Outcome, with_reachable_nodes
 
 # How long a deleted instance's runner has to report its shutdown before the master reports it instead.
 SETTLE_SECONDS = 30.0
@@ -56,6 +56,7 @@ WRITE_TEST_SECONDS = 2.0
 """How often a master that cannot write tries to log that. Its monitor forgets a failure that does not recur."""
 REPLICATION_WAIT_SECONDS = 0.25
 """How long the acknowledgment of a client command waits for replication to a second node."""
+_GENERIC_OUTCOME = Outcome(index=-1, subject=None, changed="changed")
 _FIRST_PROTOCOL_WITH_PLACEMENTS = 2
 _FIRST_PROTOCOL_WITH_ADDRESS_REUSE_CHECK = 2
 _FIRST_PROTOCOL_WITH_PAUSES = 4
@@ -72,12 +73,11 @@ class MasterRole:
         # The next three tables are keyed by the ID of a command whose result has not been sent yet.
         self._pending_indexes: dict[str, int] = {}  # the log index that must be durable before the result is sent
         self._replication_deadlines: dict[str, float] = {}  # when the result stops waiting for replication
-        # A no-op is a command that changes nothing. The value is the ID of the existing instance that it asked for.
-        self._noop_instances: dict[str, str | None] = {}  # None if the command did not ask for an instance
+        self._noop_outcomes: dict[str, Outcome] = {}  # the result of a command that changes nothing and is not logged
         self._orphaned_since: dict[str, float] = {}  # by ID of a runner or task whose instance was deleted
         self._timed_out_nodes: set[str] = set()
-        self._next_write_retry_at = float("-inf")  # when to append again if the log has become unwritable
-        self.reported_facts = context.facts
+        self._next_write_test_at = float("-inf")  # when to append again if the log has become unwritable
+        self.reported_facts = context.facts  # this node's hardware and addresses, as of its last report
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
 
     def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
@@ -159,7 +159,8 @@ class MasterRole:
 
     def _accept_noop(self, submission: Submission, now: Now, effects: Effects) -> None:
         """Acknowledge a command that changes nothing, once the records that it was decided against are durable."""
-        self._noop_instances[submission.command_id] = self._find_matching_instance(submission)
+        matching_id = self._find_matching_instance(submission)
+        self._noop_outcomes[submission.command_id] = Outcome(index=-1, subject=matching_id, changed="unchanged")
         self._pending_indexes[submission.command_id] = self._context.log.last_index
         if self._context.state.is_strict:  # A strict cluster also waits until a quorum has those records.
             self._require_replication(submission, now)
@@ -212,29 +213,33 @@ class MasterRole:
         return node_id in self._timed_out_nodes and node_id not in self._context.membership.peers
 
     def _run_decider(self, command: Command, command_id: str, now: Now) -> Decision:
-        """Return the events or the rejection for a command, decided against the tentative state."""
+        """Return a command's events, or its rejection. A strict cluster without a quorum rejects client commands."""
         context = self._context
+        if _is_client_command(command) and (unreachable_voters := context.blocking_voters(now.seconds)):
+            return reject_no_quorum(unreachable_voters)
         state = context.tentative
-        decide = context.scheduler.decide
-        if _is_client_command(command):
-            unreachable_voters = context.blocking_voters(now.seconds)
-            if unreachable_voters:
-                return reject_no_quorum(unreachable_voters)
-        if isinstance(command, ReconcilePlacement):
-            # Do not reschedule a model onto a node that no member hears, because that node is about to time out.
-            reachable_state = with_reachable_nodes(state, partial(self._is_heard_by_any_member, now))
-            return decide(reachable_state, command, command_id)
-        # Only these commands may evict or unload an instance, and they must spare the instances that serve requests.
-        needs_busy_instances = isinstance(command, PlaceInstance | MoveInstance | UnloadInstance)
-        busy_instances = self._find_busy_instances() if needs_busy_instances else ()
-        if isinstance(command, PlaceInstance | MoveInstance):
-            # First try only the nodes whose heartbeats reach the master. If that fails, try all nodes below.
-            live_state = with_reachable_nodes(state, partial(self._is_heard_by_master, now))
-            if len(live_state.nodes) < len(state.nodes):
-                decision = decide(live_state, command, command_id, busy_instances)
-                if not isinstance(decision, Rejection):
-                    return decision
-        return decide(state, command, command_id, busy_instances)
+        match command:
+            case PlaceInstance() | MoveInstance():
+                return self._decide_preferring_live_nodes(command, command_id, now)
+            case ReconcilePlacement():
+                # Do not reschedule a model onto a node that no member hears, because that node is about to time out.
+                reachable_state = with_reachable_nodes(state, partial(self._is_heard_by_any_member, now))
+                return context.scheduler.decide(reachable_state, command, command_id)
+            case UnloadInstance():
+                return context.scheduler.decide(state, command, command_id, self._find_busy_instances())
+            case _:
+                return context.scheduler.decide(state, command, command_id)
+
+    def _decide_preferring_live_nodes(self, command: Command, command_id: str, now: Now) -> Decision:
+        """Decide a command using only the nodes whose heartbeats reach the master. If that fails, use all nodes."""
+        state = self._context.tentative
+        busy_instances = self._find_busy_instances()  # These must not be evicted to make room.
+        live_state = with_reachable_nodes(state, partial(self._is_heard_by_master, now))
+        if len(live_state.nodes) < len(state.nodes):
+            decision = self._context.scheduler.decide(live_state, command, command_id, busy_instances)
+            if not isinstance(decision, Rejection):
+                return decision
+        return self._context.scheduler.decide(state, command, command_id, busy_instances)
 
     def _is_heard_by_master(self, now: Now, node_id: str) -> bool:
         return node_id == self._context.node_id or self._context.membership.is_alive(node_id, now.seconds)
@@ -296,18 +301,16 @@ class MasterRole:
         """Stop tracking a pending command, and send its "committed" result."""
         index = self._pending_indexes.pop(command_id)
         self._replication_deadlines.pop(command_id, None)
-        outcome = self._context.state.outcomes.get(command_id)
-        subject = outcome.subject if outcome else None  # the ID of the affected resource
-        changed = outcome.changed if outcome else "changed"
-        if command_id in self._noop_instances:
-            subject = self._noop_instances.pop(command_id)
-            changed = "unchanged"
+        if command_id in self._noop_outcomes:
+            outcome = self._noop_outcomes.pop(command_id)
+        else:  # The log records no outcome for an idempotent command, so such a command gets a generic one.
+            outcome = self._context.state.outcomes.get(command_id, _GENERIC_OUTCOME)
         result = CommandResult(
             command_id=command_id,
             status="committed",
             index=index,
-            subject=subject,
-            changed=changed,
+            subject=outcome.subject,  # the ID of the affected resource
+            changed=outcome.changed,  # a verb, such as "created" or "unchanged"
             replicated=replicated,
         )
         self._proposals.resolve(result, effects)
@@ -320,7 +323,7 @@ class MasterRole:
         dropped_ids = [command_id for command_id, index in self._pending_indexes.items() if index >= first_index]
         for command_id in dropped_ids:
             del self._pending_indexes[command_id]
-            self._noop_instances.pop(command_id, None)
+            self._noop_outcomes.pop(command_id, None)
             self._replication_deadlines.pop(command_id, None)
             self._postpone_or_reject(command_id, error, effects)
 
@@ -332,7 +335,7 @@ class MasterRole:
 
     def step_down(self) -> None:
         """Drop all pending commands, which the next master decides again."""
-        for table in (self._pending_indexes, self._noop_instances, self._replication_deadlines, self._orphaned_since):
+        for table in (self._pending_indexes, self._noop_outcomes, self._replication_deadlines, self._orphaned_since):
             table.clear()
         self._timed_out_nodes.clear()
         self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
@@ -362,26 +365,27 @@ class MasterRole:
         self._clean_up_orphans(now, effects)
 
     def _remove_timed_out_nodes(self, now: Now, effects: Effects) -> None:
-        """Stop listening to each timed-out peer that no member can reach. If the peer is a member, log it as lost."""
+        """Unsubscribe from each timed-out peer that no member can reach. If the peer is a member, log it as lost."""
         context = self._context
-        failure_detector = context.membership
         other_members = (node_id for node_id in context.state.nodes if node_id != context.node_id)
-        failure_detector.track(other_members, now.seconds)  # Even a member that was never heard must time out.
-        for node_id in failure_detector.timed_out_peers(now.seconds):
-            if failure_detector.is_indirectly_reachable(node_id, context.state, now.seconds):
+        context.membership.track(other_members, now.seconds)  # Even a member that was never heard must time out.
+        for node_id in context.membership.timed_out_peers(now.seconds):
+            if context.membership.is_indirectly_reachable(node_id, context.state, now.seconds):
                 continue  # Only the peer's link to the master is down.
-            address = failure_detector.peers[node_id].address
+            address = context.membership.peers[node_id].address
             if address and not self._is_address_reused(address, now):
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
-                # The follower component sends all handshakes, even on a master. It will keep probing this address.
-                context.follower.mark_lost(address)
-            failure_detector.remove(node_id)
+                context.follower.mark_lost(address)  # Poll the address with handshakes instead, to notice a return.
+            context.membership.remove(node_id)
             self._timed_out_nodes.add(node_id)
             if node_id in context.tentative.nodes and node_id != context.node_id:
-                pauses_instances = context.protocol_version >= _FIRST_PROTOCOL_WITH_PAUSES  # instead of deleting them
-                report = ReportNodeLost(node_id=node_id, may_return=pauses_instances)
-                command_id = f"silent-{node_id}-{context.state.index}"
-                self._decide_internal_command(report, command_id, now, effects)
+                self._log_node_as_lost(node_id, now, effects)
+
+    def _log_node_as_lost(self, node_id: str, now: Now, effects: Effects) -> None:
+        """Remove a member that has gone silent. With `may_return`, its instances are paused instead of deleted."""
+        may_return = self._context.protocol_version >= _FIRST_PROTOCOL_WITH_PAUSES
+        report = ReportNodeLost(node_id=node_id, may_return=may_return)
+        self._decide_internal_command(report, f"silent-{node_id}-{self._context.state.index}", now, effects)
 
     def _clean_up_orphans(self, now: Now, effects: Effects) -> None:
         """End the runners and tasks of deleted instances that their nodes have not ended within `SETTLE_SECONDS`."""
@@ -394,18 +398,20 @@ class MasterRole:
                 self._decide_internal_command(cleanup_commands[orphan_id], command_id, now, effects)
 
     def _log_conditions(self, now: Now, effects: Effects) -> None:
-        """Log the conditions that began or ended, then remove each follower that a condition disables."""
+        """Log the node and link impairments that began or ended, and remove the followers that can no longer work."""
+        if not self._context.term_started:
+            return  # A new master must first propose its `TermStarted` record.
+        if self._context.conditions.can_write(self._context.node_id):
+            self._propose_condition_changes(now, effects)
+            self._remove_disabled_followers(now, effects)
+        elif now.seconds >= self._next_write_test_at:
+            self._propose_condition_changes(now, effects)  # This append tests whether the log is writable again.
+
+    def _propose_condition_changes(self, now: Now, effects: Effects) -> None:
         context = self._context
-        can_write = context.conditions.can_write(context.node_id)
-        if not context.term_started:
-            return
-        if not can_write and now.seconds < self._next_write_retry_at:
-            return  # A master that cannot write its log tries to append only at intervals.
-        self._next_write_retry_at = now.seconds + WRITE_TEST_SECONDS
+        self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS  # This matters only if the log is unwritable.
         if events := list(context.conditions.list_events(context.tentative, now.seconds)):
             context.propose(events, By(node=context.node_id), now, effects)
-        if can_write:
-            self._remove_disabled_followers(now, effects)
 
     def _remove_disabled_followers(self, now: Now, effects: Effects) -> None:
         context = self._context
@@ -461,15 +467,15 @@ class MasterRole:
             self._decide_internal_command(command, f"idle-{instance.instance_id}-{state.index}", now, effects)
 
     def _find_busy_instances(self) -> set[str]:
-        """Return the IDs of the instances that have running requests, or whose rank 0 node has sent no heartbeat."""
+        """Return the IDs of the instances that may be serving requests, according to each instance's rank 0 node."""
         context = self._context
-        rank0_nodes = {key: instance.shards[0].node_id for key, instance in context.tentative.instances.items()}
-        busy_on_peers = {
-            instance_id
-            for instance_id, node_id in rank0_nodes.items()
-            if node_id != context.node_id and context.membership.is_busy(node_id, instance_id)
-        }
-        return busy_on_peers | set(context.reconciler.busy_instances)
+        busy_on_peers = set[str]()
+        for instance_id, instance in context.tentative.instances.items():
+            rank0_node_id = instance.shards[0].node_id
+            if rank0_node_id != context.node_id and context.membership.is_busy(rank0_node_id, instance_id):
+                busy_on_peers.add(instance_id)
+        busy_on_this_node = set(context.reconciler.busy_instances)
+        return busy_on_peers | busy_on_this_node
 
     def _decide_internal_command(self, command: Command, command_id: str, now: Now, effects: Effects) -> None:
         by = By(node=self._context.node_id)

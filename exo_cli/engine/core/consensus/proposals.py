@@ -34,8 +34,7 @@ class PendingProposals:
     def __init__(self, context: ReplicaContext) -> None:
         self._context = context
         self._pending: list[PendingRequest] = []
-        # Results by command ID, as tuples of field values, which take a fifth of the memory of a pydantic model.
-        self._result_cache: dict[str, tuple[object, ...]] = {}
+        self._result_cache: dict[str, tuple[object, ...]] = {}  # by command ID; see `_pack_result`
 
     def cached_result(self, command_id: str) -> CommandResult | None:
         values = self._result_cache.get(command_id)
@@ -47,9 +46,10 @@ class PendingProposals:
 
     def resolve(self, result: CommandResult, effects: Effects) -> None:
         """Deliver a command's result to every request waiting for it, and cache it for retries."""
+        # The command may be one of this node's own status reports, which are tracked until the master answers them.
         self._context.acknowledge_report(result.command_id, result.index)
         if result.refusal is None or result.refusal.code not in _TRANSIENT_CODES:
-            self._result_cache[result.command_id] = tuple(value for _field_name, value in result)
+            self._result_cache[result.command_id] = _pack_result(result)
         if len(self._result_cache) > MAX_CACHED_RESULTS:
             del self._result_cache[next(iter(self._result_cache))]  # the oldest
         for request in list(self._pending):
@@ -113,6 +113,11 @@ class PendingProposals:
             self._context.reply(request.reply_to, rejection, effects)
         self._result_cache.clear()  # another master may have decided otherwise
         return [submission for request in self._pending for submission in request.submissions]
+
+
+def _pack_result(result: CommandResult) -> tuple[object, ...]:
+    """Return a result's field values as a tuple, which takes a fifth of the memory of the pydantic model."""
+    return tuple(value for _field_name, value in result)
 
 
 def _restore_result(values: tuple[object, ...]) -> CommandResult:

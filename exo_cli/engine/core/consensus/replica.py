@@ -304,12 +304,12 @@ class Replica:
         if self.is_master:
             self.master_role.publish_committed(records, now, effects)
             return
-        self.context.settle_reports()
+        self.context.settle_reports()  # This node's own reports among these records are no longer in flight.
         self.message_handler.continue_catch_up(now, effects)
-        # A client may be waiting for these records to be replicated, so announce the new log position at once.
-        # A voter's copy counts for that, and so does any follower's if the master is the only voter.
-        counts_for_replication = len(self.state.voters) == 1 or self.node_id in self.state.voters
-        if counts_for_replication:
+        # Before it answers a client, the master waits for a majority of voters to store the records. A master that is
+        # the only voter waits for any follower. In both cases, tell the master at once that this node has the records.
+        is_master_only_voter = len(self.state.voters) == 1
+        if self.node_id in self.state.voters or is_master_only_voter:
             self.progress.publish_heartbeats(now, effects)
 
     def _handle_append_failure(self, error: str, now: Now, effects: Effects) -> None:

@@ -20,7 +20,6 @@ class ReportTracker:
     """Retains this node's reports, in order, until every live node has replicated them.
 
     A lost master may take its log tail with it, so acknowledged reports can be resubmitted: delivery is at least once.
-    `postponed` holds reports whose append failed.
     """
 
     def __init__(self, prefix: str) -> None:
@@ -31,9 +30,7 @@ class ReportTracker:
         # The next three tables are keyed by command ID.
         self._submissions: dict[str, Submission] = {}  # Every retained report.
         self._acknowledged_indexes: dict[str, int] = {}  # The log index at which the master committed a report.
-        # An ordered set of the acknowledged reports that have reached the local state, oldest first.
-        # These reports are kept because a new master may lack them.
-        self._settled: dict[str, None] = {}
+        self._settled: dict[str, None] = {}  # An ordered set of the reports that are in the local state, oldest first.
 
     def add(self, command: Command, by: By) -> Submission:
         self._count += 1
@@ -68,17 +65,18 @@ class ReportTracker:
         self._remove([command_id for command_id in replicated if command_id in self._settled])
 
     def unsettle_runner_reports(self, after_index: int) -> list[ReportRunner]:
-        """Unmark and return the settled runner reports logged beyond `after_index`, which a new master may lack."""
-        reports: dict[str, ReportRunner] = {}
-        for command_id in self._settled:
-            logged_index = self._acknowledged_indexes.get(command_id, -1)  # `reopen_after` may have dropped it.
-            if logged_index > after_index:
-                command = self._submissions[command_id].command
-                if isinstance(command, ReportRunner):
-                    reports[command_id] = command
-        for command_id in reports:
-            del self._settled[command_id]
-        return list(reports.values())
+        """Take back the "settled" mark of the runner reports logged beyond `after_index`, and return those reports.
+
+        A settled report counts as delivered. A new master may lack these reports, so they must be delivered again.
+        """
+        later_ids = {command_id for command_id, index in self._acknowledged_indexes.items() if index > after_index}
+        reports: list[ReportRunner] = []
+        for command_id in list(self._settled):
+            command = self._submissions[command_id].command
+            if command_id in later_ids and isinstance(command, ReportRunner):
+                del self._settled[command_id]
+                reports.append(command)
+        return reports
 
     def reopen_after(self, after_index: int) -> list[Submission]:
         """Drop the acknowledgments beyond `after_index`, and return all pending reports in order."""

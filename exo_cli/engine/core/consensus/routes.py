@@ -78,13 +78,13 @@ class RouteTable:
             self._peers[node_id] = _Peer()
         return self._peers[node_id]
 
-    def _set_owner(self, name: str, node_id: str) -> None:
-        """Record that a node advertises the address `name`. A full table evicts its oldest entry."""
-        if self._node_ids_by_address.get(name) != node_id:
+    def _set_owner(self, advertised_address: str, node_id: str) -> None:
+        """Record which node advertises an address. A full table evicts its oldest entry."""
+        if self._node_ids_by_address.get(advertised_address) != node_id:
             if len(self._node_ids_by_address) >= _MAX_ENTRIES:
                 del self._node_ids_by_address[next(iter(self._node_ids_by_address))]
-            self._node_ids_by_address[name] = node_id
-            self._last_sync_key = None
+            self._node_ids_by_address[advertised_address] = node_id
+            self._last_sync_key = None  # Make the next `sync` subscribe to the new owner's addresses.
 
     def _find_peer(self, advertised_address: str) -> _Peer | None:
         """Return the entry of the node that last advertised an address, or None if there is no such entry."""
@@ -92,14 +92,14 @@ class RouteTable:
 
     def _list_remote_addresses(self, advertised_address: str) -> list[str]:
         """Return a peer's advertised address and then its other addresses, except any that would reach this node."""
-        peer = self._find_peer(advertised_address)
-        own_hosts = set(map(address_host, self._own_addresses))
-        known_addresses = (*peer.logged, *peer.announced) if peer else ()
-        # Two machines can have the same IP, e.g. on a container bridge. Dialing that IP would reach this machine.
-        alternatives = [address for address in known_addresses if address_host(address) not in own_hosts]
-        # The peer may really run on this machine, so drop its advertised address only if the port is this node's too.
-        unique_addresses = dict.fromkeys([advertised_address, *alternatives])
-        return [address for address in unique_addresses if address not in self._own_addresses]
+        # The advertised address may have this node's host, because a peer can run on this machine at another port.
+        addresses = [] if advertised_address in self._own_addresses else [advertised_address]
+        if peer := self._find_peer(advertised_address):
+            # Two machines can have the same IP, e.g. on a container bridge. Dialing that IP would reach this machine.
+            own_hosts = set(map(address_host, self._own_addresses))
+            other_addresses = (*peer.logged, *peer.announced)
+            addresses += [address for address in other_addresses if address_host(address) not in own_hosts]
+        return list(dict.fromkeys(addresses))  # without duplicates
 
     def learn(self, envelope: Envelope, own_id: str) -> None:
         """Record the peer addresses in an accepted `Hello` or a `Welcome`, which may arrive before the log has them."""
@@ -129,15 +129,15 @@ class RouteTable:
         """Read the members' addresses from the state, and return the changes to the transport's subscriptions."""
         if self._last_sync_key == (state.term, state.index, facts):
             return []
-        self._own_addresses = facts.all_addresses
+        self._own_addresses = facts.all_addresses  # `facts` describes this node.
         self._read_logged_addresses(state, own_id)
         self._last_sync_key = (state.term, state.index, facts)
         previous = self._transport_subscriptions
-        current = self._transport_subscriptions = {
-            Subscribe(address, request.topic): None
-            for request in self._requested_subscriptions
-            for address in self._list_remote_addresses(request.address)
-        }
+        current: dict[Subscribe, None] = {}  # This dict is an ordered set.
+        for request in self._requested_subscriptions:
+            for address in self._list_remote_addresses(request.address):
+                current[Subscribe(address, request.topic)] = None
+        self._transport_subscriptions = current
         unsubscribes = [Subscribe(old.address, old.topic, enabled=False) for old in previous if old not in current]
         return unsubscribes + [new for new in current if new not in previous]
 

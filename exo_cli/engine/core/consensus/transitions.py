@@ -5,7 +5,7 @@ A "report" is a command that tells the master a node's own status. `context.stat
 
 A "strict" cluster works only with a majority of its voters. In any other cluster, a node can take over without an
 election by starting a new "epoch", which is a range of terms above all earlier ones. Two rival masters can result.
-The master with more followers stays. On a tie, the one with the lower `master_since_term` (its "seniority") stays.
+The master with more followers stays. On a tie, the one with the lower `master_since_term` stays.
 Checks of `protocol_version` keep the behavior of older releases, so that their recordings rerun unchanged.
 """
 
@@ -27,7 +27,10 @@ _FIRST_PROTOCOL_THAT_YIELDS_AFTER_RESTART = 4
 
 @dataclass(eq=False)
 class RoleTransitions:
-    """Changes this node's role and carries pending commands over to the new master."""
+    """Changes this node's role and carries pending commands over to the new master.
+
+    `_is_sole_voter` is whether this node has chosen to start its term as the only voter.
+    """
 
     _context: ReplicaContext
     _master_role: MasterRole
@@ -40,7 +43,7 @@ class RoleTransitions:
         """Start a term as master and decide all pending commands. `sole_voter` removes the other voters."""
         context = self._context
         if not context.is_master:
-            context.master_since_term = self._choose_seniority(term, sole_voter)
+            context.master_since_term = self._choose_master_since_term(term, sole_voter)
             context.follower.master_since_term = context.master_since_term  # It sends this node's `Hello`.
         context.log.become_master(term)
         context.discard_tentative()
@@ -52,64 +55,71 @@ class RoleTransitions:
         self._decide_pending_commands(now, effects)
 
     def _decide_pending_commands(self, now: Now, effects: Effects) -> None:
-        """Decide the reports and commands that were waiting for the previous master, each only once."""
+        """As the new master, accept or reject each of this node's commands that was waiting for the previous master."""
         context = self._context
+        # The previous master may have acknowledged commands that never reached this log. Those count as waiting too.
         self._proposals.discard_results_after(context.state.index)
-        pending = [*self._reopen_reports(context.state.index), *context.follower.outbox]
+        reports = self._collect_reports_to_resubmit(after_index=context.state.index)
+        unique_submissions = {submission.command_id: submission for submission in (*reports, *context.follower.outbox)}
         context.follower.outbox = []
-        unique = {submission.command_id: submission for submission in pending}
-        for submission in unique.values():
+        for submission in unique_submissions.values():
             self._master_role.decide(submission, now, effects)
 
-    def _choose_seniority(self, term: int, drops_other_voters: bool) -> int:
+    def _choose_master_since_term(self, term: int, is_unelected: bool) -> int:
         """Return the term since which this node claims to be master. The lower claim wins a tie between two masters."""
         context = self._context
-        # This node was suspended as master, and has not seen any later term since it woke.
-        has_just_woken = context.state.term == self._suspended_term
-        if has_just_woken:
-            return self._choose_losing_seniority(term)
-        if context.protocol_version < _FIRST_PROTOCOL_THAT_YIELDS_AFTER_RESTART:
-            return term
-        # A restarted node is not a member until the log records its new process.
-        has_just_restarted = not context.is_member and len(context.state.nodes) > 1
-        needed_no_peer_votes = drops_other_voters or len(context.state.voters) == 1
-        if has_just_restarted and needed_no_peer_votes:
-            return self._choose_losing_seniority(term)
-        if context.state.master == context.node_id:
-            # The log still names this node as master, so the node stepped down but never reached the new master.
-            # It must not claim an earlier term than it did last time.
-            return max(term, context.master_since_term)
+        if self._may_have_missed_takeover(is_unelected):
+            return self._choose_losing_claim(term)  # A master that kept the cluster running meanwhile should stay.
+        was_last_master = context.state.master == context.node_id
+        if was_last_master and context.protocol_version >= _FIRST_PROTOCOL_THAT_YIELDS_AFTER_RESTART:
+            return max(term, context.master_since_term)  # Never claim an earlier term than last time.
         return term
 
-    def _choose_losing_seniority(self, term: int) -> int:
-        """Return a seniority that loses a tie against any master that took over while this node was away.
+    def _may_have_missed_takeover(self, is_unelected: bool) -> bool:
+        """Return whether another node may have become master unnoticed, while this node was asleep or restarting."""
+        context = self._context
+        has_just_woken = context.state.term == self._suspended_term  # The log has no term from after the sleep.
+        if has_just_woken:
+            return True
+        if context.protocol_version < _FIRST_PROTOCOL_THAT_YIELDS_AFTER_RESTART:
+            return False
+        has_just_restarted = not context.is_member  # The log has not recorded this process yet.
+        has_peers = len(context.state.nodes) > 1
+        # Asking peers for votes would have revealed another master, because its followers would have refused.
+        has_asked_no_peer = is_unelected or len(context.state.voters) == 1
+        return has_just_restarted and has_peers and has_asked_no_peer
 
-        After a wake or restart the network may still be down, so this node cannot know whether such a master exists.
-        That master would have started the epoch after `term`, so this node claims one epoch later still.
+    def _choose_losing_claim(self, term: int) -> int:
+        """Return a `master_since_term` so high that it loses a tie against a master that took over unnoticed.
+
+        This node is starting `term`. If `term` is in epoch N, the other master would have started epoch N + 1. The
+        result is therefore in epoch N + 2.
         """
         term_in_takeover_epoch = next_epoch_term(term, self._context.node_id)
         return next_epoch_term(term_in_takeover_epoch, self._context.node_id)
 
     def propose_term_start(self, now: Now, effects: Effects) -> None:
-        """Propose `TermStarted`, any change of voters or strictness, and this node's report. A retry calls this too."""
+        """Propose the first records of this master's term. This is called again if appending those records fails."""
         context = self._context
-        by = By(node=self._context.node_id)
-        id_parts = (context.node_id, str(context.incarnation), now.at.isoformat())
-        cluster_id = context.state.cluster_id or derive_id("c", *id_parts)
+        author = By(node=context.node_id)
+        unique_parts = (context.node_id, str(context.incarnation), now.at.isoformat())  # node, restart count and time
+        cluster_id = context.state.cluster_id or derive_id("c", *unique_parts)  # A new cluster has no ID yet.
         self._progress.mark_config_change()  # Later voter changes must wait until `TermStarted` is replicated.
-        context.propose([TermStarted(master=context.node_id, cluster_id=cluster_id)], by, now, effects)
-        should_become_sole_voter = self._is_sole_voter  # The caller of `become_master` chose this.
-        if should_become_sole_voter and context.tentative.voters != (context.node_id,):
-            context.propose([VotersChanged(voters=(context.node_id,))], by, now, effects)
-        has_strict_flag = context.facts.founds_strict  # This node was started with --strict.
-        if has_strict_flag and not context.tentative.is_strict:
-            if len(context.tentative.nodes) < 2:  # no other node has joined yet
-                context.propose([MajorityRequired()], by, now, effects)  # This event makes the cluster strict.
-            else:
-                effects.journal.append(
-                    JournalEntry("not strict", {"why": "--strict only applies when creating a cluster"})
-                )
+        context.propose([TermStarted(master=context.node_id, cluster_id=cluster_id)], author, now, effects)
+        if self._is_sole_voter and context.tentative.voters != (context.node_id,):
+            context.propose([VotersChanged(voters=(context.node_id,))], author, now, effects)  # Drop the other voters.
+        self._apply_strict_option(author, now, effects)
         self._master_role.report_node(now, effects)
+
+    def _apply_strict_option(self, author: By, now: Now, effects: Effects) -> None:
+        """If this node was started with --strict, make the cluster strict, unless other nodes have already joined."""
+        context = self._context
+        if not context.facts.founds_strict or context.tentative.is_strict:
+            return
+        if len(context.tentative.nodes) < 2:
+            context.propose([MajorityRequired()], author, now, effects)  # This event makes the cluster strict.
+        else:
+            effects.journal.append(JournalEntry("not strict", {"why": "--strict only applies when creating a cluster"}))
 
     def step_down(self, address: str, now: Now, effects: Effects) -> None:
         """Become a follower and look for the new master, starting at `address` if it is not empty."""
@@ -119,18 +129,21 @@ class RoleTransitions:
         context.record_master_contact(now.seconds)  # Restart the election timer, to avoid campaigning at once.
         peers = context.membership.peer_addresses(context.state, context.node_id)
         context.follower.step_down(peers.values(), next_index=context.state.index + 1)  # Start seeking a master.
-        # Empty the local retry queue. The reports in it stay tracked, and will be resubmitted to the new master.
-        context.reports.take_postponed()
-        self._master_role.step_down()  # Forget the commands that were decided but not acknowledged.
-        # Reject the peers' open requests. The call returns the local clients' commands, which go to the new master.
-        context.follower.outbox = self._proposals.step_down(effects)
+        self._hand_over_unfinished_commands(effects)
         context.follower.contact_master(address, effects)
+
+    def _hand_over_unfinished_commands(self, effects: Effects) -> None:
+        """Leave each unanswered command to the next master. Peers get a rejection, so that they retry there."""
+        self._context.reports.postponed = []  # These reports stay tracked, and `resubmit_reports` will send them.
+        self._master_role.step_down()
+        commands_of_local_clients = self._proposals.step_down(effects)
+        self._context.follower.outbox = commands_of_local_clients
 
     def step_down_after_suspend(self, now: Now, effects: Effects) -> None:
         """Step down after this machine has slept, because another node may have become master meanwhile."""
         context = self._context
         if context.protocol_version >= _FIRST_PROTOCOL_THAT_YIELDS_AFTER_SUSPEND:
-            # If this node becomes master again, `_choose_seniority` sees this term and makes the node lose any tie.
+            # If this node becomes master again, `_may_have_missed_takeover` sees this term, and the node loses any tie.
             self._suspended_term = context.state.term
             # Each `Hello` handshake reports this count, which must not include the followers from before the sleep.
             context.follower.follower_count = 0
@@ -139,12 +152,12 @@ class RoleTransitions:
     def resubmit_reports(self, after_index: int, now: Now, effects: Effects) -> None:
         """Send a new master the reports it may lack beyond `after_index`, ahead of other queued commands."""
         follower = self._context.follower
-        reports = {submission.command_id: submission for submission in self._reopen_reports(after_index)}
+        reports = {submission.command_id: submission for submission in self._collect_reports_to_resubmit(after_index)}
         other_commands = (submission for submission in follower.outbox if submission.command_id not in reports)
         follower.outbox = [*reports.values(), *other_commands]
         follower.flush_outbox(now, effects)
 
-    def _reopen_reports(self, after_index: int) -> list[Submission]:
+    def _collect_reports_to_resubmit(self, after_index: int) -> list[Submission]:
         """Mark the reports logged beyond `after_index` as unacknowledged, and return all pending reports."""
         for report in self._context.reports.unsettle_runner_reports(after_index):
             self._context.reconciler.unsettle_report(report)

@@ -178,12 +178,13 @@ REFERENCED_ENTITIES: Final[Mapping[type, Callable[[Any], tuple[Key, ...]]]] = {
 # Entities removed by an event, computed before it is applied
 
 
-def _list_removed_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]:
-    """Return the instance and its unstarted runners. The other runners stay until they report their shutdown."""
+def _list_entities_ended_with_instance(state: State, event: InstanceDeleted) -> tuple[Key, ...]:
+    """Return the entities whose traces end with this event: the instance, and its runners that are not running."""
     instance = state.instances.get(event.instance_id)
     runner_ids = instance.runner_ids if instance else ()
-    unstarted_runners = (runner_id for runner_id in runner_ids if runner_id not in state.runners)
-    return (("instance", event.instance_id), *(("runner", runner_id) for runner_id in unstarted_runners))
+    # `state.runners` has only the runners that have started and not yet shut down. Their traces end at shutdown.
+    not_running_ids = (runner_id for runner_id in runner_ids if runner_id not in state.runners)
+    return (("instance", event.instance_id), *(("runner", runner_id) for runner_id in not_running_ids))
 
 
 def _list_removed_with_node(state: State, event: NodeTimedOut) -> tuple[Key, ...]:
@@ -198,7 +199,7 @@ def _list_removed_by_runner_status(state: State, event: RunnerStatusUpdated) -> 
 REMOVED_ENTITIES: Final[Mapping[type, Callable[[State, Any], tuple[Key, ...]]]] = {
     RunnerStatusUpdated: _list_removed_by_runner_status,
     TaskDeleted: lambda state, event: (("task", event.task_id),),
-    InstanceDeleted: _list_removed_with_instance,
+    InstanceDeleted: _list_entities_ended_with_instance,
     NodeTimedOut: _list_removed_with_node,
 }
 
@@ -297,7 +298,7 @@ class InvariantChecker:
     def install_snapshot(self, state: State) -> None:
         """Continue from a snapshot: open new violations, and resolve violations and ghost nodes that are gone."""
         self._reverse_index = ReverseIndex(state)
-        self._is_clock_set = False  # The next timestamp restarts all deadlines.
+        self._is_first_timestamp_after_snapshot = True  # The next timestamp restarts all deadlines.
         self._failure_streaks.install_snapshot(state)
         snapshot_violations = scan_violations(state)
         for key, violation in list(self._violations.items()):
@@ -321,18 +322,19 @@ class InvariantChecker:
         return self._traces.find_longest()
 
     def before_apply(self, state: State, event: Event, index: int, at: datetime | None) -> AffectedEntities:
-        """Advance the clock, trace and check the event at log `index`, and find the entities that it affects.
+        """Run the checks that need the state from before the event at log position `index`.
 
-        `state` does not include the event yet. The result is for `after_apply`: the entity IDs to recheck for each
-        convergence rule, and the entities that the event removes.
+        Return the input of `after_apply`: the IDs to recheck for each convergence rule, and the removed entities.
         """
-        hooks = _EVENT_HOOKS[type(event)]
+        hooks = _EVENT_HOOKS[type(event)]  # A hook is None if this type of event does not need it.
+        # Advance the clock. After an election or a snapshot, the timestamps may come from another machine.
         if at is not None:
-            if type(event) is TermStarted or not self._is_clock_set:  # A new master or snapshot brings a new clock.
+            if type(event) is TermStarted or self._is_first_timestamp_after_snapshot:
                 self._reset_deadlines(at)
             elif self._deadline_queue:
                 self.advance_time(state, at)
 
+        # Trace and check the event itself.
         for key in hooks.referenced_entities(event):
             self._traces.add(key, index)
         violation = None if hooks.safety_check is None else hooks.safety_check(state, event)
@@ -342,12 +344,12 @@ class InvariantChecker:
 
         # Collect what the event affects and removes, while the state still has it.
         if type(event) is RunnerStatusUpdated and is_routine_status_update(state, event):
-            return NO_AFFECTED_ENTITIES
+            return NO_AFFECTED_ENTITIES  # A change between healthy statuses concerns none of the hooks below.
         ids_to_recheck: list[tuple[ConvergenceRule, Iterable[str]]] = []
         for rule, get_affected_ids in hooks.rules:
             if entity_ids := get_affected_ids(self._reverse_index, state, event):
                 ids_to_recheck.append((rule, entity_ids))
-        if hooks.update_index is not None:  # The reverse index has lookup tables, such as the runners of each node.
+        if hooks.update_index is not None:  # This hook maintains lookup tables, such as the runners of each node.
             hooks.update_index(self._reverse_index, state, event)
         removed_entities = () if hooks.removed_entities is None else hooks.removed_entities(state, event)
         return ids_to_recheck, removed_entities
@@ -357,11 +359,12 @@ class InvariantChecker:
     ) -> None:
         """Open or resolve the violations of the `affected` entities, now that `state` includes the event.
 
-        Also check for a ghost node, and archive the traces of the entities that the event removed.
+        Also check for a stale runner or a ghost node, and archive the traces of the entities that the event removed.
         """
-        is_upstream_log = at is None  # Upstream exo logs neither timestamps nor joins.
-        if is_upstream_log and type(event) is RunnerStatusUpdated:
-            self._report_stale_runner_unless_stopping(state, event)
+        has_timestamps = at is not None
+        if not has_timestamps and type(event) is RunnerStatusUpdated:
+            # No deadline can expire, so a runner that has outlived its instance or node is judged by its next status.
+            self._check_for_stale_runner(state, event)
         if affected is NO_AFFECTED_ENTITIES:
             return
         ids_to_recheck, removed_entities = affected
@@ -373,8 +376,8 @@ class InvariantChecker:
                 if holds and violation is not None:
                     self._resolve_violation(violation, index)
                 elif not holds and violation is None:
-                    self._open_violation(state, _Violation(rule, entity_id, index, event), event, at)
-        if not is_upstream_log and isinstance(event, MembershipEvent):
+                    self._open_violation(state, rule, entity_id, event, index, at)
+        if has_timestamps and isinstance(event, MembershipEvent):  # A log without timestamps records no joins either.
             self._check_for_ghost_node(state, event, index)
         if removed_entities:
             self._traces.mark_removed(removed_entities, index)
@@ -400,20 +403,26 @@ class InvariantChecker:
         """At the end of the log, report what is still due, and attach a trace to each unresolved finding."""
         self._failure_streaks.report_due()  # Report each streak that is long enough, without waiting for its deadline.
         for violation in self._violations.values():
-            # Without timestamps there are no deadlines, so most rules (`report_at_end`) treat the log's end as one.
-            is_overdue = not self._timed and violation.rule.report_at_end
-            is_runner_shutting_down = violation.resolving  # The shutdown will resolve the violation.
-            if is_overdue and not violation.reported and not is_runner_shutting_down:
+            if self._is_due_at_end_of_log(violation):
                 self._report_violation(state, violation)
             if violation.reported:
                 self.findings.active[violation.key].events = self._traces.get_trace(violation.entity)
         for node_id in self._ghost_nodes:
             self.findings.active[_GHOST_NODE, node_id].events = self._traces.get_trace(("node", node_id))
 
-    def _open_violation(self, state: State, violation: _Violation, event: Event, at: datetime | None) -> None:
+    def _is_due_at_end_of_log(self, violation: _Violation) -> bool:
+        """Return whether to report an open violation because the log has ended, and had no timestamps for deadlines."""
+        if self._timed or not violation.rule.report_at_end:
+            return False
+        return not violation.reported and not violation.resolving
+
+    def _open_violation(
+        self, state: State, rule: ConvergenceRule, entity_id: str, event: Event, index: int, at: datetime | None
+    ) -> None:
         """Track a new violation. Report it now if no healthy cluster produces it, and otherwise set its deadline."""
+        violation = _Violation(rule, entity_id, index, event)
         self._violations[violation.key] = violation
-        if violation.rule.is_immediate(state, event):
+        if rule.is_immediate(state, event):
             self._report_violation(state, violation)
         elif at is not None:
             violation.deadline = at + CONVERGENCE_TIMEOUT
@@ -435,23 +444,21 @@ class InvariantChecker:
         diagnostic = Diagnostic(rule.explain(context), remedy)
         self.findings.add(Finding.from_diagnostic(violation.key, diagnostic, violation.since_index))
 
-    def _report_stale_runner_unless_stopping(self, state: State, event: RunnerStatusUpdated) -> None:
-        """Report a stale runner, i.e. one whose instance or node is gone, if its new status is not "shutting down".
-
-        This is called only for logs without timestamps. There the checker cannot give a stale runner a fixed time to
-        shut down, so it judges the runner by its next status instead.
-        """
+    def _check_for_stale_runner(self, state: State, event: RunnerStatusUpdated) -> None:
+        """Report a runner that has outlived its instance or node, unless its new status shows it shutting down."""
         violation = self._violations.get((_STALE_RUNNER, event.runner_id))
-        if violation is None or violation.reported or event.runner_id not in state.runners:
+        if violation is None or violation.reported:
             return
+        if event.runner_id not in state.runners:
+            return  # The runner has completed its shutdown, which removed it from the state.
         is_shutting_down = isinstance(event.runner_status, RunnerShuttingDown)
-        violation.resolving = is_shutting_down  # `finish` does not report a violation that is resolving.
+        violation.resolving = is_shutting_down  # The shutdown will resolve the violation once it completes.
         if not is_shutting_down:
             self._report_violation(state, violation)
 
     def _reset_deadlines(self, at: datetime) -> None:
         """Restart all deadlines for a new master, which has its own clock and has had no time to reconcile."""
-        self._is_clock_set = True
+        self._is_first_timestamp_after_snapshot = False
         self._deadline_queue = deque(violation for violation in self._violations.values() if not violation.reported)
         for violation in self._deadline_queue:
             violation.deadline = at + CONVERGENCE_TIMEOUT

@@ -37,14 +37,17 @@ class FailureStreaks:
         self._streaks: dict[str, _Streak] = {}
 
     def observe(self, state: State, event: Event, index: int, at: datetime | None) -> None:
-        """Extend or end a streak for an event, before the event is applied to `state`."""
+        """Report the streaks that are past their deadline, then extend or end a streak. `state` precedes the event."""
+        # There is usually no streak, so testing `self._streaks` first saves a call on nearly every event.
         if self._streaks and at is not None:
             self.report_due(at)
         if type(event) is TaskStatusUpdated and event.task_status is TaskStatus.FAILED:
             if event.task_id in state.tasks:
                 self._add_failure(state, state.tasks[event.task_id].instance_id, event, index, at)
-        elif self._streaks and (instance_id := _find_instance_to_reset(state, event)) is not None:
-            self._end(instance_id, index)
+        elif self._streaks:
+            instance_id = _find_instance_whose_streak_ends(state, event)
+            if instance_id is not None:
+                self._end(instance_id, index)
 
     def install_snapshot(self, state: State) -> None:
         """End the streaks of the instances that do not serve in a snapshot."""
@@ -85,7 +88,7 @@ class FailureStreaks:
             self._findings.resolve((FAILING_RUNNER, streak.runner_id), index, [*streak.indexes, index])
 
 
-def _find_instance_to_reset(state: State, event: Event) -> str | None:
+def _find_instance_whose_streak_ends(state: State, event: Event) -> str | None:
     """Return the instance whose streak an event ends: its task completed, it was deleted, or it stopped serving."""
     if type(event) is TaskStatusUpdated and event.task_status is TaskStatus.COMPLETE and event.task_id in state.tasks:
         return state.tasks[event.task_id].instance_id

@@ -31,6 +31,8 @@ _MLP_MATRIX = re.compile(r"\.(?:mlp|switch_mlp|experts|switch_glu)\.(?:gate_proj
 _MIXER_MATRIX = re.compile(r"\.(?:self_attn|linear_attn)\.")
 _SSM_BLOCK_TOKENS = 256
 _DEFAULT_CONV_KERNEL = 4
+_ASSUMED_TOP_K = 8  # The number of experts per token, if the config does not say.
+_SHARED_EXPERT_WIDTH_KEYS = "shared_expert_intermediate_size", "moe_shared_expert_intermediate_size", "share_expert_dim"
 _SCALAR_GATE_COPIES, _CHANNEL_GATE_COPIES = 14, 28
 """The peak memory of the chunked gated delta rule, in multiples of its values."""
 
@@ -133,25 +135,24 @@ def _find_layout(model_type: str, text_config: Mapping[str, object]) -> CacheLay
 
 
 class _Config:
-    """An untrusted config. Implausible values count as missing, and are left for the loader to report.
-
-    `is_known_architecture` is whether exo knows which caches and modules mlx-lm builds for this model.
-    """
+    """An untrusted config. Implausible values count as missing, and are left for the loader to report."""
 
     def __init__(self, card: CardDimensions, fields: Mapping[str, object]) -> None:
         self._card = card
         self._fields = fields
-        self._hidden = card.hidden_size
+        self._hidden_size = card.hidden_size
         has_remote_code = "model_file" in fields
         self.is_known_architecture = not has_remote_code and is_known_architecture({"model_type": card.family})
         self._layout = _find_layout(card.family, fields) if self.is_known_architecture else CacheLayout()
+        # Nemotron-H lists one kind of block per layer. That list is valid even inside an unknown multimodal model.
         self._block_kinds = [] if has_remote_code else list_blocks(fields)
-        self._n_experts = self._size("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
+        self._n_experts = self._read_int("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
         kv_shared_key = self._layout.kv_shared_layers_key
-        self._n_kv_shared = self._size(kv_shared_key) if kv_shared_key else 0
-        self._dense_layers = {str(index) for index in as_sequence(fields.get("mlp_only_layers"))}
+        self._n_kv_shared_layers = self._read_int(kv_shared_key) if kv_shared_key else 0
+        # The config may list any JSON value as a layer index, and `str` makes each value hashable.
+        self._dense_layer_strings = {str(index) for index in as_sequence(fields.get("mlp_only_layers"))}
 
-    def _size(self, *keys: str, default: int = 0) -> int:
+    def _read_int(self, *keys: str, default: int = 0) -> int:
         return read_size(self._fields, *keys, default=default)
 
     def stored_bits(self, bits: int | None) -> float:
@@ -184,33 +185,33 @@ class _Config:
         if self._block_kinds:  # Each layer has only one of the two, and the other half stays empty.
             block = self._block_kinds[index]
             if block in ("-", "E"):  # A dense MLP, or experts.
-                return _Block(), self._mlp(index, is_moe=block == "E", n_matrices=2)
+                return _Block(), self._describe_mlp(index, is_moe=block == "E", n_matrices=2)
             if block == "M":
-                return self._mamba2(), _Block()
-            return self._attention(index), _Block()
+                return self._describe_mamba2(), _Block()
+            return self._describe_attention(index), _Block()
         if self._layout.mixer in _LATENT_MIXERS:
-            mixer = self._latent_attention()
+            mixer = self._describe_latent_attention()
         elif self._layout.mixer == "gated_delta" and not self._is_full_attention(index):
-            mixer = self._gated_delta_net()
+            mixer = self._describe_gated_delta_net()
         else:
-            mixer = self._attention(index)
-        return mixer, self._mlp(index, is_moe=self._is_moe(index))
+            mixer = self._describe_attention(index)
+        return mixer, self._describe_mlp(index, is_moe=self._is_moe(index))
 
     def _is_full_attention(self, index: int) -> bool:
         """Return whether a layer of a gated delta model has full attention instead."""
-        return (index + 1) % self._size("full_attention_interval", default=4) == 0
+        return (index + 1) % self._read_int("full_attention_interval", default=4) == 0
 
     def count_scan_values(self) -> int:
         """Return the temporary float32 values per token of a gated delta layer's chunked scan, or 0 without one."""
-        if n_heads := self._size("linear_num_value_heads"):
-            head_dim = max(self._size("linear_key_head_dim"), self._size("linear_value_head_dim"))
+        if n_heads := self._read_int("linear_num_value_heads"):
+            head_dim = max(self._read_int("linear_key_head_dim"), self._read_int("linear_value_head_dim"))
             return _SCALAR_GATE_COPIES * n_heads * head_dim
         # Otherwise it may be Kimi's delta attention (KDA), which has a gate per channel and several styles of config.
         nested = as_mapping(self._fields.get("linear_attn_config"))
-        n_heads = read_size(nested, "num_heads") or self._size("linear_num_heads")
+        n_heads = read_size(nested, "num_heads") or self._read_int("linear_num_heads")
         if not n_heads and any(key.startswith("kda_") for key in self._fields):
             n_heads = self._card.n_heads
-        head_dim = read_size(nested, "head_dim") or self._size("linear_head_dim", default=self._card.head_dim)
+        head_dim = read_size(nested, "head_dim") or self._read_int("linear_head_dim", default=self._card.head_dim)
         return _CHANNEL_GATE_COPIES * n_heads * head_dim
 
     def _is_sliding(self, index: int) -> bool:
@@ -221,7 +222,7 @@ class _Config:
         always_uses_period = bool(find_family(self._card.family).config.layer_interval_key)
         if index < len(layer_types) and not always_uses_period:
             return layer_types[index] == "sliding_attention"
-        period = self._size("sliding_window_pattern", default=self._layout.window_period)
+        period = self._read_int("sliding_window_pattern", default=self._layout.window_period)
         return (index + 1) % period != 0  # The last layer of each period has full attention.
 
     def _head_shape(self, index: int) -> HeadShape:
@@ -229,15 +230,15 @@ class _Config:
         shape = HeadShape(self._card.n_heads, self._card.n_kv_heads, self._card.head_dim)
         if self._layout.read_head_shape:
             shape = self._layout.read_head_shape(self._fields, shape, self._is_sliding(index))
-        shares_cache = index >= self._card.n_layers - self._n_kv_shared
+        shares_cache = index >= self._card.n_layers - self._n_kv_shared_layers
         if shares_cache:
             return shape._replace(n_kv_heads=0)
         return shape
 
-    def _attention(self, index: int) -> _Block:
+    def _describe_attention(self, index: int) -> _Block:
         """Describe the grouped-query attention of the layer at `index`."""
         n_heads, n_kv_heads, head_dim = self._head_shape(index)
-        window = self._size("sliding_window") if self._is_sliding(index) else 0
+        window = self._read_int("sliding_window") if self._is_sliding(index) else 0
         can_quantize = self.is_known_architecture and self._layout.can_quantize
         spec = grouped_query_attention(n_heads, n_kv_heads, head_dim, window or None, can_quantize=can_quantize)
         uses_fused_attention_kernel = self.is_known_architecture and self._layout.is_fused
@@ -246,17 +247,17 @@ class _Config:
         # The query and output projections span all heads. A gated delta model's attention adds a gate of that width.
         n_full_width_projections = 3 if self._layout.mixer == "gated_delta" else 2
         projected_size = (n_full_width_projections * n_heads + 2 * n_kv_heads) * head_dim
-        return _Block(n_weights=self._hidden * projected_size, activation_size=projected_size, attention=spec)
+        return _Block(n_weights=self._hidden_size * projected_size, activation_size=projected_size, attention=spec)
 
-    def _latent_attention(self) -> _Block:
+    def _describe_latent_attention(self) -> _Block:
         """Describe multi-head latent attention. Every tensor-parallel rank holds its down projections and indexer."""
         n_heads = self._card.n_heads
-        q_rank = self._size("q_lora_rank")
-        kv_rank = self._size("kv_lora_rank", default=512)
-        rope_dim = self._size("qk_rope_head_dim", default=64)
-        key_dim = self._size("qk_nope_head_dim", default=128)
-        value_dim = self._size("v_head_dim", default=128)
-        index_dim = self._size("index_head_dim", default=128) if self._layout.mixer == "sparse_latent" else 0
+        q_rank = self._read_int("q_lora_rank")
+        kv_rank = self._read_int("kv_lora_rank", default=512)
+        rope_dim = self._read_int("qk_rope_head_dim", default=64)
+        key_dim = self._read_int("qk_nope_head_dim", default=128)
+        value_dim = self._read_int("v_head_dim", default=128)
+        index_dim = self._read_int("index_head_dim", default=128) if self._layout.mixer == "sparse_latent" else 0
         attention = AttentionSpec(
             n_heads=n_heads,
             n_kv_heads=1,
@@ -270,34 +271,37 @@ class _Config:
             kv_size = key_dim + rope_dim + value_dim
             attention = AttentionSpec(n_heads=n_heads, n_kv_heads=n_heads, kv_size=kv_size, kv_group_size=group_size)
 
-        down_weights = self._hidden * (q_rank + kv_rank + rope_dim + index_dim)
-        indexer_query_weights = q_rank * self._size("index_n_heads") * index_dim
+        down_weights = self._hidden_size * (q_rank + kv_rank + rope_dim + index_dim)
+        indexer_query_weights = q_rank * self._read_int("index_n_heads") * index_dim
         n_replicated = down_weights + indexer_query_weights
         # These are per head. Without a `q_rank`, the queries are projected straight from the hidden state.
-        query_weights = (q_rank or self._hidden) * (key_dim + rope_dim)
+        query_weights = (q_rank or self._hidden_size) * (key_dim + rope_dim)
         kv_weights = kv_rank * (key_dim + value_dim)
-        output_weights = value_dim * self._hidden
+        output_weights = value_dim * self._hidden_size
         n_weights = n_replicated + n_heads * (query_weights + kv_weights + output_weights)
         activation_size = n_heads * (key_dim + rope_dim + value_dim)
         return _Block(n_weights, activation_size, n_replicated, attention=attention)
 
-    def _gated_delta_net(self) -> _Block:
-        key_dim = self._size("linear_key_head_dim", default=192)
-        inner = self._size("linear_num_value_heads", default=64) * self._size("linear_value_head_dim", default=128)
-        n_groups = self._size("linear_num_key_heads", default=16)
-        kernel = self._size("linear_conv_kernel_dim")
-        return self._recurrent(inner, key_dim, n_groups, kernel)
+    def _describe_gated_delta_net(self) -> _Block:
+        """Describe a gated delta mixer. The defaults are those of mlx-lm's Qwen3.5."""
+        n_value_heads = self._read_int("linear_num_value_heads", default=64)
+        return self._recurrent(
+            inner_dim=n_value_heads * self._read_int("linear_value_head_dim", default=128),
+            state_dim=self._read_int("linear_key_head_dim", default=192),
+            n_groups=self._read_int("linear_num_key_heads", default=16),  # A group of value heads shares one key head.
+            kernel=self._read_int("linear_conv_kernel_dim", default=_DEFAULT_CONV_KERNEL),
+        )
 
-    def _mamba2(self) -> _Block:
+    def _describe_mamba2(self) -> _Block:
         """Describe a Mamba-2 mixer."""
-        n_heads = self._size("mamba_num_heads")
+        n_heads = self._read_int("mamba_num_heads")
         # The scan works on blocks of tokens, with arrays that have a value for each head and pair of tokens in a block.
         n_scan_arrays = 4  # An estimate of how many such arrays exist at once.
         return self._recurrent(
-            inner_dim=n_heads * self._size("mamba_head_dim"),
-            state_dim=self._size("ssm_state_size"),
-            n_groups=self._size("n_groups"),
-            kernel=self._size("conv_kernel"),
+            inner_dim=n_heads * self._read_int("mamba_head_dim"),
+            state_dim=self._read_int("ssm_state_size"),
+            n_groups=self._read_int("n_groups"),
+            kernel=self._read_int("conv_kernel"),
             scan_size=n_scan_arrays * n_heads * _SSM_BLOCK_TOKENS,  # per token
         )
 
@@ -312,7 +316,7 @@ class _Config:
         n_cached_positions = (kernel or _DEFAULT_CONV_KERNEL) - 1  # The cache keeps all positions but the newest.
         n_activation_copies = 3  # An estimate of how many arrays of each width exist at once.
         return _Block(
-            n_weights=self._hidden * (conv_dim + 2 * inner_dim),  # Project to the convolution, the gate and the output.
+            n_weights=self._hidden_size * (conv_dim + 2 * inner_dim),  # the convolution, gate and output projections
             activation_size=n_activation_copies * (conv_dim + inner_dim) + scan_size,  # per token
             conv_size=n_cached_positions * conv_dim,  # per sequence
             state_size=inner_dim * state_dim,  # per sequence
@@ -323,46 +327,50 @@ class _Config:
         flags = as_sequence(self._fields.get("is_moe_layer"))
         if index < len(flags):
             return bool(flags[index])
-        if self._layout.has_experts:
-            return self._layout.has_experts(self._fields, index)
-        return (
-            self._n_experts > 0
-            and index >= self._size("first_k_dense_replace")
-            and index % self._size("moe_layer_freq", default=1) == 0
-            and (index + 1) % self._size("decoder_sparse_step", default=1) == 0
-            and str(index) not in self._dense_layers
-        )
+        if family_rule := self._layout.has_experts:
+            return family_rule(self._fields, index)
+        return self._n_experts > 0 and not self._is_kept_dense(index)
 
-    def _mlp(self, index: int, *, is_moe: bool, n_matrices: int = 3) -> _Block:
+    def _is_kept_dense(self, index: int) -> bool:
+        """Return whether the config of a mixture-of-experts model gives the layer at `index` a dense MLP instead."""
+        # DeepSeek has some leading dense layers. After those, the first layer of each period has experts.
+        if index < self._read_int("first_k_dense_replace") or index % self._read_int("moe_layer_freq", default=1) != 0:
+            return True
+        # In Qwen, the last layer of each period has experts, unless the config lists that layer as dense.
+        is_last_of_period = (index + 1) % self._read_int("decoder_sparse_step", default=1) == 0
+        return not is_last_of_period or str(index) in self._dense_layer_strings
+
+    def _describe_mlp(self, index: int, *, is_moe: bool, n_matrices: int = 3) -> _Block:
         """Describe a layer's dense MLP or its experts. Each MLP has `n_matrices` weight matrices."""
-        inner = self._size("intermediate_size", default=4 * self._hidden)
-        shares_cache = index >= self._card.n_layers - self._n_kv_shared
-        if shares_cache and self._fields.get("use_double_wide_mlp"):
-            inner *= 2
+        hidden = self._hidden_size
+        width = self._read_int("intermediate_size", default=4 * hidden)
+        # Gemma 4 can double the MLP width of its last layers, which are those that reuse an earlier layer's KV cache.
+        first_kv_shared_layer = self._card.n_layers - self._n_kv_shared_layers
+        if index >= first_kv_shared_layer and self._fields.get("use_double_wide_mlp"):
+            width *= 2
         if is_moe:
-            return self._experts(inner, n_matrices)
-        return _Block(n_matrices * self._hidden * inner, mlp_activation_size(self._hidden, inner))
+            return self._describe_experts(width, n_matrices)
+        return _Block(n_weights=n_matrices * hidden * width, activation_size=mlp_activation_size(hidden, width))
 
-    def _experts(self, dense_inner: int, n_matrices: int) -> _Block:
-        """Describe a router with its routed and shared experts. `dense_inner` is the width of a dense MLP."""
-        hidden = self._hidden
-        expert_inner = self._size("moe_intermediate_size", default=dense_inner)
-        shared_experts_inner = self._size("n_shared_experts") * expert_inner
-        shared_inner = self._size(
-            "shared_expert_intermediate_size",
-            "moe_shared_expert_intermediate_size",
-            "share_expert_dim",
-            default=dense_inner if self._layout.has_mlp_beside_experts else shared_experts_inner,
-        )
-        # The size of one matrix, such as the up projection, summed over the routed experts.
-        routed_matrix_weights = self._n_experts * self._size("moe_latent_size", default=hidden) * expert_inner
-        n_active_experts = self._size("num_experts_per_tok", "moe_top_k", "top_k_experts", default=8)
+    def _describe_experts(self, dense_width: int, n_matrices: int) -> _Block:
+        """Describe a router with its routed and shared experts. Each expert is an MLP of `n_matrices` matrices."""
+        hidden = self._hidden_size
+        expert_width = self._read_int("moe_intermediate_size", default=dense_width)
+        expert_input_size = self._read_int("moe_latent_size", default=hidden)
+        weights_per_expert = n_matrices * expert_input_size * expert_width
+        shared_width = self._read_shared_experts_width(dense_width, expert_width)
         router_weights = self._n_experts * hidden
-        n_idle_experts = max(0, self._n_experts - n_active_experts)
-        routed_activations = n_active_experts * mlp_activation_size(hidden, expert_inner)
+        n_active = self._read_int("num_experts_per_tok", "moe_top_k", "top_k_experts", default=_ASSUMED_TOP_K)
+        routed_activation_size = n_active * mlp_activation_size(hidden, expert_width)
         return _Block(
-            n_weights=n_matrices * (routed_matrix_weights + hidden * shared_inner) + router_weights,
-            activation_size=routed_activations + mlp_activation_size(hidden, shared_inner),
+            n_weights=self._n_experts * weights_per_expert + n_matrices * hidden * shared_width + router_weights,
+            activation_size=routed_activation_size + mlp_activation_size(hidden, shared_width),
             n_replicated=router_weights,
-            n_inactive=n_matrices * routed_matrix_weights * n_idle_experts // max(1, self._n_experts),
+            n_inactive=max(0, self._n_experts - n_active) * weights_per_expert,
         )
+
+    def _read_shared_experts_width(self, dense_width: int, expert_width: int) -> int:
+        """Return the total width of the experts that every token uses. Some families use a dense MLP for this."""
+        if width := self._read_int(*_SHARED_EXPERT_WIDTH_KEYS):
+            return width
+        return dense_width if self._layout.has_mlp_beside_experts else self._read_int("n_shared_experts") * expert_width
