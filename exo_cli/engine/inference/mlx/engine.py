@@ -218,11 +218,12 @@ class MlxEngine:
         return params.model_copy(update={"sampling": sampling, "logit_bias": (*params.logit_bias, *suppression)})
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Run one scheduler step and yield (task ID, output) pairs. An unexplained error calls for a health check."""
+        """Run one scheduler step and yield (task ID, output) pairs."""
         for task_id, output in self._step_tasks():
-            self._is_health_check_due |= is_suspect(output)
+            if is_suspect(output):  # The output is an error of unknown cause, so the engine itself may be broken.
+                self._is_health_check_due = True  # This keeps the followers available for a later `check_health`.
             yield task_id, output
-        check_kv_range()
+        check_kv_range()  # Warns if a key or value has overflowed the float16 KV cache.
         self._release_ranks_if_idle()
 
     def _step_tasks(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -244,12 +245,12 @@ class MlxEngine:
     def check_health(self, cancelled: Cancelled) -> None:
         """Run a minimal request on all ranks, to test whether the model still works after an unexplained error.
 
-        The other ranks execute rank 0's commands only until rank 0 tells them that all received tasks have finished.
-        If rank 0 has already told them so, the check is skipped.
+        The check is skipped if rank 0 has already released its followers, because they would not run the request.
         """
-        have_other_ranks_stopped = self._ring is not None and self._tasks_finished == self._tasks_received
-        if have_other_ranks_stopped:
-            return  # The task failed before it reached the other ranks, and never set `_is_health_check_due`.
+        has_followers = self._ring is not None
+        are_followers_released = self._tasks_finished == self._tasks_received
+        if has_followers and are_followers_released:
+            return
         run_request(self._active_scheduler, MINIMAL_CHAT, cancelled)
         self._is_health_check_due = False
         self._release_ranks_if_idle()
@@ -260,13 +261,17 @@ class MlxEngine:
         self._release_ranks_if_idle()
 
     def follow(self) -> None:
-        """Execute rank 0's commands until it goes idle, which may cover tasks this rank has not yet received."""
+        """Execute rank 0's commands until rank 0 reports that the next task has finished. Call this once per task.
+
+        Rank 0 may report several tasks at once. The calls for the later tasks then return immediately.
+        """
         if self._follower is None:
             raise EngineError("no model is loaded on this rank", "not_ready")
         self._tasks_received += 1
         while self._tasks_finished < self._tasks_received:
-            self._tasks_finished, failure = self._follower.follow()  # Rank 0 sends its count when it goes idle.
-            check_kv_range()
+            # This executes commands until rank 0 goes idle and sends its count of finished tasks.
+            self._tasks_finished, failure = self._follower.follow()
+            check_kv_range()  # Warns if a key or value has overflowed the float16 KV cache.
             if failure is not None:
                 raise failure
 

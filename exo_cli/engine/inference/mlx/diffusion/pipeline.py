@@ -133,7 +133,8 @@ def _after_call(owner: type, name: str, hook: Callable[[Any, Mapping[str, Any]],
 
 
 def flux2_variant(model_id: str, config: Mapping[str, object]) -> Any:
-    """Select the FLUX.2 klein variant by config and ID. mlx-vlm looks for `9b` in the path, which may hold a hash."""
+    """Select the FLUX.2 klein variant from the model's config and ID."""
+    # mlx-vlm's own detection is not used: it searches the model's folder name for `9b`, which a hash can also contain.
     name = model_id.rpartition("/")[2].lower()
     get_variant = import_mlx_vlm("models.flux2.config").get_variant
     size = "9b" if component_config(config, "transformer").get("num_layers") == KLEIN_9B_LAYERS else "4b"

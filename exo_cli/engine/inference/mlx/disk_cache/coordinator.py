@@ -53,15 +53,8 @@ class DiskCoordinator:
 
     def find_longest(self, tokens: list[int], min_length: int) -> int:
         """Return the length of the longest prefix of at least `min_length` tokens that all ranks have on disk, or 0."""
-        prefix_keys = self._keys(tokens)
         local_keys = set(self._model_runner.rank_cache.find())  # Every key that rank 0 has on disk.
-        saved_lengths = {key_positions(key).stop for key in local_keys}
-        # A length is a candidate if rank 0 has the last of the keys that `tokens[:length]` needs.
-        needed_keys_by_length = {
-            length: prefix_keys.prefix(length)
-            for length in saved_lengths
-            if min_length <= length <= len(tokens) and prefix_keys.last(length) in local_keys
-        }
+        needed_keys_by_length = self._find_candidates(tokens, min_length, local_keys)
         if not needed_keys_by_length:
             return 0
         all_needed_keys = {key for keys in needed_keys_by_length.values() for key in keys}
@@ -69,15 +62,30 @@ class DiskCoordinator:
         restorable_lengths = [length for length, keys in needed_keys_by_length.items() if common_keys.issuperset(keys)]
         return max(restorable_lengths, default=0)
 
+    def _find_candidates(self, tokens: list[int], min_length: int, saved_keys: set[str]) -> dict[int, list[str]]:
+        """Map the length of each prefix that may be on disk to all the keys that restoring that prefix takes.
+
+        A prefix may be on disk if its final key, which names its state or its last block, is among `saved_keys`.
+        """
+        prefix_keys = self._keys(tokens)
+        saved_lengths = {key_positions(key).stop for key in saved_keys}
+        return {
+            length: prefix_keys.prefix(length)
+            for length in saved_lengths
+            if min_length <= length <= len(tokens) and prefix_keys.last(length) in saved_keys
+        }
+
     def _find_on_all_ranks(self, keys: set[str]) -> set[str]:
         """Return those of `keys` that every rank has on disk."""
         keys_by_rank = self._model_runner.gather("find", sorted(keys))
         return keys.intersection(*(rank_keys or () for rank_keys in keys_by_rank))  # A failed rank answers None.
 
     def load(self, cache_id: int, tokens: list[int]) -> bool:
-        """Load a prefix on all ranks at once. Return False, with its damaged files deleted, if any rank fails."""
-        self._model_runner.broadcast("load", cache_id, self._keys(tokens).prefix(len(tokens)), len(tokens))
-        is_loaded = all(self._model_runner.gather("holds", cache_id))
+        """Load the saved prefix `tokens` into the cache `cache_id` on all ranks. Return False if any rank fails."""
+        length = len(tokens)
+        file_keys = self._keys(tokens).prefix(length)  # The keys of all blocks, and of the state if there is one.
+        self._model_runner.broadcast("load", cache_id, file_keys, length)  # A rank deletes any damaged file it reads.
+        is_loaded = all(self._model_runner.gather("holds", cache_id))  # Call `RankCache.holds(cache_id)` on each rank.
         if not is_loaded:
             self._model_runner.drop(cache_id)
         return is_loaded

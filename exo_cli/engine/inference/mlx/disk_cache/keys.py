@@ -37,10 +37,10 @@ def identify_conversion(folder: Path) -> list[tuple[object, ...]]:
 def identify_legacy_files(folder: Path) -> list[tuple[object, ...]]:
     """Return the (name, size, mtime) of a model's files, by which exo 0.1.0 and 0.2.0 keyed saved prefixes.
 
-    A GGUF conversion returns those of the conversion that it replaced; see `inherit_legacy_identity`.
+    If `folder` is a converted GGUF model that replaced an older conversion, return the older conversion's files.
     """
-    if replaced := load_optional_model_json(folder, _REPLACED_FILES).get("files"):
-        return list(map(tuple, replaced))
+    if recorded_files := load_optional_model_json(folder, _REPLACED_FILES).get("files"):
+        return list(map(tuple, recorded_files))
     identities = {file.name: identify_file(file) for file in sorted(folder.glob("*.*"))}
     return [(name, identity.size_bytes, identity.mtime_ns) for name, identity in identities.items()]
 
@@ -58,16 +58,20 @@ def fingerprint_model(
     identify: Callable[[Path], list[tuple[object, ...]]] = identify_files,
 ) -> str:
     """Hash what determines KV values: the model and adapter files, library versions and compute mode."""
-    if adapter is not None:
-        # An adapter has no compute mode, so that argument is used to include the adapter's path in its hash.
-        adapter_hash = fingerprint_model(adapter, compute_mode=str(adapter), identify=identify)
-        compute_mode += f", adapter {adapter_hash}"
+    if adapter is None:
+        return _hash_folder(model, identify, extra_text=compute_mode)
+    adapter_hash = _hash_folder(adapter, identify, extra_text=str(adapter))
+    return _hash_folder(model, identify, extra_text=f"{compute_mode}, adapter {adapter_hash}")
+
+
+def _hash_folder(folder: Path, identify: Callable[[Path], list[tuple[object, ...]]], extra_text: str) -> str:
+    """Hash the identity of a folder's files, `extra_text`, and the versions of the code that computes KV values."""
     versions = [version(name) for name in ("mlx", "mlx-lm")]
-    # exo's corrections to mlx-lm change KV values, so their version is hashed too. Version 1 changed only some models,
-    # and the other models keep their hash. Raising the version above 1 is meant to change the hash of every model.
-    if _CORRECTIONS_VERSION > 1 or may_need_correction(load_optional_model_json(model, "config.json")):
+    # exo's corrections to mlx-lm change KV values. Version 1 of the corrections affects only some models.
+    affects_all_models = _CORRECTIONS_VERSION > 1
+    if affects_all_models or may_need_correction(load_optional_model_json(folder, "config.json")):
         versions.append(f"corrections {_CORRECTIONS_VERSION}")
-    return _hash([identify(model), versions, compute_mode])
+    return _hash([identify(folder), versions, extra_text])
 
 
 class PrefixKeys:

@@ -25,20 +25,19 @@ from exo_cli.engine.inference.mlx.disk_cache.keys import is_block, key_positions
 
 Layers = Mapping[int, Any]
 """A rank's layer caches, by their index among the leaf caches of the full model."""
-_MAX_WAIT_SECONDS = 2.0
-"""How long inference waits for a slow disk. What is skipped is saved with a later turn."""
+_MAX_WAIT_SECONDS = 2.0  # How long inference waits for a slow disk. What is skipped is saved with a later turn.
 
 
 def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved: int) -> None:
-    """Queue a file for each key of a prefix that is not on disk yet. The first `n_saved` keys are known to be saved.
+    """Write the missing files of a prefix in the background. The first `n_saved` keys are known to be saved.
 
-    A state is copied from the layers as they are now, so a state key must name the layers' current position.
-    Saving stops early if this call alone has filled the disk cache's size limit, or if the disk is slow or failing.
+    A state file gets the layers as they are now, so the layers must be at the end of the prefix.
+    The remaining files are skipped after writing `files.limit_bytes` bytes, or if the disk is slow or failing.
     """
     names = [f"{key}.{_layer_mask(layers):x}" for key in keys]
     deadline = time.monotonic() + _MAX_WAIT_SECONDS
     remaining_bytes = files.limit_bytes
-    # `touch` assigns every name a last-use time for LRU eviction. A missing file gets its time when it is written.
+    # `touch` picks an LRU timestamp for each name and sets it on existing files. New files get theirs through `write`.
     use_times_ns = files.touch(names)
     entries = list(zip(keys, names, use_times_ns, strict=True))
     for key, name, used_at_ns in entries[n_saved:]:
@@ -86,34 +85,40 @@ def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
     Return False if a file is missing or damaged. The caches must then be discarded.
     """
     names_by_key = find_files(files, layers)
-    n_tokens = key_positions(keys[-1]).stop
-    has_failed = any(key not in names_by_key for key in keys)
+    n_tokens = key_positions(keys[-1]).stop  # The keys are in token order, so the last key ends the prefix.
+    has_all_files = all(key in names_by_key for key in keys)
     host_kv_by_layer: dict[int, Any] = {}  # Blocks are assembled in host memory first.
     wanted = [(key, name) for key in keys for name in names_by_key.get(key, ())]
     files.touch([name for _, name in wanted])
     for key, name in wanted:
         # `read` deletes a damaged file. Read every file even after a failure, so that no damaged file is left.
         data = files.read(name)
-        if data is None or has_failed:
-            has_failed = True
+        if data is None or not has_all_files:
+            has_all_files = False
             continue
         for index, saved in decode_tree(data):
             if index not in layers:
                 continue  # This layer now belongs to another rank.
             if is_block(key):
                 kv_arrays = _upgrade_block(saved, layers[index])  # Convert the format of older exo versions.
-                if index not in host_kv_by_layer:
-                    host_kv_by_layer[index] = tree_map(partial(_allocate_like, n_tokens), kv_arrays)
-                tree_map(partial(_copy_block, key_positions(key)), host_kv_by_layer[index], kv_arrays)
+                host_kv_by_layer[index] = _insert_block(host_kv_by_layer.get(index), kv_arrays, key, n_tokens)
             else:
                 layers[index].state = to_device(saved)
     # Move the assembled KV arrays to the device, freeing the host's copy layer by layer.
-    while host_kv_by_layer and not has_failed:
+    while has_all_files and host_kv_by_layer:
         index, kv_arrays = host_kv_by_layer.popitem()
         layers[index].keys, layers[index].values = to_device(kv_arrays)
         layers[index].offset = n_tokens
     mx.eval(cache_state(list(layers.values())))
-    return not has_failed
+    return has_all_files
+
+
+def _insert_block(layer_kv: Any, block_kv: Any, key: str, n_tokens: int) -> Any:
+    """Copy a block into `layer_kv` and return `layer_kv`. If that is None, first allocate arrays for `n_tokens`."""
+    if layer_kv is None:
+        layer_kv = tree_map(partial(_allocate_like, n_tokens), block_kv)
+    tree_map(partial(_copy_block, key_positions(key)), layer_kv, block_kv)  # This writes to each array of `layer_kv`.
+    return layer_kv
 
 
 def _layer_mask(layers: Layers) -> int:

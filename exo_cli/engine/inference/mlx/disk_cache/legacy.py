@@ -41,11 +41,13 @@ def read_legacy_prefixes(
         yield tokens, list(map(_upgrade_cache, cache))
 
 
-def _upgrade_cache(leaf: Any) -> Any:
+def _upgrade_cache(layer_cache: Any) -> Any:
+    """Convert mlx-lm's quantized cache to exo's quantization format, at the same bit width. Return others unchanged."""
     caches = import_model_module("cache")
-    if type(leaf) is not caches.QuantizedKVCache:
-        return leaf
-    upgraded = QuantizedCache(leaf.bits, caches.KVCache(), caches.KVCache())
-    upgraded.keys, upgraded.values = (requantize(each, leaf.bits) for each in leaf.keys_and_values())
-    upgraded.offset = leaf.offset
+    if type(layer_cache) is not caches.QuantizedKVCache:
+        return layer_cache
+    # exo's cache wraps two plain caches: one for the packed integers (`words`), and one for their scales.
+    upgraded = QuantizedCache(layer_cache.bits, words=caches.KVCache(), scales=caches.KVCache())
+    upgraded.keys, upgraded.values = (requantize(old, layer_cache.bits) for old in layer_cache.keys_and_values())
+    upgraded.offset = layer_cache.offset
     return upgraded

@@ -12,7 +12,7 @@ import mlx.core as mx
 import mlx.nn
 import numpy as np
 
-from exo_cli.engine.core.models.capabilities import EMBEDDING_MODELS, EMBEDDING_MODULES, ENCODER_MODULES, MODULES_FILE
+from exo_cli.engine.core.models.capabilities import EMBEDDING_MODELS, EMBEDDING_MODULES, MODULES_FILE
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.embedding.inputs import TokenizedInput
 from exo_cli.engine.inference.embedding.scheduler import Array
@@ -22,6 +22,7 @@ from exo_cli.engine.inference.model_files import load_model_config, load_model_j
 from exo_cli.engine.store.files import CONFIG, weight_files
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
+_SUPPORTED_MODULES = ("Transformer", "Pooling", "Dense", "Normalize")
 _DENSE_ACTIVATIONS = {"Identity": nn.Identity, "Tanh": nn.Tanh, "ReLU": nn.ReLU, "GELU": nn.GELU}
 
 
@@ -90,20 +91,20 @@ class EmbeddingModel:
         for module in json.loads((folder / MODULES_FILE).read_bytes()):
             class_name = str(module["type"]).rpartition(".")[2]
             path = folder / module["path"]
-            is_inside_model = folder in (path, path.parent) and path.name != ".."  # The folder itself, or a child.
-            if not is_inside_model:
+            is_folder_or_child = path == folder or path.parent == folder
+            if not is_folder_or_child or path.name == "..":  # pathlib treats `folder / ".."` as a child of `folder`.
                 raise ValueError(f"{MODULES_FILE} has the invalid path {module['path']!a}")
+            is_dense_after_normalize = class_name == "Dense" and self.normalize  # exo can only normalize at the end.
+            if class_name not in _SUPPORTED_MODULES or is_dense_after_normalize:
+                raise ValueError(f"unsupported sentence-transformers module {class_name!a}")
             if class_name == "Pooling":
                 # An encoder needs this file. A decoder, whose MLX conversion may lack it, has a default pooling mode.
-                if self._family in ENCODER_MODULES or (path / CONFIG).is_file():
+                if EMBEDDING_MODELS[self._family].is_encoder or (path / CONFIG).is_file():
                     self._pooling = load_model_json(path, CONFIG)
-            elif class_name == "Dense" and not self.normalize:  # A projection after Normalize is unsupported.
-                if not has_projections:
-                    self.network.dense += _load_dense(path)
+            elif class_name == "Dense" and not has_projections:
+                self.network.dense += _load_dense(path)
             elif class_name == "Normalize":
                 self.normalize = True
-            elif class_name != "Transformer":
-                raise ValueError(f"unsupported sentence-transformers module {class_name!a}")
 
 
 class _WindowedAttention(nn.Module):  # type: ignore[misc]

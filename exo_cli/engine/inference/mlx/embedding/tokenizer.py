@@ -63,6 +63,8 @@ class InputTokenizer(InputEncoder):
 def _find_surrounding_tokens(tokenizer: Tokenizer) -> tuple[list[int], list[int]]:
     """Return the special tokens that a tokenizer adds before and after a text, by encoding a sample."""
     sample = tokenizer.encode("a")
-    # An added token belongs to no sequence. If the sample has no other token, the first one stands in for the text.
-    text_positions = [index for index, sequence in enumerate(sample.sequence_ids) if sequence is not None] or [0]
+    # `sequence_ids` is None for the special tokens. For example, `[CLS] a [SEP]` gives `[None, 0, None]`.
+    text_positions = [index for index, sequence in enumerate(sample.sequence_ids) if sequence is not None]
+    if not text_positions:  # No token is marked as text, so assume that the text is the first token.
+        return [], sample.ids[1:]
     return sample.ids[: text_positions[0]], sample.ids[text_positions[-1] + 1 :]

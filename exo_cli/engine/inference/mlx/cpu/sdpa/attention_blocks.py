@@ -11,6 +11,7 @@ value. A rounded row times its *scale* gives the original row again. *Packing* c
 *words*, each of which holds one float32 or two int16.
 
 In emitted code, `a.at_least(b)` is the maximum, `a.at_most(b)` the minimum, and `a.like(1.0)` a constant of a's type.
+`a.view(type, lanes)` reinterprets bits, and `a.call(name, result_type, b)` calls the LLVM intrinsic `name(a, b)`.
 """
 
 import math
@@ -37,7 +38,7 @@ from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import (
     AttentionOperands,
     QuantizedRow,
     Row,
-    RowParts,
+    RowSegment,
     reduce_each,
     softmax_weight,
     sum_each,
@@ -48,14 +49,12 @@ KEY_BLOCK = 128
 _MAX_INT16, MAX_VALUE, _MAX_WEIGHT_SUM = 32000.0, 8000.0, 256000.0
 """No 32-bit sum overflows: queries and keys are scaled by their L2 norms, and a block's weights by their sum."""
 _TINY = 1e-18
-_LINE_ELEMENTS = 32
-"""The float16 values in a cache line."""
+_ITEMS_PER_CACHE_LINE = 32  # Of 16 bits each.
 _LINE_WORDS = 16
 _MAX_STRIP_VECTORS = 4
-_MULTIPLY_PAIRS = {4: "llvm.x86.sse2.pmadd.wd", 8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.512"}
+_PMADDWD_BY_LANES = {4: "llvm.x86.sse2.pmadd.wd", 8: "llvm.x86.avx2.pmadd.wd", 16: "llvm.x86.avx512.pmaddw.d.512"}
 
-Progress = Callable[[int], None]
-"""Is called inside a loop with the number of elements that one iteration reads, to prefetch at the same pace."""
+Progress = Callable[[int], None]  # See `BlockEmitter.prefetch`.
 
 
 def ignore_progress(_elements: int) -> None:
@@ -105,6 +104,9 @@ class BlockEmitter:
     """Emits the steps that both kernels take on a block. Only this class and its subclass read the cache.
 
     The arguments `key`, `low` and `high` are indices in the block that was last selected, for both keys and values.
+    A `tile` argument selects a layout: 0 means [row, word], and N > 0 means the transpose [word, row] of N rows.
+    A *segment* is `(rows, first_feature, n_features)`: the addresses at which `lanes` rows store a range of their
+    features. Rows are a single segment, unless their RoPE features are stored in a second array.
     A `progress` argument is a callback from `prefetch`. A loop calls it with the number of elements that one iteration
     reads, and the callback emits prefetches of another block at the same pace.
 
@@ -114,7 +116,7 @@ class BlockEmitter:
         key_words: The number of words in a packed key or query.
         key_scales: The scale of each packed key of the block.
         value_scales: The scale of each value of the block, if values are rounded to int16.
-        strip: The number of value features that `pack_values` takes at a time.
+        strip: The width of a *strip*, which is the range of value features that `pack_values` takes at a time.
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch) -> None:
@@ -127,7 +129,6 @@ class BlockEmitter:
         self.per_word = word_format.per_word
         self.key_words = kind.query_width // self.per_word  # With its RoPE features, a key is as wide as a query.
         self.strip = math.gcd(_MAX_STRIP_VECTORS * self.lanes, kind.value_width)  # It must divide the value width.
-        # Each of these arrays has one entry for each position of the block.
         self.key_scales = scratch.allocate(KEY_BLOCK)
         self.value_scales = scratch.allocate(KEY_BLOCK)
         self._inverse_value_scales = scratch.allocate(KEY_BLOCK)
@@ -146,7 +147,7 @@ class BlockEmitter:
             clamped = positions.at_least(_to_int32(first)).at_most(_to_int32(end - 1))
             (self._cache_slots + key).store(self._operands.find_slot(clamped))
 
-    def key_rows(self, key: Value, count: int) -> RowParts:
+    def key_rows(self, key: Value, count: int) -> list[RowSegment]:
         return self._operands.key_parts([self._slot(key + index) for index in range(count)])
 
     def value_row(self, key: Value) -> Row:
@@ -158,27 +159,28 @@ class BlockEmitter:
     def prefetch(self, row: Row, passes: int, extra_passes: Value | int = 0) -> Progress:
         """Return a callback that gradually prefetches the block of keys or values that starts at `row`.
 
-        Meanwhile, the kernel reads another block `passes + extra_passes` times over, and reports its reads to the
-        callback. With 4 passes, for example, a read of 128 elements prefetches the next 32. `passes` is known at
-        compile time, and `extra_passes` only at run time. A quantized block's scales are prefetched at once.
+        The kernel makes `passes + extra_passes` passes over its current data, and reports each read to the callback.
+        With 4 passes, a read of 128 elements prefetches the next 32 elements, so that prefetching ends with the last
+        pass. `extra_passes` is known only at run time. The scales of a quantized block are prefetched immediately.
         """
-        n_prefetched = Variable(self._emitter.integer(0))  # All offsets count 16-bit units.
-        all_passes = self._emitter.integer(passes) + extra_passes
+        n_items_prefetched = Variable(self._emitter.integer(0))  # This is an index into the pointer `data`.
+        total_passes = self._emitter.integer(passes) + extra_passes
         if isinstance(row, QuantizedRow):
-            scales_per_row = max(self._kind.key_width, self._kind.value_width) // KV_GROUP_SIZE
-            with self._emitter.loop(KEY_BLOCK * scales_per_row, step=_LINE_ELEMENTS) as scale_offset:
+            n_scales = KEY_BLOCK * (max(self._kind.key_width, self._kind.value_width) // KV_GROUP_SIZE)
+            with self._emitter.loop(n_scales, step=_ITEMS_PER_CACHE_LINE) as scale_offset:
                 (row.scales + scale_offset).prefetch(level=2)
-        block_start = row.data.cast("int16") if isinstance(row, QuantizedRow) else row
-        bits_per_element = self._kind.bits or 16  # `bits` is 0 if the cache is not quantized.
+            data, elements_per_item = row.data.cast("int16"), 16 // self._kind.bits  # Index the data as int16 items.
+        else:
+            data, elements_per_item = row, 1
 
-        def advance(n_elements_read: int) -> None:
-            n_units_read = n_elements_read * bits_per_element // 16
-            # The number of prefetch instructions is fixed at compile time, so emit enough for `extra_passes == 0`.
-            for line_offset in range(0, math.ceil(n_units_read / passes), _LINE_ELEMENTS):
-                (block_start + n_prefetched.value + line_offset).prefetch(level=2)
-            n_prefetched.value += (all_passes + (n_units_read - 1)) // all_passes  # ceil(n_units_read / all_passes)
+        def prefetch_next(n_elements_read: int) -> None:
+            n_items_read = n_elements_read // elements_per_item
+            max_items = math.ceil(n_items_read / passes)  # The Python loop below needs a compile-time bound.
+            for offset in range(0, max_items, _ITEMS_PER_CACHE_LINE):
+                (data + n_items_prefetched.value + offset).prefetch(level=2)
+            n_items_prefetched.value += (total_passes + (n_items_read - 1)) // total_passes  # The division rounds up.
 
-        return advance
+        return prefetch_next
 
     def pack_queries(self, rows: Sequence[Row], target: Pointer, tile: int = 0) -> Value:
         """Pack `lanes` queries like `pack_keys`. Return their scales, for scores in base 2."""
@@ -189,62 +191,58 @@ class BlockEmitter:
         """Pack `lanes` keys as [key, word], or with a `tile` as [word, tile], and store their scales."""
         (self.key_scales + key).store(self._pack_rows(self.key_rows(key, self.lanes), target, tile, progress))
 
-    def _pack_rows(self, segments: RowParts, target: Pointer, tile: int, progress: Progress) -> Value:
-        """Pack `lanes` rows into words at `target`. Return a vector of the rows' scales, which are 1 for float32.
-
-        A segment is a range of features of all the rows. There are two segments if RoPE features are stored separately.
-        `tile` selects the layout of the target, as `_store_words` describes.
-        """
-        lanes = self.lanes
-        features_per_vector = lanes * self.per_word
-        ones = self._emitter.constant([1.0] * lanes)
-        scales = self._measure_rows(segments, progress) if self.is_int16 else ones
+    def _pack_rows(self, segments: list[RowSegment], target: Pointer, tile: int, progress: Progress) -> Value:
+        """Pack `lanes` rows into words at `target`. Return a vector of the rows' scales, which are 1 for float32."""
+        features_per_vector = self.lanes * self.per_word
+        ones = self._emitter.constant([1.0] * self.lanes)
+        scales = self._compute_row_scales(segments, progress) if self.is_int16 else ones
         inverse_scales = ones / scales
         for rows, first_feature, n_features in segments:
-            with self._emitter.loop(n_features, step=features_per_vector) as feature:
-                progress(lanes * features_per_vector)  # Prefetch in step with the reads of this iteration.
+            with self._emitter.loop(n_features, step=features_per_vector) as offset:
+                progress(len(rows) * features_per_vector)
                 vectors = []
                 for index, row in enumerate(rows):
-                    inverse_scale = inverse_scales.shuffle([index] * lanes)  # Broadcast this row's entry.
-                    # For int16, two consecutive runs of `lanes` features fill the low and high halves of the words.
-                    # For float32, `_pack` ignores the second run.
-                    first_run, second_run = row + feature, row + feature + lanes
-                    vectors.append(self._pack([(first_run, inverse_scale), (second_run, inverse_scale)]))
-                self._store_words(vectors, target, feature + first_feature, tile)
+                    inverse_scale = inverse_scales.shuffle([index] * self.lanes)  # Broadcast this row's entry.
+                    vectors.append(self._load_words(row, offset, inverse_scale))
+                self._store_words(vectors, target, first_feature=offset + first_feature, tile=tile)
         return scales
 
-    def _measure_rows(self, segments: RowParts, progress: Progress) -> Value:
-        """Return a vector with the int16 scale of each of `lanes` rows. A segment is a range of the rows' features.
+    def _load_words(self, row: Row, offset: Value, inverse_scale: Value) -> Value:
+        """Pack a row's features from `offset` on into one vector. An int16 word holds features i and `i + lanes`."""
+        first_features, next_features = row + offset, row + offset + self.lanes
+        if not self.is_int16:
+            return first_features.load(self.lanes)
+        return self._pack([first_features, next_features], factors=[inverse_scale, inverse_scale])
+
+    def _compute_row_scales(self, segments: list[RowSegment], progress: Progress) -> Value:
+        """Return a vector whose lane i is the scale for rounding row i to int16.
 
         The scale brings a row's L2 norm to `_MAX_INT16`. A dot product is at most the product of two norms, so the dot
         product of a rounded query and a rounded key cannot overflow int32.
         """
-        lanes = self.lanes
-        sums_of_squares = [self._emitter.accumulator(lanes) for _ in range(lanes)]  # One for each row.
+        n_rows = self.lanes
+        sums_of_squares = [self._emitter.accumulator(self.lanes) for _ in range(n_rows)]
         for rows, _first_feature, n_features in segments:
-            with self._emitter.loop(n_features, step=lanes) as column:
-                progress(lanes * lanes)  # Prefetch in step with this iteration, which reads a vector from each row.
+            with self._emitter.loop(n_features, step=self.lanes) as offset:
+                progress(n_rows * self.lanes)
                 for row, total in zip(rows, sums_of_squares, strict=True):
-                    features = (row + column).load(lanes)
+                    features = (row + offset).load(self.lanes)
                     total.value = features.multiply_add(features, total.value)
         norms = sum_each([total.value for total in sums_of_squares]).math("sqrt")
         return norms.at_least(_TINY) * (1 / _MAX_INT16)
 
-    def _store_words(self, vectors: list[Value], target: Pointer, first_feature: Value, tile_rows: int) -> None:
-        """Store one vector of packed 32-bit words for each of `lanes` rows. The vectors begin at `first_feature`.
-
-        If `tile_rows` is 0, the target is row-major: [row, word]. Otherwise it is transposed: [word, tile_rows].
-        """
-        is_transposed = tile_rows != 0
+    def _store_words(self, vectors: list[Value], target: Pointer, first_feature: Value, tile: int) -> None:
+        """Store `vectors[i]` in row i of the packed matrix at `target`, from the word that holds `first_feature` on."""
+        is_transposed = tile != 0  # The matrix is then [word, row] with `tile` rows, instead of [row, word].
+        row_stride, word_stride = (1, tile) if is_transposed else (self.key_words, 1)
         first_word = first_feature // self.per_word
-        word_stride = tile_rows if is_transposed else 1
         start = target + first_word * word_stride
-        if is_transposed:
+        if is_transposed:  # A store writes adjacent addresses, so it needs a vector with one word from every row.
             for word, vector in enumerate(transpose(vectors)):
                 (start + word * word_stride).store(vector)
         else:
             for row, vector in enumerate(vectors):
-                (start + row * self.key_words).store(vector)
+                (start + row * row_stride).store(vector)
 
     def measure_values(self, low: Value, high: Value) -> None:
         """Store the int16 scale of each value at the block's indices `range(low, high)`, and the inverse of that scale.
@@ -275,34 +273,32 @@ class BlockEmitter:
     def pack_values(
         self, low: Value, high: Value, column: Value, target: Pointer, progress: Progress = ignore_progress
     ) -> None:
-        """Pack `values[low:high, column : column + self.strip]` of the block into words at `target`.
+        """Pack one strip, `values[low:high, column : column + self.strip]` of the block, into words at `target`.
 
-        An int16 word holds the same feature of two adjacent values. Each value is first divided by its scale, so
-        `measure_values` must already have stored the inverse scales. `locate_values` gives the layout of the target.
+        An int16 word holds the same feature of two adjacent tokens. Each token's value is first divided by its scale,
+        which `measure_values` must already have stored. Offsets in `target` count from the strip's first feature.
         """
-        with self._emitter.loop_between(low, high, step=self.per_word) as index:
-            progress(self.strip * self.per_word)  # Prefetch in step with the reads of this iteration.
-            rows_and_inverse_scales = [  # The one or two values that share a word.
-                (self.value_row(index + offset) + column, (self._inverse_value_scales + index + offset).load())
-                for offset in range(self.per_word)
-            ]
-            features = range(0, self.strip, self.lanes)  # The first feature of each vector, within the strip.
-            vectors = [
-                self._pack([(row + feature, inverse_scale) for row, inverse_scale in rows_and_inverse_scales])
-                for feature in features
-            ]
-            for feature, vector in zip(features, vectors, strict=True):
-                self.locate_values(target, self._emitter.integer(feature), index).store(vector)
+        with self._emitter.loop_between(low, high, step=self.per_word) as token:
+            progress(self.strip * self.per_word)
+            strips, inverse_scales = [], []  # One entry for each token that shares the words.
+            for i in range(self.per_word):
+                strips.append(self.value_row(token + i) + column)
+                inverse_scales.append((self._inverse_value_scales + token + i).load())
+            vector_offsets = range(0, self.strip, self.lanes)
+            vectors = [self._pack([strip + offset for strip in strips], inverse_scales) for offset in vector_offsets]
+            for offset, vector in zip(vector_offsets, vectors, strict=True):
+                self.locate_values(target, self._emitter.integer(offset), token).store(vector)
 
     def locate_values(self, values: Pointer, column: Value, key: Value) -> Pointer:
         """Return the address of the packed vector that starts at a feature. The layout is [vector, word, lane]."""
         return values + column * (KEY_BLOCK // self.per_word) + key * (self.lanes // self.per_word)
 
-    def _pack(self, sources: Sequence[tuple[Row, Value]]) -> Value:
-        """Return a vector of words from the first `per_word` sources, each with the factor that scales it."""
+    def _pack(self, sources: Sequence[Row], factors: Sequence[Value]) -> Value:
+        """Load one vector of words: from one source as float32, or from two sources times `factors` as int16."""
         if not self.is_int16:
-            return sources[0][0].load(self.lanes)
-        return pack_pair(*(round_scaled(row.load(self.lanes), factor) for row, factor in sources))
+            return sources[0].load(self.lanes)
+        low, high = (round_scaled(row.load(self.lanes), factor) for row, factor in zip(sources, factors, strict=True))
+        return pack_pair(low, high)
 
     def multiply(
         self,
@@ -315,30 +311,34 @@ class BlockEmitter:
     ) -> list[list[Value]]:
         """Emit a register-tiled matmul of packed words, and return its float32 result vectors as [scalar][vector].
 
-        Each result is `sum(vector[k * strides[0]] * scalar[k * strides[1]] for k in range(depth))`. A vector operand is
-        `lanes` words, and a scalar operand is one word that is broadcast. If the words are int16 pairs, the product of
-        two words is the dot product of the pairs: `(a, b) * (c, d) = a * c + b * d`.
+        Each result is `sum(vector[k * vector_stride] * scalar[k * scalar_stride] for k in range(depth))`. An element of
+        `vectors` points to `lanes` words at each k. An element of `scalars` points to one word, which is broadcast.
+        The product of two int16 words is the dot product of their halves: `(a, b) * (c, d) = a * c + b * d`.
         """
         vector_stride, scalar_stride = strides
         emitter = self._emitter
         dtype = "int32" if self.is_int16 else "float32"
         zero = emitter.constant([0] * lanes, INT) if self.is_int16 else emitter.constant([0.0] * lanes)
         accumulators = [[Variable(zero) for _ in vectors] for _ in scalars]
-        with emitter.loop(depth) as step:
-            progress(len(vectors) * lanes * self.per_word)  # Prefetch in step with the elements that are read below.
-            loaded_vectors = [(pointer.cast(dtype) + step * vector_stride).load(lanes) for pointer in vectors]
-            for scalar_pointer, row in zip(scalars, accumulators, strict=True):
-                word = (scalar_pointer.cast(dtype) + step * scalar_stride).load().broadcast(lanes)
-                for vector, accumulator in zip(loaded_vectors, row, strict=True):
-                    if self.is_int16:  # pmaddwd multiplies the int16 halves of two words and adds both products.
-                        left = vector.view(SHORT, 2 * lanes)
-                        right = word.view(SHORT, 2 * lanes)
-                        accumulator.value += left.call(_MULTIPLY_PAIRS[lanes], vector_type(INT, lanes), right)
-                    else:
-                        accumulator.value = vector.multiply_add(word, accumulator.value)
+        with emitter.loop(depth) as k:
+            progress(len(vectors) * lanes * self.per_word)
+            loaded_vectors = [(pointer.cast(dtype) + k * vector_stride).load(lanes) for pointer in vectors]
+            for pointer, scalar_accumulators in zip(scalars, accumulators, strict=True):
+                scalar = (pointer.cast(dtype) + k * scalar_stride).load().broadcast(lanes)
+                for vector, accumulator in zip(loaded_vectors, scalar_accumulators, strict=True):
+                    self._add_product(accumulator, vector, scalar)
         if self.is_int16:
             return [[accumulator.value.convert("sitofp", FLOAT) for accumulator in row] for row in accumulators]
         return [[accumulator.value for accumulator in row] for row in accumulators]
+
+    def _add_product(self, accumulator: Variable, left: Value, right: Value) -> None:
+        """Multiply two vectors of words lane by lane, and add the products to `accumulator`."""
+        lanes = left.lanes
+        if self.is_int16:  # x86's pmaddwd computes the int32 `a * c + b * d` from the words `(a, b)` and `(c, d)`.
+            left_int16, right_int16 = left.view(SHORT, 2 * lanes), right.view(SHORT, 2 * lanes)
+            accumulator.value += left_int16.call(_PMADDWD_BY_LANES[lanes], vector_type(INT, lanes), right_int16)
+        else:
+            accumulator.value = left.multiply_add(right, accumulator.value)
 
     def score(self, products: Value, query_scales: Value, key_scales: Value, bias: Pointer) -> Value:
         scores = self._kind.cap(products * query_scales * key_scales)
@@ -350,21 +350,18 @@ def _to_int32(value: Value) -> Value:
 
 
 def _max_of_each_int16_vector(vectors: Sequence[Variable]) -> Value:
-    """Given N vectors of 2 * N int16 values, return one int16 vector whose lane i is the maximum of `vectors[i]`.
+    """Given N vectors of 2 * N int16 values, return one int16 vector whose lane i is the maximum of `vectors[i]`."""
+    # `reduce_each` needs as many lanes as vectors, so view each vector as N words of two int16 values.
+    word_vectors = [vector.value.view(INT, lanes=len(vectors)) for vector in vectors]
+    candidates = reduce_each(word_vectors, _max_of_halves)  # One half of word i is now the maximum of `vectors[i]`.
+    max_in_low_halves = _max_of_halves(candidates, candidates >> 16)  # Compare each low half with its high half.
+    return max_in_low_halves.convert("trunc", SHORT)  # Keep only the low half of each word.
 
-    `reduce_each` needs N vectors of N lanes, so two neighboring int16 values travel together as one int32 *pair*.
-    """
-    n_pairs = len(vectors)
 
-    def max_of_pairs(left: Value, right: Value) -> Value:
-        """Compute `(max(a, c), max(b, d))` for the pairs `(a, b)` and `(c, d)` in each lane."""
-        return left.view(SHORT, 2 * n_pairs).at_least(right.view(SHORT, 2 * n_pairs)).view(INT, n_pairs)
-
-    # Reduce each vector to a single pair. Lane i of `pairs` is the result for `vectors[i]`.
-    pairs = reduce_each([vector.value.view(INT, n_pairs) for vector in vectors], max_of_pairs)
-    # Compare the low half of each pair with its high half, and keep only the low half, which is now the larger one.
-    high_halves = pairs >> 16
-    return max_of_pairs(pairs, high_halves).convert("trunc", SHORT)
+def _max_of_halves(left: Value, right: Value) -> Value:
+    """Compute `(max(a, c), max(b, d))` for the int16 words `(a, b)` and `(c, d)` in each lane of two vectors."""
+    left_int16, right_int16 = left.view(SHORT, 2 * left.lanes), right.view(SHORT, 2 * right.lanes)
+    return left_int16.at_least(right_int16).view(INT, left.lanes)
 
 
 class WeightSums:

@@ -93,8 +93,9 @@ class QuantizedRow:
 
 
 Row = Pointer | QuantizedRow
-RowParts = list[tuple[list[Row], int, int]]
-"""For each array that holds features of some rows: their addresses, their offset in the query, and their width."""
+RowSegment = tuple[list[Row], int, int]
+"""The features that one array holds for some rows: the rows' addresses, the first feature, and the feature count."""
+RowParts = list[RowSegment]
 
 
 class AttentionOperands:
@@ -188,38 +189,28 @@ def sum_each(vectors: list[Value]) -> Value:
 def reduce_each(vectors: list[Value], combine: Callable[[Value, Value], Value]) -> Value:
     """Reduce each of N vectors of N lanes with `combine`, and return a vector whose lane i is the result for vector i.
 
-    N is a power of two. Every vector is reduced in the same order, so a result does not depend on its lane.
-    The comments show the addition of 8 vectors a to h, with `|` between two groups of lanes.
+    N is a power of two. Each step halves the number of vectors: it shuffles two vectors so that subtotals of the same
+    input line up, and combines them. Every input is reduced in the same order, so a result does not depend on its lane.
     """
-    lanes = len(vectors)
-    group_lanes = min(lanes, _GROUP_LANES)
-    even = _list_even_lanes(lanes, group_lanes)
-    odd = [lane + 1 for lane in even]
-    # Reduce within groups. The first step turns a and b into `a0+a1 a2+a3 b0+b1 b2+b3 | a4+a5 a6+a7 b4+b5 b6+b7`.
-    # After the second step, two vectors hold each group's subtotals: `a b c d | a b c d` and `e f g h | e f g h`.
-    n_groups = lanes // group_lanes
-    while len(vectors) > n_groups:
-        pairs = zip(vectors[::2], vectors[1::2], strict=True)
-        vectors = [combine(left.shuffle(even, right), left.shuffle(odd, right)) for left, right in pairs]
-    # Reduce across groups. `_swap_runs` turns both of those vectors into `a b c d | e f g h`, ready to be added.
+    inputs_per_vector = 1  # How many of the N inputs have their subtotals in each of `vectors`.
     while len(vectors) > 1:
-        run_lanes = lanes // len(vectors)  # The lanes that trade places at once: 4 in the example.
         pairs = zip(vectors[::2], vectors[1::2], strict=True)
-        vectors = [combine(*_swap_runs(left, right, size=run_lanes)) for left, right in pairs]
+        if inputs_per_vector < _GROUP_LANES:  # An input still has several subtotals in each group. Combine neighbors.
+            vectors = [combine(*_split_even_and_odd_lanes(left, right)) for left, right in pairs]
+        else:  # An input has only one subtotal in each chunk of `inputs_per_vector` lanes. Combine neighboring chunks.
+            vectors = [combine(*_split_even_and_odd_chunks(left, right, inputs_per_vector)) for left, right in pairs]
+        inputs_per_vector *= 2
     return vectors[0]
 
 
-def _list_even_lanes(lanes: int, group_lanes: int) -> list[int]:
-    """Return the indices with which `a.shuffle(indices, b)` picks the even lanes of a and then b, group by group.
-
-    With 8 lanes in groups of 4, the shuffle gives `a0 a2 b0 b2 a4 a6 b4 b6`.
-    """
-    indices: list[int] = []
-    for group_start in range(0, lanes, group_lanes):
-        from_a = range(group_start, group_start + group_lanes, 2)
-        from_b = [lanes + lane for lane in from_a]
-        indices += [*from_a, *from_b]
-    return indices
+def _split_even_and_odd_lanes(a: Value, b: Value) -> tuple[Value, Value]:
+    """Return `a0 a2 b0 b2` and `a1 a3 b1 b3`. In wider vectors, every group of lanes is shuffled in this way."""
+    group_lanes = min(a.lanes, _GROUP_LANES)
+    even_lanes: list[int] = []
+    for start in range(0, a.lanes, group_lanes):
+        from_a = range(start, start + group_lanes, 2)
+        even_lanes += [*from_a, *(a.lanes + lane for lane in from_a)]
+    return a.shuffle(even_lanes, b), a.shuffle([lane + 1 for lane in even_lanes], b)
 
 
 def _list_interleaved_lanes(selected: Sequence[int], lanes: int) -> list[int]:
@@ -231,23 +222,20 @@ def _list_interleaved_lanes(selected: Sequence[int], lanes: int) -> list[int]:
 
 
 def transpose(vectors: list[Value]) -> list[Value]:
-    """Transpose a square matrix whose size is a power of two, in log2(size) steps of shuffles.
-
-    The first steps interleave lanes within groups of `_GROUP_LANES`. The others exchange whole runs of lanes.
-    """
-    vectors = list(vectors)
-    lanes = len(vectors)
-    group_lanes = min(lanes, _GROUP_LANES)
-    for level in range(lanes.bit_length() - 1):
-        distance = 1 << level
-        if distance < group_lanes:
-            vectors = _interleave_within_groups(vectors, group_lanes)
-        else:
-            for index in range(lanes):
-                if not index & distance:  # Visit each pair of rows that are `distance` apart once.
-                    partner = index + distance
-                    vectors[index], vectors[partner] = _swap_runs(vectors[index], vectors[partner], distance)
-    return vectors
+    """Transpose a square matrix whose rows are `vectors`. Its size must be a power of two."""
+    rows, size = list(vectors), len(vectors)
+    # First transpose each 4 x 4 submatrix, which takes log2(4) rounds of interleaving. A smaller matrix is done whole.
+    submatrix_size = min(size, _GROUP_LANES)
+    for _ in range(int(math.log2(submatrix_size))):
+        rows = _interleave_within_groups(rows, submatrix_size)
+    # If the submatrices of [[A, B], [C, D]] are transposed, swapping B and C transposes that whole, larger matrix.
+    while submatrix_size < size:
+        for first_row in range(0, size, 2 * submatrix_size):
+            for upper in range(first_row, first_row + submatrix_size):
+                lower = upper + submatrix_size  # The rows `A B` and `C D` become `A C` and `B D`.
+                rows[upper], rows[lower] = _split_even_and_odd_chunks(rows[upper], rows[lower], submatrix_size)
+        submatrix_size *= 2
+    return rows
 
 
 def _interleave_within_groups(rows: list[Value], group_lanes: int) -> list[Value]:
@@ -267,7 +255,10 @@ def _interleave_within_groups(rows: list[Value], group_lanes: int) -> list[Value
     return interleaved
 
 
-def _swap_runs(left: Value, right: Value, size: int) -> tuple[Value, Value]:
-    """Swap the odd runs of `size` lanes in `left` with the even ones in `right`."""
-    order = [lane - size + left.lanes if lane & size else lane for lane in range(left.lanes)]
-    return left.shuffle(order, right), left.shuffle([lane + size for lane in order], right)
+def _split_even_and_odd_chunks(a: Value, b: Value, chunk_lanes: int) -> tuple[Value, Value]:
+    """Cut a and b into chunks of `chunk_lanes` lanes, and return the chunks `A0 B0 A2 B2 ...` and `A1 B1 A3 B3 ...`."""
+    even_chunks: list[int] = []
+    for start in range(0, a.lanes, 2 * chunk_lanes):
+        from_a = range(start, start + chunk_lanes)
+        even_chunks += [*from_a, *(a.lanes + lane for lane in from_a)]
+    return a.shuffle(even_chunks, b), a.shuffle([lane + chunk_lanes for lane in even_chunks], b)

@@ -29,14 +29,13 @@ from exo_cli.engine.inference.mlx.cpu.sdpa.kv_quantization import quantize, rota
 _NO_WINDOW = 1 << 30
 _POSITIONS_PER_TASK = 16
 _BOUNDS_PER_QUERY = 4
-_N_KV_DESCRIPTORS = 4
-_COPY_TYPES = {"float32": ("float32", "float16"), "uint32": ("int32", "int32"), "float16": ("int16", "int16")}
-"""By the type of a new array: the types as which it is loaded and stored."""
-_START, _OLDEST, _N_FILLERS, _CAPACITY, _WINDOW, _LEFT_PADDING, _SEQUENCE_LENGTH = range(7)
-"""The fields of `CachedAttention._cache_state`. The last two repeat for each batch row."""
+_MAX_CACHE_BUFFERS = 4
+_LOAD_STORE_DTYPES = {"float32": ("float32", "float16"), "uint32": ("int32", "int32"), "float16": ("int16", "int16")}
+_START_FIELD, _OLDEST_FIELD, _N_FILLERS_FIELD, _CAPACITY_FIELD, _WINDOW_FIELD = range(5)  # Indices in `_cache_state`.
+_LEFT_PADDING_FIELD, _SEQUENCE_LENGTH_FIELD = 5, 6  # These belong to batch row 0, and repeat for each further row.
 _N_COMMON_FIELDS, _FIELDS_PER_ROW = 5, 2
-_LEFT_PADDING_OF_EACH_ROW = slice(_LEFT_PADDING, None, _FIELDS_PER_ROW)
-_SEQUENCE_LENGTH_OF_EACH_ROW = slice(_SEQUENCE_LENGTH, None, _FIELDS_PER_ROW)
+_LEFT_PADDING_SLICE = slice(_LEFT_PADDING_FIELD, None, _FIELDS_PER_ROW)
+_SEQUENCE_LENGTH_SLICE = slice(_SEQUENCE_LENGTH_FIELD, None, _FIELDS_PER_ROW)
 _BOUNDS_DESCRIPTOR, _STATE_DESCRIPTOR, _FIRST_SOURCE_DESCRIPTOR = range(3)  # Rows of the append kernel's table.
 
 
@@ -121,8 +120,9 @@ class CachedAttention(AttentionOperation):
         self._window = window
         self._is_cache_shared = is_shared
         self._is_chunked = is_chunked
-        self._part_dtypes = (mx.uint32, mx.float16) if kind.bits else (mx.float16,)  # `bits` is 0 unless quantized.
-        self._bound_buffers: list[Buffers] = []  # The cache buffers to which the kernels' tables point.
+        self._is_quantized = kind.bits != 0
+        self._part_dtypes = (mx.uint32, mx.float16) if self._is_quantized else (mx.float16,)
+        self._buffers_in_tables: list[Buffers] = []
 
     def describe(self) -> str:
         window_name = "chunk" if self._is_chunked else "window"
@@ -134,74 +134,81 @@ class CachedAttention(AttentionOperation):
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         """Plan the tasks of the append kernel, and then the tasks of the attention kernel."""
         queries, *kv_and_sinks = inputs
-        n_kv_arrays = 2 * len(self._part_dtypes)  # Each part of the cache gets new keys and new values.
-        new_arrays = kv_and_sinks[:n_kv_arrays]
-        sinks = kv_and_sinks[n_kv_arrays] if len(kv_and_sinks) > n_kv_arrays else None
-        _result, _scratch, bounds, *_ = outputs  # The append kernel writes `bounds`, and the attention reads them.
-        append = self._plan_append(new_arrays, bounds)
-        score_bias = None
-        cache_placeholders = [None] * _N_KV_DESCRIPTORS  # `bind` replaces these with the cache's buffers.
-        attention = self.plan_attention(queries, sinks, outputs, (bounds, score_bias), *cache_placeholders)
-        return [append, *attention]
+        n_new_arrays = 2 * len(self._part_dtypes)  # Each part of the cache gets new keys and new values.
+        new_arrays = kv_and_sinks[:n_new_arrays]
+        sinks = kv_and_sinks[n_new_arrays] if len(kv_and_sinks) > n_new_arrays else None
+        bounds = outputs[2]  # The first two outputs are the attention kernel's result and its scratch memory.
+        self._create_append_table(new_arrays, bounds)
+        append_step = self._plan_append(new_arrays)
+        mask = (bounds, None)  # The bounds alone describe a causal mask, so no additive bias is needed.
+        cache_placeholders = [None] * _MAX_CACHE_BUFFERS  # These reserve descriptors, which `bind` fills in.
+        return [append_step, *self.plan_attention(queries, sinks, outputs, mask, *cache_placeholders)]
 
-    def _plan_append(self, new_arrays: list[Array], bounds: Array) -> Step:
-        """Create the append kernel's table and tasks, and record the shapes that `bind` needs.
+    def _create_append_table(self, new_arrays: list[Array], bounds: Array) -> None:
+        """Create the append kernel's table and `_cache_state`, and record the shapes that `bind` needs.
 
-        `new_arrays` has the new keys and then the new values for each part of the cache, as [B, n_kv_heads, L, D].
+        `new_arrays` is `[keys, values]`, followed by `[key_scales, value_scales]` for a quantized cache.
         """
-        self._shape = new_arrays[0].shape[:3]
-        self._key_widths = [keys.shape[3] for keys in new_arrays[0::2]]
-        self._value_widths = [values.shape[3] for values in new_arrays[1::2]]
-        batch_size, n_kv_heads, length = self._shape
+        keys_by_part, values_by_part = new_arrays[0::2], new_arrays[1::2]
+        batch_size, n_kv_heads, length, _ = keys_by_part[0].shape
+        self._shape = batch_size, n_kv_heads, length
+        self._key_widths = [keys.shape[3] for keys in keys_by_part]
+        self._value_widths = [values.shape[3] for values in values_by_part]
         self._cache_state = np.zeros(_N_COMMON_FIELDS + _FIELDS_PER_ROW * batch_size, np.int32)
         cache_placeholders = [None] * len(new_arrays)  # `bind` replaces these with the cache's buffers.
         self._append_table = describe_arrays(bounds, self._cache_state, *new_arrays, *cache_placeholders)
-        self._bound_buffers = []  # The new table does not point to any cache yet.
-        # These three arrays have one entry per task. A task appends a range of positions of one batch row.
+        self._buffers_in_tables = []
+
+    def _plan_append(self, new_arrays: list[Array]) -> Step:
+        """Plan tasks that each append some positions of one batch row. Each new array is [B, n_kv_heads, L, D]."""
+        batch_size, n_kv_heads, length = self._shape
         batch_rows, first_positions = index_grid(range(batch_size), range(0, length, _POSITIONS_PER_TASK))
         position_counts = np.minimum(_POSITIONS_PER_TASK, length - first_positions)
+        per_task_args = batch_rows, first_positions, position_counts  # Each of these arrays has one entry per task.
         dtypes_and_widths = tuple((array.dtype.name, array.shape[3]) for array in new_arrays)
         kernel = _compile_append(dtypes_and_widths, self._is_chunked)
-        table_address = buffer_address(self._append_table)
-        return build_tasks(kernel, table_address, batch_rows, first_positions, position_counts, n_kv_heads, length)
+        return build_tasks(kernel, buffer_address(self._append_table), *per_task_args, n_kv_heads, length)
 
     def bind(self, cache: Any, n_fillers: int = 0) -> None:
         """Make room in the cache for the new positions, and tell the kernels where to write and read."""
         batch_size, n_kv_heads, length = self._shape
-        parts = cache.parts if self.kind.bits else (cache,)
+        parts = cache.parts if self._is_quantized else (cache,)
         if not self._is_cache_shared:  # In a shared cache, an earlier layer has already made room.
             for index, part in enumerate(parts):
                 key_shape = batch_size, n_kv_heads, length - n_fillers, self._key_widths[index]
                 reserve_positions(part, key_shape, self._value_widths[index], self._part_dtypes[index])
         first_part = parts[0]  # All parts hold the same positions.
         current_buffers = [part.buffers for part in parts]
-        if current_buffers != self._bound_buffers:  # This is another cache, or the cache has been reallocated.
+        if current_buffers != self._buffers_in_tables:  # This is another cache, or the cache has been reallocated.
             self._switch_buffers(current_buffers, max_window=getattr(first_part, "max_size", _NO_WINDOW))
-        self._cache_state[_START] = first_part.buffers.start  # The cache index of the first new position.
-        self._cache_state[_OLDEST] = first_part.buffers.oldest  # The cache index of the oldest position.
-        self._cache_state[_N_FILLERS] = n_fillers
+        # `reserve_positions` has recorded in `buffers` the cache indices of the first new token and the oldest token.
+        self._cache_state[_START_FIELD] = first_part.buffers.start
+        self._cache_state[_OLDEST_FIELD] = first_part.buffers.oldest
+        self._cache_state[_N_FILLERS_FIELD] = n_fillers
         if hasattr(first_part, "left_padding"):  # Only a batched cache has padding.
-            self._cache_state[_LEFT_PADDING_OF_EACH_ROW] = np.asarray(first_part.left_padding)
-        self._cache_state[_SEQUENCE_LENGTH_OF_EACH_ROW] = np.asarray(first_part.offset)
+            self._cache_state[_LEFT_PADDING_SLICE] = np.asarray(first_part.left_padding)
+        self._cache_state[_SEQUENCE_LENGTH_SLICE] = np.asarray(first_part.offset)
 
-    def _switch_buffers(self, buffers: list[Buffers], max_window: int) -> None:
-        """Point both kernels' tables at new cache buffers, and reset `_cache_state`. `buffers` has an item per part."""
-        self._bound_buffers = buffers
-        descriptors = np.concatenate([part_buffers.rows for part_buffers in buffers])  # Each part's keys and values.
+    def _switch_buffers(self, buffers_by_part: list[Buffers], max_window: int) -> None:
+        """Make both kernels use other cache buffers, and store the new capacity and window in `_cache_state`."""
+        self._buffers_in_tables = buffers_by_part
+        self._write_cache_descriptors(descriptors=np.concatenate([buffers.rows for buffers in buffers_by_part]))
+        self._cache_state[_N_COMMON_FIELDS:] = 0  # Forget each batch row's left padding and sequence length.
+        self._cache_state[_CAPACITY_FIELD] = buffers_by_part[0].capacity
+        self._cache_state[_WINDOW_FIELD] = min(self._window, max_window)
+
+    def _write_cache_descriptors(self, descriptors: Array) -> None:
+        """Write the descriptors of the cache to the end of both tables. Each part has two: its keys and its values."""
         self._append_table[-len(descriptors) :] = descriptors
         # The attention table ends with four descriptors: keys, values, key scales or RoPE keys, and value scales.
-        kv_descriptors = self.table[-_N_KV_DESCRIPTORS:]  # This is a view of the table.
-        if self.kind.bits:
-            kv_descriptors[:] = descriptors
+        if self._is_quantized:
+            self.table[-_MAX_CACHE_BUFFERS:] = descriptors
         elif self.kind.rope_width:  # In latent attention, one buffer serves as both keys and values.
             latents, rope_keys = descriptors
-            kv_descriptors[:] = latents, latents, rope_keys, rope_keys  # The kernel ignores the last descriptor.
+            self.table[-_MAX_CACHE_BUFFERS:] = latents, latents, rope_keys, rope_keys  # The last entry is unused.
         else:
             keys, values = descriptors
-            kv_descriptors[:] = keys, values, values, values  # The kernel ignores the last two descriptors.
-        self._cache_state[_N_COMMON_FIELDS:] = 0  # Forget each batch row's left padding and sequence length.
-        self._cache_state[_CAPACITY] = buffers[0].capacity
-        self._cache_state[_WINDOW] = min(self._window, max_window)
+            self.table[-_MAX_CACHE_BUFFERS:] = keys, values, values, values  # The last two entries are unused.
 
 
 @cache
@@ -222,7 +229,9 @@ class _AppendEmitter:
 
     The kernel's table lists the bounds, the cache's state, the new arrays (sources), and the cache's buffers (targets).
     A *position* counts from the start of the input, fillers included. An *index* counts in the cache, and may exceed
-    the capacity of a ring buffer. `_start_index` is where the first new token goes. `a.at_least(b)` emits max(a, b).
+    the capacity of a ring buffer. `_start_index` is where the first new token goes, and `_oldest_index` is the oldest
+    token that is still cached. The cache's state is an int32 array, which the `_*_FIELD` constants index. It has
+    five fields for the whole batch, followed by `_FIELDS_PER_ROW` for each batch row. `a.at_least(b)` emits max(a, b).
     """
 
     def __init__(self, emitter: Emitter) -> None:
@@ -230,33 +239,35 @@ class _AppendEmitter:
         self._emitter = emitter
         self._batch_row, self._first_position, self._n_positions, self._n_kv_heads, input_length = emitter.integers
         self._bounds = StridedArray(emitter, _BOUNDS_DESCRIPTOR, "int32")
-        cache_state = StridedArray(emitter, _STATE_DESCRIPTOR, "int32").at()
-        left_padding_field = self._batch_row * _FIELDS_PER_ROW + _LEFT_PADDING
-        sequence_length_field = self._batch_row * _FIELDS_PER_ROW + _SEQUENCE_LENGTH
+        cache_state = StridedArray(emitter, _STATE_DESCRIPTOR, "int32").at()  # The address of the array's first field.
+        left_padding_field = self._batch_row * _FIELDS_PER_ROW + _LEFT_PADDING_FIELD
+        sequence_length_field = self._batch_row * _FIELDS_PER_ROW + _SEQUENCE_LENGTH_FIELD
 
         def load(field: Value | int) -> Value:
             return (cache_state + field).load().convert("sext", LONG)
 
-        self._start_index = load(_START)
-        self._oldest_index = load(_OLDEST)
-        self._n_fillers = load(_N_FILLERS)
-        self._capacity = load(_CAPACITY)
-        self._window = load(_WINDOW)
+        self._start_index = load(_START_FIELD)
+        self._oldest_index = load(_OLDEST_FIELD)
+        self._n_fillers = load(_N_FILLERS_FIELD)
+        self._capacity = load(_CAPACITY_FIELD)
+        self._window = load(_WINDOW_FIELD)
         self._left_padding = load(left_padding_field)
         sequence_length = load(sequence_length_field)  # This includes the new tokens.
-        self._origin = self._to_index(input_length) - sequence_length
+        sequence_end_index = self._to_index(input_length)
+        self._origin = sequence_end_index - sequence_length  # The index of the sequence's first token.
 
     def _to_index(self, position: Value) -> Value:
         return self._start_index + position - self._n_fillers
 
     def store_bounds(self, is_chunked: bool) -> None:
-        """Store each query's bounds. A query sees back to the start of its window or chunk, except for left padding."""
+        """Store each query's bounds. A query sees the keys of its window up to itself, but never the left padding."""
         with self._emitter.loop(self._n_positions) as offset:
             position = self._first_position + offset
             index = self._to_index(position)
-            n_earlier_keys = (index - self._origin) % self._window if is_chunked else self._window - 1
-            # The padding count turns negative once a sliding window has moved past all the padding.
-            padding_end = self._oldest_index + self._left_padding.at_least(0)
+            chunk_size = window = self._window  # A chunked window starts at a multiple of its size and does not slide.
+            n_earlier_keys = (index - self._origin) % chunk_size if is_chunked else window - 1
+            # A ring buffer subtracts every token that it drops from `left_padding`. A negative count means no padding.
+            padding_end = self._oldest_index + self._left_padding.at_least(0)  # Padding begins at the oldest token.
             first_key = padding_end.at_least(index - n_earlier_keys)
             causal_end = index + 1
             is_filler = position.less_than(self._n_fillers)
@@ -265,19 +276,23 @@ class _AppendEmitter:
                 (self._bounds.at(self._batch_row, position) + field).store(value.convert("trunc", INT))
 
     def copy_to_cache(self, dtypes_and_widths: tuple[tuple[str, int], ...]) -> None:
-        """Copy the task's positions, except for fillers, from each new array into its buffer in the cache."""
+        """Copy the task's positions, except for fillers, from each source array to its target buffer in the cache.
+
+        A float32 source is converted to float16. The integers and scales of a quantized source are copied unchanged.
+        """
         emitter = self._emitter
         n_sources = len(dtypes_and_widths)
         first_real_position = self._first_position.at_least(self._n_fillers)
         with emitter.loop_between(first_real_position, self._first_position + self._n_positions) as position:
             index = self._to_index(position)
-            wrapped_index = index - self._capacity
-            slot = where(index.less_than(self._capacity), index, wrapped_index)
+            index_past_end = index - self._capacity  # An index is below twice the capacity, so it wraps only once.
+            wrapped_index = where(index.less_than(self._capacity), index, index_past_end)
             for source_descriptor, (dtype, width) in enumerate(dtypes_and_widths, start=_FIRST_SOURCE_DESCRIPTOR):
-                load_dtype, store_dtype = _COPY_TYPES[dtype]
+                target_descriptor = source_descriptor + n_sources  # The targets follow the sources, in the same order.
+                load_dtype, store_dtype = _LOAD_STORE_DTYPES[dtype]
                 source = StridedArray(emitter, source_descriptor, load_dtype)
-                target = StridedArray(emitter, source_descriptor + n_sources, store_dtype)
+                target = StridedArray(emitter, target_descriptor, store_dtype)
                 lanes = vector_lanes(width)
                 with emitter.loop(self._n_kv_heads) as head, emitter.loop(width, step=lanes) as feature:
-                    destination = target.at(self._batch_row, head, slot) + feature
+                    destination = target.at(self._batch_row, head, wrapped_index) + feature
                     destination.store((source.at(self._batch_row, head, position) + feature).load(lanes))

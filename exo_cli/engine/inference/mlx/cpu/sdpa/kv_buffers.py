@@ -5,6 +5,7 @@ buffers that this module allocated, and that have not been shared with a `copy.d
 This module records those buffers in an extra attribute of the cache, `buffers`, which mlx-lm's updates reset to None.
 
 A rotating cache is a ring buffer for a sliding window. A cache's *write index* is where its next position goes.
+mlx-lm's batched and rotating caches keep the write index in `_idx`. Others use `offset`, the sequence length.
 """
 
 import math
@@ -103,7 +104,7 @@ class Buffers:
 def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width: int, dtype: mx.Dtype) -> None:
     """Make room in a cache for new keys of `key_shape` [B, H, L, D], and advance the cache as if they were appended.
 
-    Afterwards, `layer_cache.buffers.start` tells a kernel where to write the new keys and values.
+    In `layer_cache.buffers`, set `oldest` to the oldest position's index, and `start` to where the new positions go.
     """
     buffers = getattr(layer_cache, "buffers", None)
     # If kernels must not write to the cache's arrays, a capacity of 0 forces a reallocation.
@@ -111,22 +112,30 @@ def reserve_positions(layer_cache: Any, key_shape: tuple[int, ...], value_width:
     n_new = key_shape[2]
     window = getattr(layer_cache, "max_size", None)  # Only a rotating cache has a window.
     write_index = layer_cache._idx if hasattr(layer_cache, "_idx") else layer_cache.offset
-    n_cached = layer_cache.size()
     reallocate = partial(_reallocate, layer_cache, key_shape, value_width, dtype)
 
-    if hasattr(layer_cache, "chunk_size"):
+    if hasattr(layer_cache, "chunk_size"):  # This is the cache of a layer with chunked attention.
         _reserve_in_chunked_cache(layer_cache, write_index, n_new, capacity, reallocate)
-    elif window is None or n_cached + n_new <= window:  # Nothing is dropped, but the buffers may have to grow.
+    elif window is None or layer_cache.size() + n_new <= window:  # Nothing is dropped, but the buffers may grow.
         if write_index + n_new > capacity:
             new_capacity = _round_up_capacity(write_index + n_new)
             reallocate(kept_spans=[(0, write_index)], capacity=min(new_capacity, window) if window else new_capacity)
-        _advance_counters(layer_cache, write_index, n_new, start=write_index)
-    elif n_new == 1 and capacity == window:  # The ring buffer is full, so overwrite its oldest position.
-        slot = write_index % window
-        # Kernels count upward from the oldest remaining position, and take each index modulo the capacity.
-        _advance_counters(layer_cache, slot, n_new, start=slot + window, oldest=slot + 1, n_dropped=1)
-    else:
-        _unroll_ring(layer_cache, write_index, n_new, n_cached, reallocate)
+        _advance_counters(layer_cache, write_index, n_new)
+        layer_cache.buffers.oldest, layer_cache.buffers.start = 0, write_index
+    elif n_new == 1 and capacity == window:  # The ring buffer is full, and one token can replace the oldest token.
+        _overwrite_oldest(layer_cache, slot=write_index % window, capacity=capacity)
+    else:  # The window overflows, and either there are several new tokens or the buffers cannot be used as a ring.
+        _unroll_ring(layer_cache, write_index, n_new, reallocate)
+
+
+def _overwrite_oldest(layer_cache: Any, slot: int, capacity: int) -> None:
+    """Reserve `slot` of a full ring buffer for one new position, which replaces the oldest position.
+
+    Kernels need indices that rise from oldest to newest, and take each index modulo the capacity. With a capacity of 4
+    and the new position in slot 1, the indices are 2, 3, 4, 5, which stand for the slots 2, 3, 0, 1.
+    """
+    _advance_counters(layer_cache, write_index=slot, n_new=1, n_dropped=1, is_rotated=True)
+    layer_cache.buffers.oldest, layer_cache.buffers.start = slot + 1, slot + capacity
 
 
 def _reserve_in_chunked_cache(
@@ -143,42 +152,39 @@ def _reserve_in_chunked_cache(
         reallocate(kept_spans=[(n_dropped, n_stored)], capacity=_round_up_capacity(n_kept + n_new))
         layer_cache.start_position += n_dropped
         n_stored = n_kept
-    _advance_counters(layer_cache, n_tokens, n_new, start=n_stored)
+    _advance_counters(layer_cache, n_tokens, n_new)
+    layer_cache.buffers.oldest, layer_cache.buffers.start = 0, n_stored
 
 
-def _unroll_ring(
-    layer_cache: Any, write_index: int, n_new: int, n_cached: int, reallocate: Callable[..., None]
-) -> None:
-    """Copy a rotating cache's last `max_size - 1` positions to new buffers, oldest first, and reserve `n_new` more."""
-    # `n_cached` is capped at `max_size`, but an earlier unroll may have left more positions, up to `write_index`.
-    n_stored = max(write_index, n_cached)
-    n_dropped = max(0, n_stored - (layer_cache.max_size - 1))
-    n_kept = n_stored - n_dropped
+def _unroll_ring(layer_cache: Any, write_index: int, n_new: int, reallocate: Callable[..., None]) -> None:
+    """Copy what a rotating cache still needs to new buffers, oldest first, and reserve `n_new` positions at the end."""
+    # `size()` reports at most `max_size`. After an earlier unroll, the cache can be longer, up to `write_index`.
+    n_stored = max(write_index, layer_cache.size())
+    n_kept = min(n_stored, layer_cache.max_size - 1)  # The first new token sees this many earlier tokens.
+    n_dropped = n_stored - n_kept
     reallocate(kept_spans=_list_ring_spans(write_index, n_stored, n_dropped), capacity=n_kept + n_new)
-    _advance_counters(layer_cache, write_index=n_kept, n_new=n_new, start=n_kept, n_dropped=n_dropped)
+    _advance_counters(layer_cache, write_index=n_kept, n_new=n_new, n_dropped=n_dropped)
+    layer_cache.buffers.oldest, layer_cache.buffers.start = 0, n_kept
 
 
 def _advance_counters(
-    layer_cache: Any, write_index: int, n_new: int, *, start: int, oldest: int = 0, n_dropped: int = 0
+    layer_cache: Any, write_index: int, n_new: int, *, n_dropped: int = 0, is_rotated: bool = False
 ) -> None:
     """Update a cache's counters as mlx-lm's `update_and_fetch` would after writing `n_new` positions at `write_index`.
 
-    `n_dropped` positions have left the sliding window. Kernels get two indices: `start` for the first new position,
-    and `oldest` for the oldest position that remains.
+    `n_dropped` positions have left the sliding window. `is_rotated` means that the ring buffer has wrapped around.
     """
     is_batch = hasattr(layer_cache, "left_padding")
-    if hasattr(layer_cache, "_idx"):  # Batched and rotating caches keep their write index in `_idx`.
+    if hasattr(layer_cache, "_idx"):
         layer_cache._idx = write_index + n_new
-    if is_batch:  # `offset` is the sequence length, which a batched cache has for each sequence.
+    if is_batch:  # A batched cache has an array with the length of each sequence.
         layer_cache.offset = mx.array(np.asarray(layer_cache.offset) + n_new)
     else:
         layer_cache.offset += n_new
     if is_batch and getattr(layer_cache, "max_size", None):  # Only a rotating cache has a `max_size`.
         layer_cache.left_padding = mx.array(np.asarray(layer_cache.left_padding) - n_dropped)
         layer_cache._offset = layer_cache._offset + n_new  # `_offset` is the sequence length including padding.
-        layer_cache.rotated = oldest > 0
-    layer_cache.buffers.oldest = oldest
-    layer_cache.buffers.start = start
+        layer_cache.rotated = is_rotated
 
 
 def _list_ring_spans(write_index: int, n_stored: int, n_dropped: int) -> list[tuple[int, int]]:

@@ -29,19 +29,19 @@ from exo_cli.engine.inference.mlx.cpu.sdpa.attention_blocks import (
 )
 from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind, AttentionOperands, QuantizedRow, Row
 
-_MAX_KEY_NORM = 64000.0
-"""The product of this and a packed query's L2 norm fits in 32 bits."""
-_MULTIPLY_HIGH = {8: "llvm.x86.avx2.pmul.hr.sw", 16: "llvm.x86.avx512.pmul.hr.sw.512"}
-"""By the number of words: round(a * b / 2**15) for int16 lanes."""
+_MAX_KEY_NORM = 64000.0  # The product of this and a packed query's L2 norm fits in 32 bits.
+_MULTIPLY_HIGH = {8: "llvm.x86.avx2.pmul.hr.sw", 16: "llvm.x86.avx512.pmul.hr.sw.512"}  # By the number of words.
 
 
 def create_block_emitter(
     emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch
 ) -> BlockEmitter:
-    """Return the emitter for a kind of cache."""
-    is_packed = kind.bits and WordFormat.select(kind).is_int16
-    emitter_type = _QuantizedBlockEmitter if is_packed else BlockEmitter
-    return emitter_type(emitter, kind, operands, scratch)
+    """Return the emitter that packs and multiplies the blocks of a kind of cache."""
+    is_quantized = kind.bits != 0
+    if is_quantized and WordFormat.select(kind).is_int16:
+        return _QuantizedBlockEmitter(emitter, kind, operands, scratch)
+    # The base class packs float caches. If words are float32, it also packs a quantized cache, by dequantizing it.
+    return BlockEmitter(emitter, kind, operands, scratch)
 
 
 class _QuantizedBlockEmitter(BlockEmitter):
@@ -50,7 +50,7 @@ class _QuantizedBlockEmitter(BlockEmitter):
     `key`, `low` and `high` are token indices in the block. `lanes` is the number of words in a SIMD vector, a power of
     two. `strip` is the number of value features that are packed at a time. A loop calls `progress` with the number of
     elements that one iteration reads, and the callback emits prefetches of other data at the same pace.
-    Both arrays of multipliers have the layout [group, token].
+    Both arrays of multipliers have the layout [group, token]. For keys, the tokens are only the current `lanes` keys.
     """
 
     def __init__(self, emitter: Emitter, kind: AttentionKind, operands: AttentionOperands, scratch: Scratch) -> None:
@@ -61,27 +61,31 @@ class _QuantizedBlockEmitter(BlockEmitter):
     def pack_keys(self, key: Value, target: Pointer, tile: int = 0, progress: Progress = ignore_progress) -> None:
         """Pack the `lanes` keys that start at index `key` into words at `target`, and store their row scales.
 
-        The target's layout is [key, word] if `tile` is 0. Otherwise it is [word, key], with `tile` keys per word index.
+        If `tile` is 0, the target is a matrix [key, word]. Otherwise the target is a matrix [word, key] of `tile` keys.
         """
-        lanes = self.lanes
-        [(rows, _first_feature, width)] = self.key_rows(key, lanes)  # Quantized keys have no separate RoPE array.
-        max_magnitude = _MAX_KEY_NORM / math.sqrt(width)  # This keeps the L2 norm of a row within `_MAX_KEY_NORM`.
-        row_scales, multipliers_by_group = self._compute_scales(rows, width, max_magnitude)
-        (self.key_scales + key).store(row_scales)
-        for group, multipliers in enumerate(multipliers_by_group):
-            # Both halves of a packed word come from the same key and group, so each multiplier is stored twice.
-            (self._key_multipliers + group * lanes).store(pack_pair(multipliers, multipliers))
-        features_per_vector = 2 * lanes
-        # Word i of a vector holds features i and i + lanes, as in a packed query.
-        word_order = _pair_lanes(start=0, count=lanes, distance=lanes)
+        [(rows, _first_feature, width)] = self.key_rows(key, self.lanes)  # Quantized keys have no separate RoPE array.
+        self._store_key_scales_and_multipliers(key, rows, width)
+        features_per_vector = 2 * self.lanes
+        # Order the features as in a packed query. With 4 lanes, the words hold features (0, 4), (1, 5), (2, 6), (3, 7).
+        word_order = _pair_lanes(start=0, count=self.lanes, distance=self.lanes)
         with self._emitter.loop(width, step=features_per_vector) as feature:
             progress(len(rows) * features_per_vector)
-            group_multipliers = self._key_multipliers + feature // KV_GROUP_SIZE * lanes
+            group = feature // KV_GROUP_SIZE
+            group_multipliers = self._key_multipliers + group * len(rows)
             vectors = []
             for index, row in enumerate(rows):
                 levels = _as_quantized(row + feature).load_levels(features_per_vector).shuffle(word_order)
                 vectors.append(_scale_levels(levels, group_multipliers + index))
             self._store_words(vectors, target, feature, tile)
+
+    def _store_key_scales_and_multipliers(self, first_key: Value, rows: Sequence[Row], width: int) -> None:
+        """Choose how to pack the keys `rows`, so that the dot product of a key and a query cannot overflow int32."""
+        max_magnitude = _MAX_KEY_NORM / math.sqrt(width)  # This keeps the L2 norm of a row within `_MAX_KEY_NORM`.
+        row_scales, multipliers_by_group = self._compute_scales(rows, width, max_magnitude)
+        (self.key_scales + first_key).store(row_scales)
+        for group, multipliers in enumerate(multipliers_by_group):
+            # Both halves of a packed word come from the same key and group, so each multiplier is stored twice.
+            (self._key_multipliers + group * len(rows)).store(pack_pair(multipliers, multipliers))
 
     def measure_values(self, low: Value, high: Value) -> None:
         """Store the row scales and multipliers that the values of tokens `range(low, high)` will be packed with."""
@@ -100,22 +104,23 @@ class _QuantizedBlockEmitter(BlockEmitter):
     ) -> None:
         """Pack `values[low:high, column : column + self.strip]` of the block into words at `target`.
 
-        A word holds the same feature of two adjacent tokens. `measure_values` must already have stored the multipliers.
+        A word holds the same feature of two adjacent tokens. Call `measure_values` first, to store the multipliers.
         """
 
-        def load_strip(token: Value) -> Value:
+        def load_levels(token: Value) -> Value:
             return _as_quantized(self.value_row(token) + column).load_levels(self.strip)
 
         with self._emitter.loop_between(low, high, step=2) as token:
-            progress(2 * self.strip)  # An iteration reads the strips of two tokens.
-            first_strip, second_strip = (load_strip(token + offset) for offset in (0, 1))
-            for feature in range(0, self.strip, self.lanes):  # This loop is unrolled at compile time.
-                group = column // KV_GROUP_SIZE + feature // KV_GROUP_SIZE
-                multiplier_pair = self._value_multipliers + group * KEY_BLOCK + token
-                # Alternate between the two strips, taking `lanes` levels from each, starting at `feature`.
-                word_order = _pair_lanes(start=feature, count=self.lanes, distance=self.strip)
-                words = _scale_levels(first_strip.shuffle(word_order, second_strip), multiplier_pair)
-                self.locate_values(target, self._emitter.integer(feature), token).store(words)
+            progress(2 * self.strip)
+            first_levels, second_levels = (load_levels(token + i) for i in (0, 1))
+            for offset in range(0, self.strip, self.lanes):  # Each iteration emits one vector of the strip.
+                # A strip starts at a group boundary or lies inside one group, so the two quotients can simply be added.
+                group = column // KV_GROUP_SIZE + offset // KV_GROUP_SIZE
+                multipliers_address = self._value_multipliers + group * KEY_BLOCK + token
+                # Interleave the two tokens: first[offset], second[offset], first[offset + 1], and so on.
+                word_order = _pair_lanes(start=offset, count=self.lanes, distance=self.strip)
+                words = _scale_levels(first_levels.shuffle(word_order, second_levels), multipliers_address)
+                self.locate_values(target, self._emitter.integer(offset), token).store(words)
 
     def _compute_scales(self, rows: Sequence[Row], width: int, max_magnitude: float) -> tuple[Value, list[Value]]:
         """Return a vector of row scales, and a vector of multipliers for each group. Each vector has a lane per row.
