@@ -33,8 +33,8 @@ class KVCacheManager:
 
     A checkpoint is a copy of the sliding windows and recurrent states at one position, to which a prefix can be
     rewound. Each request has memory reserved for `MAX_CHECKPOINTS` *regular* checkpoints, mostly at turn boundaries.
-    *Interval* checkpoints are extra ones, evenly spaced within a system prompt, that exist only while there is memory
-    left over. A *snapshot* is the same kind of copy, kept briefly so that rejected draft tokens can be rolled back.
+    *Optional* checkpoints are evenly spaced within a system prompt, and are all dropped when memory runs short.
+    Speculative decoding briefly keeps snapshots of the same layers, so that it can roll back rejected draft tokens.
 
     Idle ranks do not communicate, so each gets an *eviction plan* to follow if the node withdraws spare memory.
     """
@@ -51,12 +51,12 @@ class KVCacheManager:
         self._has_sent_eviction_plan = False
         self.fits_workspace = budget.fits_workspace  # Tells the scheduler if a prefill batch's activations fit.
         self._prefixes = PrefixIndex()
-        self._running: dict[Request, Checkpoints] = {}  # Each running request's saved checkpoints.
-        # Where each request's prefill is going to save regular checkpoints, and interval checkpoints.
+        self._checkpoints_by_request: dict[Request, Checkpoints] = {}  # Has an entry for each running request.
+        # Where each request's prefill is going to save regular checkpoints, and optional checkpoints.
         self.checkpoint_positions = WeakKeyDictionary[Request, list[int]]()
-        self._interval_positions = WeakKeyDictionary[Request, Sequence[int]]()
-        self._checkpoint_ids: set[int] = set()  # The cache IDs of all saved checkpoints, of both kinds.
-        self._interval_checkpoint_ids: set[int] = set()
+        self._optional_positions = WeakKeyDictionary[Request, Sequence[int]]()
+        self._allocated_checkpoint_ids: set[int] = set()  # The cache IDs of all saved checkpoints, of both kinds.
+        self._optional_checkpoint_ids: set[int] = set()
         self._cache_ids = itertools.count(1)
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
@@ -90,7 +90,7 @@ class KVCacheManager:
         self._model_runner.broadcast("follow_eviction_plan", n_evictions)
         for _ in range(n_evictions):
             self._prefixes.shrink()
-        self._checkpoint_ids = self._used_checkpoints()
+        self._allocated_checkpoint_ids = self._used_checkpoints()
         self._has_sent_eviction_plan = False
 
     def restore_from_disk(self, request: Request) -> None:
@@ -123,30 +123,36 @@ class KVCacheManager:
         return len(request.tokens) - cached_length
 
     def allocate(self, requests: list[Request]) -> None:
-        """Allocate one cache for a prefill batch, seeding each row from the prefix cache.
+        """Allocate one cache for a prefill batch, seeding each request's row from the prefix cache.
 
         All rows must prefill the same length, so some recompute cached tokens and short prompts are left-padded.
         """
         cache_id = self.next_cache_id()
-        matches = [(request, self._prefixes.find_longest(request.reusable_tokens)) for request in requests]
-        prefill_length = max(len(request.tokens) - match_length for request, (_, match_length) in matches)
-        for request, (source_id, _) in matches:
-            n_reused = max(0, len(request.tokens) - prefill_length)
+        prefix_ids, uncached_lengths = list[int](), list[int]()
+        for request in requests:
+            prefix_id, prefix_length = self._prefixes.find_longest(request.reusable_tokens)
+            prefix_ids.append(prefix_id)
+            uncached_lengths.append(len(request.tokens) - prefix_length)
+        prefill_length = max(uncached_lengths)
+        for request, prefix_id in zip(requests, prefix_ids, strict=True):
             request.cache_id = cache_id
-            request.num_computed_tokens = n_reused
-            # A preempted request may reuse its own output too, but the usage report counts only prompt tokens.
-            request.cached_tokens = min(n_reused, len(request.prompt))
-            if n_reused:
-                self._model_runner.fork(cache_id, source_id, n_reused)
-                checkpoints = self._inherit_checkpoints(request, source_id)
-            else:
-                left_padding = prefill_length - len(request.tokens)
-                # Without a source cache, `fork` adds an empty row and takes its last argument as the padding.
-                self._model_runner.fork(cache_id, NO_CACHE_ID, left_padding)
-                checkpoints = {}
-            self._running[request] = checkpoints
+            self._add_row(request, prefix_id, prefill_length)
             self._plan_checkpoints(request)
         self.evict_prefixes(self._running_lengths())
+
+    def _add_row(self, request: Request, prefix_id: int, prefill_length: int) -> None:
+        """Add the request's row to its batch's cache, leaving exactly `prefill_length` positions to prefill."""
+        n_reused = max(0, len(request.tokens) - prefill_length)
+        request.num_computed_tokens = n_reused
+        # A preempted request may reuse its own output too, but the usage report counts only prompt tokens.
+        request.cached_tokens = min(n_reused, len(request.prompt))
+        if n_reused:  # Copy the first tokens from the cached prefix.
+            self._model_runner.fork(request.cache_id, prefix_id, n_reused)
+            self._checkpoints_by_request[request] = self._inherit_checkpoints(request, prefix_id)
+        else:  # Without a source cache, `fork` adds an empty row and takes its last argument as the padding.
+            left_padding = prefill_length - len(request.tokens)
+            self._model_runner.fork(request.cache_id, NO_CACHE_ID, left_padding)
+            self._checkpoints_by_request[request] = {}
 
     def _inherit_checkpoints(self, request: Request, source_id: int) -> Checkpoints:
         """Finish a request's fork of the cached sequence `source_id`. Return the checkpoints in the reused prefix."""
@@ -160,22 +166,22 @@ class KVCacheManager:
         return {position: checkpoint for position, checkpoint in entry.checkpoints.items() if position <= n_reused}
 
     def _plan_checkpoints(self, request: Request) -> None:
-        """Choose the positions at which the request's prefill saves interval checkpoints and regular checkpoints.
+        """Choose the positions at which the request's prefill saves optional checkpoints and regular checkpoints.
 
-        The scheduler has put the prompt's turn boundaries in `checkpoint_positions`, unless the model needs no
-        checkpoints. This method replaces those boundaries with the positions chosen for regular checkpoints.
+        The scheduler has proposed the prompt's turn boundaries in `checkpoint_positions`. This method revises the list.
         """
-        if request not in self.checkpoint_positions:
+        if request not in self.checkpoint_positions:  # The model needs no checkpoints.
             return
-        boundaries = self.checkpoint_positions[request]
+        turn_boundaries = self.checkpoint_positions[request]
 
         def fits_in_half_of_unused_memory(positions: range) -> bool:
+            # Leave room for the caches to grow, because running out of memory drops every optional checkpoint.
             return self._has_room_for_checkpoints(2 * len(positions))
 
-        self._interval_positions[request] = space_checkpoints(
-            request.num_computed_tokens, boundaries, is_affordable=fits_in_half_of_unused_memory
+        self._optional_positions[request] = space_checkpoints(
+            request.num_computed_tokens, turn_boundaries, is_affordable=fits_in_half_of_unused_memory
         )
-        self.checkpoint_positions[request] = self._choose_regular_positions(request, boundaries)
+        self.checkpoint_positions[request] = self._choose_regular_positions(request, turn_boundaries)
 
     def _choose_regular_positions(self, request: Request, boundaries: list[int]) -> list[int]:
         """Return the positions for a request's regular checkpoints: its turn boundaries, then its branch point."""
@@ -196,59 +202,59 @@ class KVCacheManager:
 
     def list_stops(self, request: Request) -> list[int]:
         """Return the positions at which the request's prefill stops for a checkpoint."""
-        return [*self.checkpoint_positions.get(request, ()), *self._interval_positions.get(request, ())]
+        return [*self.checkpoint_positions.get(request, ()), *self._optional_positions.get(request, ())]
 
     def checkpoint_if_due(self, request: Request) -> None:
         """Save a checkpoint if one is planned at the position that the request's prefill has reached.
 
-        At a regular checkpoint, the prefix is also written to any disk tier.
+        A regular checkpoint also writes the prefix to any disk tier. An optional one is skipped if memory is short.
         """
         position = request.num_computed_tokens
-        saved_checkpoints = self._running[request]  # Checkpoint IDs by position, which this method updates in place.
-        is_regular = position in self.checkpoint_positions.get(request, ())
-        is_interval = not is_regular and position in self._interval_positions.get(request, ())
-        if not (is_regular or is_interval) or position in saved_checkpoints:
+        if position in self._checkpoints_by_request[request]:  # The checkpoint already exists.
             return
-        if is_interval and not self._has_room_for_checkpoints(1):
-            return
-        if is_regular:
-            self._make_room_for_regular_checkpoint(request)
-        checkpoint_id = self.next_cache_id()
-        saved_checkpoints[position] = checkpoint_id  # List the checkpoint first, so that eviction makes room for it.
-        self.evict_prefixes(self._running_lengths())
-        self._model_runner.save_checkpoint(checkpoint_id, request.cache_id)
-        self._checkpoint_ids.add(checkpoint_id)
-        if is_interval:
-            self._interval_checkpoint_ids.add(checkpoint_id)
-        elif self._disk is not None and not request.is_benchmark:
-            self._disk.save(request.cache_id, request.tokens[:position])
+        if position in self.checkpoint_positions.get(request, ()):  # A regular checkpoint is due.
+            self._stay_below_max_checkpoints(request)
+            self._save_checkpoint(request, position)
+            if self._disk is not None and not request.is_benchmark:
+                self._disk.save(request.cache_id, request.tokens[:position])
+        elif position in self._optional_positions.get(request, ()) and self._has_room_for_checkpoints(1):
+            checkpoint_id = self._save_checkpoint(request, position)
+            self._optional_checkpoint_ids.add(checkpoint_id)
 
-    def _make_room_for_regular_checkpoint(self, request: Request) -> None:
+    def _save_checkpoint(self, request: Request, position: int) -> int:
+        """Save a checkpoint of the request's cache, which has reached `position`. Return the checkpoint's ID."""
+        checkpoint_id = self.next_cache_id()
+        self._checkpoints_by_request[request][position] = checkpoint_id
+        self.evict_prefixes(self._running_lengths())  # Eviction leaves room for all of `_checkpoints_by_request`.
+        self._model_runner.save_checkpoint(checkpoint_id, request.cache_id)
+        self._allocated_checkpoint_ids.add(checkpoint_id)
+        return checkpoint_id
+
+    def _stay_below_max_checkpoints(self, request: Request) -> None:
         """Remove one of the request's regular checkpoints if it already has `MAX_CHECKPOINTS` of them."""
-        saved_ids = self._running[request]  # Checkpoint IDs by position.
-        interval_ids = self._interval_checkpoint_ids
-        regular_positions = {position for position in saved_ids if saved_ids[position] not in interval_ids}
+        saved_ids = self._checkpoints_by_request[request]  # Checkpoint IDs by position.
+        optional_ids = self._optional_checkpoint_ids
+        regular_positions = {position for position in saved_ids if saved_ids[position] not in optional_ids}
         if len(regular_positions) == MAX_CHECKPOINTS:
             del saved_ids[self._select_replaced_checkpoint(request, regular_positions)]
 
     def _select_replaced_checkpoint(self, request: Request, saved_positions: set[int]) -> int:
         """Return the earliest of `saved_positions` whose checkpoint the request does not need.
 
-        For each position at which it wants a checkpoint, the request needs the last checkpoint saved up to there.
+        Each planned position that the prefill has passed needs the nearest checkpoint at or before that position. The
+        caller must have more saved checkpoints than such positions, so that one checkpoint is left over.
         """
-        wanted_positions = self.checkpoint_positions[request]
-        passed_positions = [wanted for wanted in wanted_positions if wanted < request.num_computed_tokens]
-        needed_positions = set[int]()
-        for wanted in passed_positions:
-            # An earlier request may have placed the same turn boundary, and so its checkpoint, a few tokens later.
-            usable = [saved for saved in saved_positions if saved <= wanted + BOUNDARY_TOLERANCE_TOKENS]
-            needed_positions.add(max(usable, default=0))
-        # `MAX_CHECKPOINTS` are saved and fewer wanted positions have been passed, so at least one is not needed.
-        return min(saved_positions - needed_positions)
+        unneeded = set(saved_positions)
+        for planned in self.checkpoint_positions[request]:
+            # A checkpoint that was inherited from an earlier request may lie a few tokens past the planned position.
+            usable = [saved for saved in saved_positions if saved <= planned + BOUNDARY_TOLERANCE_TOKENS]
+            if usable and planned < request.num_computed_tokens:
+                unneeded.discard(max(usable))
+        return min(unneeded)
 
     def release(self, request: Request) -> None:
         """Move the request's KV cache, if it still has one, into the prefix cache. That of a benchmark is freed."""
-        checkpoints = self._running.pop(request, {})
+        checkpoints = self._checkpoints_by_request.pop(request, {})
         if request.cache_id and request.is_benchmark:
             self._free_caches([request.cache_id])
         elif request.cache_id:
@@ -268,16 +274,20 @@ class KVCacheManager:
         return prefix_length - cached_length
 
     def snapshot_prompt(self, request: Request, waiting: Iterable[Request]) -> None:
-        """Cache the prompt now if its KV cache cannot be rewound later or a waiting request shares a prefix."""
+        """Copy a prefilled prompt into the prefix cache now, unless that can wait until the request ends."""
         if request.is_benchmark:
             return
-        checkpoints = dict(self._running[request])
-        can_rewind = bool(checkpoints) or self._model_runner.kv_caches.is_trimmable(request.cache_id)
-        if not can_rewind or any(self.count_reusable_tokens(other, prefilling=request) > 0 for other in waiting):
-            snapshot_id = self.next_cache_id()
-            length = request.num_computed_tokens
-            self._model_runner.fork(snapshot_id, request.cache_id, length)
-            self._cache_prefix(snapshot_id, request.tokens[:length], checkpoints, len(request.prompt))
+        checkpoints = self._checkpoints_by_request[request].copy()
+        can_rewind_after_decoding = bool(checkpoints) or self._model_runner.kv_caches.is_trimmable(request.cache_id)
+        if can_rewind_after_decoding and not self._can_any_reuse_prompt(waiting, prefilling=request):
+            return
+        copy_id = self.next_cache_id()
+        length = request.num_computed_tokens
+        self._model_runner.fork(copy_id, request.cache_id, length)
+        self._cache_prefix(copy_id, request.tokens[:length], checkpoints, len(request.prompt))
+
+    def _can_any_reuse_prompt(self, waiting: Iterable[Request], prefilling: Request) -> bool:
+        return any(self.count_reusable_tokens(request, prefilling) > 0 for request in waiting)
 
     def can_admit(self, request: Request, others: Iterable[Request]) -> bool:
         """Whether `request` fits alongside `others`, after evicting prefixes. A lone request always fits."""
@@ -294,11 +304,12 @@ class KVCacheManager:
 
         `n_windows` is the number of speculative drafts being verified, including the new draft.
         """
-        # Rollback takes a snapshot per draft. Unless a layer is recurrent, the first draft needs none.
-        has_recurrent_layer = self._model_runner.kv_caches.recomputes_on_rollback
-        n_snapshots = n_windows if has_recurrent_layer else n_windows - 1
-        if n_windows > 1:  # No prefix is evicted for a second or later draft.
-            return self._count_excess_bytes([length], self._spare_bytes, n_snapshots) == 0
+        # Rolling back a draft takes a snapshot, except that some models can simply trim the newest draft off the cache.
+        can_trim_newest_draft = not self._model_runner.kv_caches.recomputes_on_rollback
+        n_snapshots = n_windows - 1 if can_trim_newest_draft else n_windows
+        if n_windows > 1:  # A second or later draft must fit without evicting prefixes.
+            excess_bytes = self._count_excess_bytes([length], self._spare_bytes, n_snapshots)
+            return excess_bytes == 0
         # The budget is sized for one draft, but cached prefixes may be occupying that memory.
         self.evict_prefixes([length], n_snapshots)
         return True
@@ -319,9 +330,9 @@ class KVCacheManager:
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
         self._prefixes = PrefixIndex()
-        self._running = {}
-        self._checkpoint_ids = set()
-        self._interval_checkpoint_ids = set()
+        self._checkpoints_by_request = {}
+        self._allocated_checkpoint_ids = set()
+        self._optional_checkpoint_ids = set()
         self._has_sent_eviction_plan = False
         self._model_runner.clear()
 
@@ -334,11 +345,11 @@ class KVCacheManager:
     def evict_prefixes(self, running_lengths: list[int], n_snapshots: int = 0) -> int:
         """Trim and evict cached prefixes on all ranks, until they fit in memory and number at most `_MAX_PREFIXES`.
 
-        Leave room for running sequences of `running_lengths` and for `n_snapshots` snapshots. Interval checkpoints are
+        Leave room for running sequences of `running_lengths` and for `n_snapshots` snapshots. Optional checkpoints are
         dropped before any prefix. Return the bytes that still exceed the limit when no prefix is left, or else 0.
         """
-        if self._interval_checkpoint_ids and self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots):
-            self._drop_interval_checkpoints()
+        if self._optional_checkpoint_ids and self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots):
+            self._drop_optional_checkpoints()
         trims: list[Trim] = []
         while True:
             excess_bytes = self._count_excess_bytes(running_lengths, self._spare_bytes, n_snapshots)
@@ -351,10 +362,10 @@ class KVCacheManager:
         self._free_unused_checkpoints()
         return excess_bytes
 
-    def _drop_interval_checkpoints(self) -> None:
+    def _drop_optional_checkpoints(self) -> None:
         for checkpoints in self._list_checkpoint_owners():
             for position, checkpoint in list(checkpoints.items()):
-                if checkpoint in self._interval_checkpoint_ids:
+                if checkpoint in self._optional_checkpoint_ids:
                     del checkpoints[position]
 
     def _count_excess_bytes(self, running_lengths: list[int], spare_bytes: Sequence[int], n_snapshots: int = 0) -> int:
@@ -370,18 +381,19 @@ class KVCacheManager:
         return self._budget.excess_bytes(prefix_lengths + running_lengths, n_checkpoints + n_snapshots, spare_bytes)
 
     def _running_lengths(self) -> list[int]:
-        return [len(request.tokens) for request in self._running]
+        return [len(request.tokens) for request in self._checkpoints_by_request]
 
     def _list_checkpoint_owners(self) -> list[Checkpoints]:
-        return [*self._running.values(), *(entry.checkpoints for entry in self._prefixes.entries.values())]
+        prefix_checkpoints = [entry.checkpoints for entry in self._prefixes.entries.values()]
+        return [*self._checkpoints_by_request.values(), *prefix_checkpoints]
 
     def _used_checkpoints(self) -> set[int]:
         return {checkpoint for checkpoints in self._list_checkpoint_owners() for checkpoint in checkpoints.values()}
 
     def _free_unused_checkpoints(self) -> None:
-        unused = self._checkpoint_ids - self._used_checkpoints()
-        self._checkpoint_ids -= unused
-        self._interval_checkpoint_ids &= self._checkpoint_ids
+        unused = self._allocated_checkpoint_ids - self._used_checkpoints()
+        self._allocated_checkpoint_ids -= unused
+        self._optional_checkpoint_ids &= self._allocated_checkpoint_ids
         self._free_caches(sorted(unused))
 
     def _free_caches(self, cache_ids: Iterable[int]) -> None:

@@ -42,8 +42,7 @@ def quantized_attention(
 ) -> mx.array:
     """Compute `mx.fast.scaled_dot_product_attention` of queries [B, H, L, D] over quantized keys and values.
 
-    The cache is stored Hadamard-rotated, so the queries are rotated too and the result is rotated back. Without the CPU
-    kernels, a few queries multiply the packed cache directly, and more dequantize it for MLX's fused attention.
+    The cache is stored Hadamard-rotated, so the queries are rotated too and the result is rotated back.
     """
     if device.has_cpu_kernels():
         from exo_cli.engine.inference.mlx.cpu.sdpa import attention, kv_quantization
@@ -52,27 +51,23 @@ def quantized_attention(
             kv_quantization.rotate(queries), keys, values, scale=scale, mask=mask, sinks=sinks
         )
         return kv_quantization.rotate(out).astype(queries.dtype)
-    if queries.shape[2] <= _MAX_UNFUSED_POSITIONS:
+    if queries.shape[2] <= _MAX_UNFUSED_POSITIONS:  # Dequantizing the cache does not pay off for so few queries.
         out = _attend_packed(rotate(queries) * scale, keys, values, mask, sinks)
     else:
-        out = _attend_dequantized(queries, keys, values, scale, mask, sinks)
+        # Avoid bfloat16, which has only 8 bits of precision and would round the values of an 8-bit cache again.
+        dtype = mx.float32 if queries.dtype == mx.float32 else mx.float16
+        out = _attend_dequantized(rotate(queries).astype(dtype), keys, values, scale, mask, sinks)
     return rotate(out).astype(queries.dtype)
 
 
 def _attend_dequantized(
     queries: mx.array, keys: QuantizedArray, values: QuantizedArray, scale: float, mask: Any, sinks: mx.array | None
 ) -> mx.array:
-    """Dequantize the keys and values, and run MLX's fused attention with all inputs in one dtype.
-
-    The cache was multiplied by a Hadamard matrix before quantization. `rotate` does the same to the queries, which
-    leaves the scores unchanged. The caller must undo the rotation of the result.
-    """
-    # Avoid bfloat16, which has only 8 bits of precision and would round the values of an 8-bit cache again.
-    dtype = mx.float32 if queries.dtype == mx.float32 else mx.float16
+    """Dequantize the keys and values, and run MLX's fused attention with all inputs in the dtype of the queries."""
     if isinstance(mask, mx.array) and mask.dtype != mx.bool_:  # An additive mask.
-        mask = mask.astype(dtype)
-    qkv = rotate(queries).astype(dtype), keys.dequantize(dtype), values.dequantize(dtype)
-    sinks = None if sinks is None else sinks.astype(dtype)
+        mask = mask.astype(queries.dtype)
+    qkv = queries, keys.dequantize(queries.dtype), values.dequantize(queries.dtype)
+    sinks = None if sinks is None else sinks.astype(queries.dtype)
     return mx.fast.scaled_dot_product_attention(*qkv, scale=scale, mask=mask, sinks=sinks)
 
 

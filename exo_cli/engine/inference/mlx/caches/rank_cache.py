@@ -209,12 +209,14 @@ def _is_plain_cache_with_room(cache: Any, positions: int) -> bool:
 def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> None:
     """Advance placeholder caches by `positions`, as if their layers had run here on a batch of `rows` requests."""
     for cache in filter(can_advance, caches):
-        if hasattr(cache, "defer"):  # Only the stand-in for a real cache during graph capture has this method.
-            # The callback runs before each replay of the graph. A replay may pad a shorter input up to `positions`.
+        is_recording_graph = hasattr(cache, "defer")
+        if is_recording_graph:
+            # This forward pass is only being recorded for replay, like a CUDA graph. The callback advances the real
+            # cache before each replay. A shorter input is padded to `positions`, and the padding must not count.
             cache.defer(lambda real_cache, n_padding: advance_placeholders([real_cache], rows, positions - n_padding))
         elif is_recurrent(cache):
-            # Rows can be extracted from a batch only if every state exists.
-            cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in cache.cache]
+            states = cache.cache  # Fill in missing states, because mlx-lm slices every state when it splits a batch.
+            cache.cache = [mx.zeros((rows, 1)) if state is None else state for state in states]
             cache.advance(positions)
         elif isinstance(cache, QuantizedCache):
             advance_placeholders(cache.parts, rows, positions)
@@ -222,8 +224,6 @@ def advance_placeholders(caches: Iterable[Any], rows: int, positions: int) -> No
             cache.offset += positions  # Nothing is written, because the contents are never read.
         else:
             dummy_kv = mx.zeros((rows, 1, positions, 1), mx.uint8)
-            # Llama 4's forward pass drops the old positions of its chunked caches. A graph replay skips that Python
-            # code, so drop them here.
-            if hasattr(cache, "maybe_trim_front"):
+            if hasattr(cache, "maybe_trim_front"):  # Llama 4's forward pass calls this, but a graph replay does not.
                 cache.maybe_trim_front()
             cache.update_and_fetch(dummy_kv, dummy_kv)

@@ -40,6 +40,14 @@ def _trim_window(window: Any, count: int) -> None:
         window.keys, window.values = window.keys[..., :write_index, :], window.values[..., :write_index, :]
 
 
+def _find_oldest_needed(leaves: Sequence[Any], snapshot_positions: list[int], rollback_target: int) -> int:
+    """Return the position before which no snapshot is needed to roll `leaves` back to `rollback_target`."""
+    if are_windows(leaves):  # A sliding window is restored from a later snapshot, and then trimmed.
+        return rollback_target
+    # A recurrent state cannot be trimmed, so it needs the last snapshot up to the target, if there is such a snapshot.
+    return max((position for position in snapshot_positions if position <= rollback_target), default=rollback_target)
+
+
 class SnapshotLog:
     """One rank's snapshots of a sequence's windows and recurrent states, taken before tentative forward passes."""
 
@@ -55,35 +63,30 @@ class SnapshotLog:
         """
         pass_start = self._position
         self._position += length
-        earliest_target = self._position - n_tentative  # No rollback goes back further than this.
-        if are_windows(leaves):
-            # A rollback restores a snapshot at or after its target, and then trims the windows back to the target.
-            oldest_needed = earliest_target
-        else:
-            # Recurrent states cannot be trimmed, so a rollback restores the last snapshot at or before its target.
-            candidates = [position for position in (*self.snapshots.keys(), pass_start) if position <= earliest_target]
-            oldest_needed = max(candidates, default=earliest_target)
+        snapshot_positions = [*self.snapshots, pass_start]  # Include the snapshot that could be taken now.
+        oldest_needed = _find_oldest_needed(leaves, snapshot_positions, rollback_target=self._position - n_tentative)
         self.snapshots = {position: saved for position, saved in self.snapshots.items() if position >= oldest_needed}
-        if leaves and n_tentative > 0 and pass_start >= oldest_needed:
+        has_state_to_roll_back = bool(leaves) and n_tentative > 0
+        if has_state_to_roll_back and pass_start >= oldest_needed:
             self.snapshots[pass_start] = copy.deepcopy(list(leaves))
 
     def rewind(self, leaves: Sequence[Any], count: int) -> int:
         """Roll `leaves` back by at least `count` positions and return the actual number. This drops all snapshots."""
-        target = self._position - count
-        snapshots = self.snapshots
-        self.snapshots = {}
+        old_position = self._position
+        target = old_position - count
+        snapshots, self.snapshots = self.snapshots, {}
         if are_windows(leaves):
-            # Restore the nearest snapshot at or after the target, if there is one, and trim the rest.
-            trim_from = min((position for position in snapshots if position >= target), default=self._position)
-        else:
-            # A recurrent state cannot be trimmed, so the target moves back to a snapshot.
-            target = max(position for position in snapshots if position <= target)
-            trim_from = target
-        if trim_from in snapshots:
-            restore_snapshot(leaves, snapshots[trim_from])
-        if trim_from > target:
-            for leaf in leaves:
-                _trim_window(leaf, trim_from - target)
-        count = self._position - target
-        self._position = target
-        return count
+            # A window can be trimmed only within its latest forward pass. So if the target lies in an earlier pass,
+            # first restore the snapshot from the end of that pass.
+            pass_end = min((position for position in snapshots if position >= target), default=old_position)
+            if pass_end in snapshots:
+                restore_snapshot(leaves, snapshots[pass_end])
+            if pass_end > target:
+                for leaf in leaves:
+                    _trim_window(leaf, pass_end - target)
+            self._position = target
+        else:  # A recurrent state cannot be trimmed, so go back to the last snapshot at or before the target.
+            snapshot_position = max(position for position in snapshots if position <= target)
+            restore_snapshot(leaves, snapshots[snapshot_position])
+            self._position = snapshot_position
+        return old_position - self._position

@@ -36,18 +36,17 @@ class SumLimit(NamedTuple):
     def select_scale(self, values: Value) -> Value:
         """Return the scale that quantizes a vector of float32 activations to int8.
 
-        The scale is max|value| / 127, or larger if the positive or the negative values of an int16 lane would otherwise
-        add up to more than `total` in magnitude.
+        The scale is max|value| / 127, or larger if the quantized values would otherwise exceed this limit.
         """
         magnitudes = values.math("fabs")
         scale = _reduce_max(magnitudes).at_least(1e-30) * (1 / 127)  # The floor keeps the scale above zero.
         if self == NO_LIMIT:
             return scale
-        # sum(|x|) + |sum(x)| is twice the sum of the positive or of the negative values, whichever is larger.
+        # If the positive values add up to P and the negative values to -N, this is (P + N) + |P - N| = 2 * max(P, N).
         doubled_sums = self._sum_int16_lanes(magnitudes) + self._sum_int16_lanes(values).math("fabs")
-        rounding_margin = self.words  # An int16 lane has two values per word, and rounding adds up to 0.5 to each.
-        allowed_sum = self.total - rounding_margin
-        scale_for_limit = _reduce_max(doubled_sums) * (0.5 / allowed_sum)  # The 0.5 undoes the doubling.
+        values_per_sum = 2 * self.words
+        allowed_sum = self.total - 0.5 * values_per_sum  # Rounding to int8 may add 0.5 to each value.
+        scale_for_limit = _reduce_max(doubled_sums) * (0.5 / allowed_sum)  # max(P, N) / allowed_sum
         return scale.at_least(scale_for_limit)
 
     def _sum_int16_lanes(self, values: Value) -> Value:
@@ -114,26 +113,28 @@ class InstructionSet(NamedTuple):
     ) -> Tile:
         """Return int32 `sums` plus the dot products of weights and activations, using the best instruction available.
 
-        Each position has `words` words of activations, and no weight code exceeds `max_code`. `limit` is the bound to
-        which the activations were quantized. The caller must compensate for `zero_point(max_code)`, which this method
-        subtracts from each code.
+        Each position has `words` words of activations, which must satisfy `limit`. No weight code exceeds `max_code`.
+        On Arm, the weights are `code - zero_point(max_code)`, and the caller must compensate for that.
         """
         if self.is_arm:
-            # Arm multiplies signed bytes. If codes can exceed 127, flip each byte's top bit, which subtracts 128.
-            sign_bits = 0x80808080 if self.zero_point(max_code) == 128 else 0
-
-            def load_signed(word: int) -> list[Value]:
-                return [weights ^ sign_bits for weights in load(word)]
-
-            if "i8mm" in self.features and len(x) % 2 == 0:
-                return _multiply_pairs(sums, load_signed, x, words)
-            return accumulate(sums, load_signed, x, range(words), _sdot)
-        if self.has_dot_product:
+            return self._multiply_on_arm(sums, load, x, words, max_code)
+        if self.has_dot_product:  # x86 with VNNI.
             return accumulate(sums, load, x, range(words), _vpdpbusd)
         # Without VNNI, x86 adds products in int16, which can take only so many words before it might overflow.
         words_per_sum = limit.count_int16_words(max_code)
         assert words_per_sum, "the limit keeps one word's products within an int16"
         return _multiply_in_int16(sums, load, x, words, words_per_sum)
+
+    def _multiply_on_arm(self, sums: Tile, load: WeightLoader, x: Sequence[Pointer], words: int, max_code: int) -> Tile:
+        # Arm multiplies signed bytes. If codes can exceed 127, flip each byte's top bit, which subtracts 128.
+        sign_bits = 0x80808080 if self.zero_point(max_code) == 128 else 0
+
+        def load_signed(word: int) -> list[Value]:
+            return [weights ^ sign_bits for weights in load(word)]
+
+        if "i8mm" in self.features and len(x) % 2 == 0:  # The SMMLA instruction takes two positions at a time.
+            return _multiply_with_smmla(sums, load_signed, x, words)
+        return accumulate(sums, load_signed, x, range(words), _sdot)
 
 
 INSTRUCTION_SETS = (
@@ -199,9 +200,9 @@ def _widen(int16_sums: Value) -> Value:
 
 
 def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], n_words: int, words_per_sum: int) -> Tile:
-    """Multiply on x86 without VNNI: add up the products of `words_per_sum` words in int16, then widen to int32."""
-    int16_vector = sums[0][0].view(SHORT, 2 * sums[0][0].lanes)  # Only its type is used.
-    int16_zero = int16_vector.like(0)
+    """Multiply on x86 without VNNI. Sum the products in int16, and widen to int32 before a sum could overflow."""
+    n_vectors, n_positions = len(sums), len(x)
+    int16_zero = sums[0][0].view(SHORT, lanes=2 * sums[0][0].lanes).like(0)  # A constant register of int16 zeros.
 
     # `pin` returns its argument, and keeps LLVM from reordering the additions, which would spill registers.
     def add_to_int32(total: Value, weights: Value, activations: Value) -> Value:
@@ -213,39 +214,41 @@ def _multiply_in_int16(sums: Tile, load: WeightLoader, x: Sequence[Pointer], n_w
     if words_per_sum == 1:  # Separate int16 sums would only waste registers.
         return accumulate(sums, load, x, range(n_words), add_to_int32)
     for start in range(0, n_words, words_per_sum):
-        zeros = [[int16_zero] * len(x)] * len(sums)
+        zeros = [[int16_zero] * n_positions] * n_vectors
         word_range = range(start, min(n_words, start + words_per_sum))
         int16_sums = accumulate(zeros, load, x, word_range, add_to_int16)
         sums = [
-            [total + _widen(addend) for total, addend in zip(totals, addends, strict=True)]
-            for totals, addends in zip(sums, int16_sums, strict=True)
+            [sums[vector][position] + _widen(int16_sums[vector][position]) for position in range(n_positions)]
+            for vector in range(n_vectors)
         ]
     return sums
 
 
-def _multiply_pairs(sums: Tile, load: WeightLoader, x: Sequence[Pointer], n_words: int) -> Tile:
+def _multiply_with_smmla(sums: Tile, load: WeightLoader, x: Sequence[Pointer], n_words: int) -> Tile:
     """Return `sums` plus the dot products, using Arm's SMMLA instruction on two positions and two words at a time.
 
-    SMMLA updates a 2 x 2 block of sums, for two positions and two rows. A vector has four rows, so its sums for the
-    positions p and p + 1 are regrouped into two blocks: index p holds rows 0 and 1, and index p + 1 holds rows 2 and 3.
+    SMMLA updates a 2 x 2 block of sums, for two positions and two rows. A weight vector has four rows, so it needs a
+    low block for rows 0 and 1, and a high block for rows 2 and 3. `_swap_halves` converts to these blocks and back.
     """
-    blocks = [_swap_halves(sums_by_position) for sums_by_position in sums]
+    even_positions = range(0, len(x), 2)
+    blocks = [{even: _swap_halves(totals[even], totals[even + 1]) for even in even_positions} for totals in sums]
     for word in range(0, n_words, 2):
-        row_pairs = [_pair_rows(first, second) for first, second in zip(load(word), load(word + 1), strict=True)]
-        for position in range(0, len(x), 2):
-            activations = _load_two_words_each(x[position], x[position + 1], word)
-            for vector_blocks, (rows_0_1, rows_2_3) in zip(blocks, row_pairs, strict=True):
-                vector_blocks[position] = _smmla(vector_blocks[position], rows_0_1, activations)
-                vector_blocks[position + 1] = _smmla(vector_blocks[position + 1], rows_2_3, activations)
-    return [_swap_halves(vector_blocks) for vector_blocks in blocks]  # Swapping again undoes the regrouping.
+        weights = [_pair_rows(first, second) for first, second in zip(load(word), load(word + 1), strict=True)]
+        for even in even_positions:
+            activations = _load_two_words_each(x[even], x[even + 1], word)
+            for vector, (low_rows, high_rows) in enumerate(weights):
+                low, high = blocks[vector][even]
+                blocks[vector][even] = _smmla(low, low_rows, activations), _smmla(high, high_rows, activations)
+    new_sums: Tile = [[] for _ in sums]
+    for vector, vector_blocks in enumerate(blocks):
+        for low, high in vector_blocks.values():
+            new_sums[vector] += _swap_halves(low, high)
+    return new_sums
 
 
-def _swap_halves(vectors: Sequence[Value]) -> list[Value]:
-    """Turn each pair of vectors `[A0 A1 A2 A3]` and `[B0 B1 B2 B3]` into `[A0 A1 B0 B1]` and `[A2 A3 B2 B3]`."""
-    swapped = list[Value]()
-    for a, b in zip(vectors[::2], vectors[1::2], strict=True):
-        swapped += [a.shuffle((0, 1, 4, 5), b), a.shuffle((2, 3, 6, 7), b)]  # The indices 4 to 7 select from `b`.
-    return swapped
+def _swap_halves(a: Value, b: Value) -> tuple[Value, Value]:
+    """Turn the vectors `[A0 A1 A2 A3]` and `[B0 B1 B2 B3]` into `[A0 A1 B0 B1]` and `[A2 A3 B2 B3]`."""
+    return a.shuffle((0, 1, 4, 5), b), a.shuffle((2, 3, 6, 7), b)  # The indices 4 to 7 select from `b`.
 
 
 def _pair_rows(a: Value, b: Value) -> tuple[Value, Value]:

@@ -135,7 +135,7 @@ def aligned_zeros(size: int) -> Array:
 def host_features() -> frozenset[str]:
     """Return LLVM's names for the extensions that this CPU supports."""
     features = {name for name, is_present in llvm.get_host_cpu_features().items() if is_present}
-    # On Arm, LLVM reports only some of the extensions that Linux lists.
+    # On Arm, LLVM reports only some of the extensions, so ask the OS too. exo uses this JIT only on Linux.
     if "neon" in features:
         flags = Path("/proc/cpuinfo").read_text().split()
         features |= {name for flag, name in (("asimddp", "dotprod"), ("i8mm", "i8mm")) if flag in flags}

@@ -18,14 +18,15 @@ _AXES = 3
 def describe_arrays(*arrays: Array | None) -> Array:
     """Return a table with a row per array: its address, then the byte strides of all axes but the last.
 
-    Each last axis must be contiguous, and other axes of length 1 broadcast. The row for None is all zeros.
+    The last axis must be contiguous. An axis of length 1 gets stride 0, so that it broadcasts. For example, a
+    contiguous float32 array [2, 1, 8] fills three entries of its row: address, 32, 0. The row for None is all zeros.
     """
     table = np.zeros((len(arrays), 1 + _AXES), np.int64)
     for row, array in zip(table, arrays, strict=True):
         if array is not None:
-            axes = zip(array.shape[:-1], array.strides, strict=False)
-            strides = [stride if size > 1 else 0 for size, stride in axes]
-            row[: array.ndim] = array.ctypes.data, *strides
+            leading_axes = zip(array.shape[:-1], array.strides[:-1], strict=True)
+            leading_strides = [stride if size > 1 else 0 for size, stride in leading_axes]
+            row[: array.ndim] = array.ctypes.data, *leading_strides  # One address and `ndim - 1` strides.
     return table
 
 

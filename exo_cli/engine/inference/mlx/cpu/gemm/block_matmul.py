@@ -7,7 +7,6 @@ The weights are [rows, columns], x is [positions, columns], and the output is [p
 each axis that fits in the L2 cache. A *tile* is the few rows and positions of a block whose sums fit in registers.
 """
 
-import itertools
 from functools import cache
 from typing import NamedTuple
 
@@ -109,43 +108,43 @@ class _BlockEmitter:
             self._emitter.loop(block.n_positions, step=self._tile_positions) as position_in_block,
             self._emitter.loop(block.n_rows, step=_TILE_ROWS) as row_in_block,
             # Each output has COLUMN_MULTIPLE partial sums, and one register holds only `_lanes` partial sums.
-            self._emitter.loop(COLUMN_MULTIPLE, step=self._lanes) as first_partial,
+            self._emitter.loop(COLUMN_MULTIPLE, step=self._lanes) as lane_offset,
         ):
-            self._multiply_tile(block, position_in_block, row_in_block, first_partial)
+            self._multiply_tile(block, position_in_block, row_in_block, lane_offset)
 
-    def _multiply_tile(
-        self, block: _Block, position_in_block: Value, row_in_block: Value, first_partial: Value
-    ) -> None:
-        """Add a tile's products to the `_lanes` partial sums of each output that start at index `first_partial`.
-
-        Column c belongs to partial sum `c % COLUMN_MULTIPLE`, that is `c % 16`. For example, with 4 lanes and
-        `first_partial` 8, this reads the block's columns 8 to 11, 24 to 27, and so on.
-        """
-        emitter = self._emitter
-        lanes = self._lanes
+    def _locate_inputs(self, block: _Block, tile_position: Value) -> list[Pointer]:
+        """Return the address in x of the block's first column, for each position of the tile at `tile_position`."""
         x_rows = []
-        for position in range(self._tile_positions):
-            clamped_position = (block.first_position + position_in_block + position).at_most(self._positions - 1)
-            x_rows.append(self._x + clamped_position * self._columns + block.first_column)
-        # Each output (row, position) of the tile has partial sums in memory, and an accumulator in a register.
-        outputs = list(itertools.product(range(_TILE_ROWS), range(self._tile_positions)))
-        partials = {
-            (row, position): self._locate_partials(position_in_block + position, row_in_block + row) + first_partial
-            for row, position in outputs
-        }
-        accumulators = {output: emitter.accumulator(lanes) for output in outputs}
+        for offset in range(self._tile_positions):
+            position = (block.first_position + tile_position + offset).at_most(self._positions - 1)  # Clamp to x.
+            x_rows.append(self._x + position * self._columns + block.first_column)
+        return x_rows
 
-        # The accumulators start at zero if `first_column` is 0. Otherwise they resume from the stored partial sums.
-        has_earlier_columns = emitter.integer(0).less_than(block.first_column)
-        with emitter.when(has_earlier_columns):
+    def _multiply_tile(self, block: _Block, tile_position: Value, tile_row: Value, lane_offset: Value) -> None:
+        """Add products to the partial sums of the tile that starts at (`tile_position`, `tile_row`) within a block.
+
+        One call updates one register of each output's 16 partial sums. For example, with 4 lanes and a `lane_offset` of
+        8, the partial sums 8 to 11 get the products of the columns 8 to 11, 24 to 27, and so on.
+        """
+        emitter, lanes = self._emitter, self._lanes
+        x_rows = self._locate_inputs(block, tile_position)
+        outputs = [(position, row) for row in range(_TILE_ROWS) for position in range(self._tile_positions)]
+        partials = {
+            (position, row): self._locate_partials(tile_position + position, tile_row + row) + lane_offset
+            for position, row in outputs
+        }
+        accumulators = {output: emitter.accumulator(lanes) for output in outputs}  # Registers that start at zero.
+
+        has_earlier_columns = emitter.integer(0).less_than(block.first_column)  # 0 < first_column
+        with emitter.when(has_earlier_columns):  # Resume from the stored partial sums.
             for output in outputs:
                 accumulators[output].value = partials[output].load(lanes)
         with emitter.loop(block.n_columns, step=COLUMN_MULTIPLE) as column:
-            x_vectors = [(x_row + first_partial + column).load(lanes) for x_row in x_rows]
+            x_vectors = [(x_row + lane_offset + column).load(lanes) for x_row in x_rows]
             for row in range(_TILE_ROWS):
-                weights = (self._weights + (row_in_block + row) * _ROW_STRIDE + first_partial + column).load(lanes)
+                weights = (self._weights + (tile_row + row) * _ROW_STRIDE + lane_offset + column).load(lanes)
                 for position, x_vector in enumerate(x_vectors):
-                    accumulator = accumulators[row, position]
+                    accumulator = accumulators[position, row]
                     accumulator.value = weights.multiply_add(x_vector, accumulator.value)
         for output in outputs:
             partials[output].store(accumulators[output].value)

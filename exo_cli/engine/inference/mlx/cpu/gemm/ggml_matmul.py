@@ -14,6 +14,7 @@ batch size or thread count.
 
 The activations x are [positions, runs, INPUT_WORDS]. Within a run, the scale is at offset `SCALE_WORD`, the sum of the
 activations at `SUM_WORD`, the sums of the two halves at `HALF_SUM_WORDS`, and the int8 values at `VALUE_WORDS`.
+The sums are stored times a constant from `SUM_FACTORS`, and `load_scaling` divides the biases by that constant.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -43,7 +44,7 @@ from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, RUN_C
 _PACKED_TILE_SIZES = (8, 4, 3, 2, 1)
 """Positions that share each load of packed weights. The largest that fits is used first."""
 _MIN_UNPACKED_POSITIONS = 16
-_CACHE_LINE_BYTES = 64
+_CACHE_LINE_BYTES, _FLOAT_BYTES = 64, 4
 _PREFETCH_BYTES, _PREFETCH_LEVEL = 8192, 2
 
 
@@ -98,19 +99,19 @@ class _GgmlEmitter:
         self._emitter = emitter
         self._format = block_format
         self._isa = isa
-        weights, _unused_scales, _unused_biases, self._x, self._out = emitter.pointers
-        self._rows, columns, self._positions, self._out_stride = emitter.integers
+        weights, _, _, self._x, self._out = emitter.pointers  # Only other matmul kernels use the two skipped pointers.
+        self._n_rows, n_columns, self._n_positions, self._out_stride = emitter.integers
         self._weights = weights.cast("int8")
         self._panel_block_bytes = PANEL_ROWS * block_format.type.block_bytes  # One block of every row in a panel.
-        self._n_blocks = columns // block_format.type.block_size
-        self._n_runs = columns // RUN_COLUMNS
+        self._n_blocks = n_columns // block_format.type.block_size
+        self._n_runs = n_columns // RUN_COLUMNS
         self._groups_per_run = RUN_COLUMNS // block_format.group_size
-        self._has_bias = block_format.minimum is not None
-        words_per_group = 2 if self._has_bias else 1  # A scale, and any bias.
+        self._has_bias = block_format.minimum is not None  # ggml calls a bias a "minimum".
         # In an unpacked run, each row has `RUN_WORDS` words of weights, followed by its groups' scales and biases.
-        self._unpacked_run_words = PANEL_ROWS * (RUN_WORDS + words_per_group * self._groups_per_run)
-        vectors_per_tile = 2  # A tile needs one accumulator register per vector and position.
-        self._unpacked_tile_size = isa.accumulators // vectors_per_tile
+        scale_and_bias_words = self._groups_per_run * (2 if self._has_bias else 1)
+        self._unpacked_run_words = PANEL_ROWS * (RUN_WORDS + scale_and_bias_words)
+        min_registers_per_position = 2  # Two registers of output rows can then share each load of x.
+        self._max_tile_positions = isa.accumulators // min_registers_per_position
 
     def emit(self) -> None:
         """Emit a loop that multiplies each panel with all positions.
@@ -119,32 +120,33 @@ class _GgmlEmitter:
         positions read the packed weights.
         """
         emitter = self._emitter
-        n_in_full_tiles = self._positions - self._positions % self._unpacked_tile_size
-        is_too_few_to_unpack = self._positions.less_than(_MIN_UNPACKED_POSITIONS)
+        n_in_full_tiles = self._n_positions - self._n_positions % self._max_tile_positions
+        is_too_few_to_unpack = self._n_positions.less_than(_MIN_UNPACKED_POSITIONS)
         # `a.replace(condition, b)` emits `b if condition else a`.
         n_positions_using_copy = n_in_full_tiles.replace(is_too_few_to_unpack, 0)
-        with emitter.loop(self._rows, step=PANEL_ROWS) as first_row, self._open_output(first_row) as (out, out_stride):
+        with emitter.loop(self._n_rows, step=PANEL_ROWS) as first_row, self._open_output(first_row) as (out, stride):
             panel = first_row // PANEL_ROWS
             is_copy_needed = emitter.integer(0).less_than(n_positions_using_copy)
             with emitter.when(is_copy_needed):
                 self._unpack_panel(panel)
-                self._emit_unpacked_tiles(panel, out, out_stride, end=n_positions_using_copy)
-            self._emit_packed_tiles(panel, out, out_stride, start=n_positions_using_copy)
+                self._emit_unpacked_tiles(panel, out, stride, end=n_positions_using_copy)
+            self._emit_packed_tiles(panel, out, stride, start=n_positions_using_copy)
 
     def _emit_unpacked_tiles(self, panel: Value, out: Pointer, out_stride: Value, end: Value) -> None:
         """Multiply the unpacked copy of a panel with the positions before `end`, which must fill whole tiles."""
-        with self._emitter.loop(end, step=self._unpacked_tile_size) as first_position:
-            loop_over_runs = partial(self._loop_unpacked, panel, first_position)
-            self._emit_tile(loop_over_runs, first_position, self._unpacked_tile_size, out, out_stride)
+        with self._emitter.loop(end, step=self._max_tile_positions) as first_position:
+            loop_over_runs = partial(self._loop_unpacked_runs, panel, first_position)
+            self._emit_tile(loop_over_runs, first_position, self._max_tile_positions, out, out_stride)
 
     def _emit_packed_tiles(self, panel: Value, out: Pointer, out_stride: Value, start: Value) -> None:
-        """Multiply a packed panel with the positions from `start` on, in tiles of decreasing size."""
-        loop_over_runs = partial(self._loop_packed, panel)
-        tile_sizes = [size for size in _PACKED_TILE_SIZES if size <= self._unpacked_tile_size]
+        """Multiply a panel's bit-packed weights with the positions from `start` on, in tiles of decreasing size."""
+        loop_packed_runs = partial(self._loop_packed_runs, panel)
+        tile_sizes = [size for size in _PACKED_TILE_SIZES if size <= self._max_tile_positions]
         for tile_size in tile_sizes:
-            end = self._positions - (self._positions - start) % tile_size  # The remainder is left to smaller tiles.
+            n_left_for_smaller_tiles = (self._n_positions - start) % tile_size
+            end = self._n_positions - n_left_for_smaller_tiles
             with self._emitter.loop_between(start, end, step=tile_size) as first_position:
-                self._emit_tile(loop_over_runs, first_position, tile_size, out, out_stride)
+                self._emit_tile(loop_packed_runs, first_position, tile_size, out, out_stride)
             start = end
 
     @contextmanager
@@ -153,21 +155,23 @@ class _GgmlEmitter:
 
         A last panel that has padding rows writes to scratch instead, and on exit only its real rows are copied out.
         """
-        emitter = self._emitter
+        emitter, builder = self._emitter, self._emitter.builder
         out = self._out + first_row
-        n_rows = self._rows - first_row
-        is_padded = n_rows.less_than(PANEL_ROWS)
-        staging = emitter.scratch + self._n_runs * self._unpacked_run_words  # Behind the unpacked panel.
-        target = Pointer(emitter.builder, emitter.builder.select(is_padded.ir, staging.ir, out.ir))
-        stride = self._out_stride.replace(is_padded, PANEL_ROWS)
+        n_remaining_rows = self._n_rows - first_row
+        is_padded = n_remaining_rows.less_than(PANEL_ROWS)
+        unpacked_panel_size = self._n_runs * self._unpacked_run_words
+        staging = emitter.scratch + unpacked_panel_size  # The scratch buffer starts with the unpacked panel.
+        target = Pointer(builder, builder.select(is_padded.ir, staging.ir, out.ir))
+        stride = Value(builder, builder.select(is_padded.ir, emitter.integer(PANEL_ROWS).ir, self._out_stride.ir))
         yield target, stride
-        with emitter.when(is_padded), emitter.loop(self._positions) as position:
-            (out + position * self._out_stride).copy_from(staging + position * PANEL_ROWS, size_bytes=n_rows * 4)
+        with emitter.when(is_padded), emitter.loop(self._n_positions) as position:
+            destination = out + position * self._out_stride
+            destination.copy_from(staging + position * PANEL_ROWS, size_bytes=n_remaining_rows * _FLOAT_BYTES)
 
     def _unpack_panel(self, panel: Value) -> None:
         """Unpack a panel into scratch. Each run stores its 8-bit weights, and then each group's scale and bias."""
         vector_starts = [self._emitter.integer(row) for row in range(0, PANEL_ROWS, self._isa.lanes)]
-        with self._loop_packed(panel, vector_starts) as (run_index, packed_run):
+        with self._loop_packed_runs(panel, vector_starts) as (run_index, packed_run):
             unpacked_run = self._locate_unpacked_run(run_index, vector_starts)
             for vector in range(len(vector_starts)):
                 weights = [packed_run.load_values(vector, word) for word in range(RUN_WORDS)]
@@ -183,7 +187,7 @@ class _GgmlEmitter:
         return _UnpackedRun(words, rows, self._isa.lanes, self._has_bias)
 
     @contextmanager
-    def _loop_packed(self, panel: Value, vector_starts: Sequence[Value]) -> Iterator[tuple[Value, _Run]]:
+    def _loop_packed_runs(self, panel: Value, vector_starts: Sequence[Value]) -> Iterator[tuple[Value, _Run]]:
         """Emit a loop over the runs of a packed panel. Yield each run's index and a reader for the given vectors."""
         emitter = self._emitter
         runs_per_block = self._format.type.block_size // RUN_COLUMNS
@@ -199,7 +203,7 @@ class _GgmlEmitter:
                 yield block * runs_per_block + run_in_block, block_reader.open_run(run_in_block)
 
     @contextmanager
-    def _loop_unpacked(
+    def _loop_unpacked_runs(
         self, panel: Value, first_position: Value, vector_starts: Sequence[Value]
     ) -> Iterator[tuple[Value, _Run]]:
         """Emit a loop over the unpacked panel's runs. Yield each run's index and a reader for the given vectors."""
@@ -210,19 +214,22 @@ class _GgmlEmitter:
             yield run_index, self._locate_unpacked_run(run_index, vector_starts)
 
     def _locate_prefetch_start(self, panel: Value, first_position: Value, vector_starts: Sequence[Value]) -> Pointer:
-        """Return the first address in the next panel that the earlier passes over this panel have not prefetched.
+        """Return the address in the next panel at which the current pass over this panel starts to prefetch.
 
-        A *pass* is one loop over all runs, for one tile and some of the rows. It prefetches one cache line per run.
-        The current pass has the tile at `first_position` and the rows of `vector_starts`.
+        Each pass prefetches one cache line per run, and continues where the previous pass stopped.
         """
         panel_bytes = self._n_blocks * self._panel_block_bytes
-        rows_per_pass = len(vector_starts) * self._isa.lanes
-        passes_per_tile = PANEL_ROWS // rows_per_pass
-        n_earlier_tiles = first_position // self._unpacked_tile_size
-        n_earlier_passes = n_earlier_tiles * passes_per_tile + vector_starts[0] // rows_per_pass
+        n_earlier_passes = self._count_earlier_passes(first_position, vector_starts)
         next_panel = self._weights + (panel + 1) * panel_bytes
         prefetched_bytes = n_earlier_passes * self._n_runs * _CACHE_LINE_BYTES
         return next_panel + prefetched_bytes.at_most(panel_bytes)  # Stop advancing at the end of the next panel.
+
+    def _count_earlier_passes(self, first_position: Value, vector_starts: Sequence[Value]) -> Value:
+        """Count the passes over a panel's columns that precede the pass for this tile of positions and these rows."""
+        rows_per_pass = len(vector_starts) * self._isa.lanes
+        passes_per_tile = PANEL_ROWS // rows_per_pass
+        n_earlier_tiles = first_position // self._max_tile_positions
+        return n_earlier_tiles * passes_per_tile + vector_starts[0] // rows_per_pass
 
     def _emit_tile(
         self, loop_over_runs: _RunLoop, first_position: Value, tile_size: int, out: Pointer, out_stride: Value
@@ -259,27 +266,29 @@ class _GgmlEmitter:
         """Add one group's products to `outputs[vector][position]`, in place. `x` points to the run at each position.
 
         A weight is `scale * (value - zero_point) + bias`, and an activation is `x_scale * x_int8`. So each output gains
-        `scale * (x_scale * dot(values, x_int8) - zero_point * sum(x)) + bias * sum(x)`.
+        `bias * x_sum + scale * product`, where `product = dot(values, x_int8) * x_scale - zero_point * x_sum`.
         """
-        isa = self._isa
         dots = self._multiply_group(len(outputs), run, x, group)
         group_is_whole_run = self._groups_per_run == 1
         x_sum_offset = SUM_WORD if group_is_whole_run else HALF_SUM_WORDS + group
-        # On Arm, `_multiply_group` has already subtracted 128 from 8-bit values. `isa.zero_point` is 0 otherwise.
-        remaining_zero_point = self._format.zero_point - isa.zero_point(self._format.max_value)
-        # The stored sum(x) includes a constant factor, so divide by that factor. `load_scaling` does so for the bias.
-        zero_point_factor = -remaining_zero_point / SUM_FACTORS[self._format.group_size]
+        minus_zero_point = self._compute_zero_point_factor()
         scalings = [run.load_scaling(vector, group) for vector in range(len(outputs))]
         for position, x_run in enumerate(x):
-            x_scale = (x_run + SCALE_WORD).load().broadcast(isa.lanes)
-            x_sum = (x_run + x_sum_offset).load().broadcast(isa.lanes)
+            x_scale = (x_run + SCALE_WORD).load().broadcast(self._isa.lanes)
+            x_sum = (x_run + x_sum_offset).load().broadcast(self._isa.lanes)
             for vector, (scale, bias) in enumerate(scalings):
                 dot = dots[vector][position].convert("sitofp", FLOAT)
-                product = dot.multiply_add(x_scale, x_sum * zero_point_factor) if zero_point_factor else dot * x_scale
+                product = dot.multiply_add(x_scale, x_sum * minus_zero_point) if minus_zero_point else dot * x_scale
                 output = outputs[vector][position]
                 if bias is not None:
-                    output = bias.multiply_add(x_sum, output)
-                outputs[vector][position] = scale.multiply_add(product, output)
+                    output = bias.multiply_add(x_sum, output)  # bias * x_sum + output
+                outputs[vector][position] = scale.multiply_add(product, output)  # scale * product + output
+
+    def _compute_zero_point_factor(self) -> float:
+        """Return the factor that turns a stored sum of activations into the term `-zero_point * sum(x)`."""
+        subtracted_by_dot_product = self._isa.zero_point(self._format.max_value)  # 128 for 8-bit values on Arm, else 0.
+        remaining_zero_point = self._format.zero_point - subtracted_by_dot_product
+        return -remaining_zero_point / SUM_FACTORS[self._format.group_size]  # Sums are stored times this constant.
 
     def _multiply_group(self, n_vectors: int, run: _Run, x: Sequence[Pointer], group: int) -> Tile:
         """Return `dots[vector][position]`, the int32 dot products of one group's weights with the int8 activations."""
@@ -293,10 +302,8 @@ class _GgmlEmitter:
 
         x_offset = VALUE_WORDS + first_word  # `VALUE_WORDS` is the offset of the int8 values in a run of x.
         x_int8 = [x_run.cast("int32") + x_offset for x_run in x]
-        # Some CPUs add products in int16. The bound to which x was quantized tells them how many products fit.
-        sum_limit = select_sum_limit(self._format, self._isa)
-        max_value = self._format.max_value
-        return self._isa.multiply(initial_dots, load_weights, x_int8, n_words, max_code=max_value, limit=sum_limit)
+        x_limit = select_sum_limit(self._format, self._isa)  # x was quantized within this limit, to prevent overflow.
+        return self._isa.multiply(initial_dots, load_weights, x_int8, n_words, self._format.max_value, x_limit)
 
 
 def _round_down_to_power_of_two(number: int) -> int:

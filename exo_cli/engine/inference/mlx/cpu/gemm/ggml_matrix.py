@@ -46,21 +46,22 @@ class GgmlMatrix(WeightMatrix):
         """Allocate the weights, which `store_rows` fills. `allocate(n)` returns n float32 aligned to a cache line."""
         *expert_axes, self.rows, self.columns = shape
         self.experts = math.prod(expert_axes)
-        self.descriptors = {}  # `grouped_matmul` caches the constants of its kernel calls here.
-        # The kernel reads activations as int8, with a scale for each run of 32 columns. `sum_limit` prevents overflow.
-        self.input_format = _RunFormat("int8 runs", sum_limit=select_sum_limit(block_format, isa))
+        self.descriptors = {}  # The MoE matmul caches its kernels' arguments here.
+        sum_limit = select_sum_limit(block_format, isa)  # Keeps the kernel's int16 sums of products from overflowing.
+        self.input_format = _RunFormat("int8 runs", sum_limit=sum_limit)  # Int8, with a scale for every 32 columns.
         self._block_format = block_format
         self._isa = isa
         self._pack = compile_pack(block_format)
         blocks_per_row = self.columns // block_format.type.block_size
         self.row_bytes = blocks_per_row * block_format.type.block_bytes
-        n_padding_rows = -self.rows % PANEL_ROWS  # This is always 0 for a stack of experts.
+        n_padding_rows = math.ceil(self.rows / PANEL_ROWS) * PANEL_ROWS - self.rows  # Always 0 for a stack of experts.
         padded_rows = self.experts * self.rows + n_padding_rows
-        panels = allocate(padded_rows * self.row_bytes // 4).view(np.uint8).reshape(padded_rows, -1)  # 4 bytes a float
+        n_floats = padded_rows * self.row_bytes // 4  # `allocate` counts in 4-byte floats.
+        panels = allocate(n_floats).view(np.uint8).reshape(padded_rows, -1)
         self._arrays = [panels]  # This keeps the memory alive, because the kernels get only its address.
-        # The address and bytes per row of (weights, scales, biases). ggml blocks have no separate scales or biases.
-        self.bases = np.array([panels.ctypes.data, 0, 0])
-        self.strides = np.array([self.row_bytes, 0, 0])
+        # Every matmul kernel takes three tensors: weights, scales and biases. ggml stores everything in the first.
+        self.bases = np.array([panels.ctypes.data, 0, 0])  # Each tensor's address.
+        self.strides = np.array([self.row_bytes, 0, 0])  # Each tensor's bytes per row.
 
     def store_rows(self, first_row: int, rows: Array) -> None:
         """Pack a GGUF file's uint8 rows [N, row_bytes] at `first_row`, a panel's start. Threads may share the work."""

@@ -34,7 +34,7 @@ from typing import NamedTuple
 from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet, SumLimit
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit, vector_type
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import BYTE, FLOAT, INT, LONG, CompiledKernel, ir
-from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BlockFormat, Field
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import Bits, BlockFormat, Field
 from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, RUN_COLUMNS
 
 RUN_WORDS = RUN_COLUMNS // 4
@@ -51,19 +51,19 @@ class Scaling(NamedTuple):
 
 
 def select_sum_limit(block_format: BlockFormat, isa: InstructionSet) -> SumLimit:
-    """Return the bound on sums of int8 activations that keeps their products with this format within an int16.
+    """Return the limit on int8 activations that prevents overflow on CPUs that add up products in an int16.
 
-    Each bounded sum spans `words` words. A run that would exceed `total` is quantized with a coarser scale.
+    Same-sign activations that go into one int16 may add up to at most `total`, or else they get a coarser scale.
+    `words` is the number of 4-byte loads that go into one int16. Four is faster than one, but less accurate.
     """
-    int16_max = 32767
-    max_6_bit_value = 63
+    int16_max, max_6_bit_value = 32767, 63
     # The limit for 6-bit weights costs little accuracy. A CPU with a dot product instruction adds in int32 and cannot
     # overflow, so it uses this limit for every format. Matrices of all formats can then share one quantized input.
     if isa.has_dot_product or block_format.max_value <= max_6_bit_value:
         return SumLimit(words=4, total=int16_max // max_6_bit_value)
-    # 8-bit weights need a tighter limit. A limit over four words is faster than a limit over one word, but less
-    # accurate. In SmolLM2-135M, it adds 56% instead of 4% to the KL divergence that rounding the activations causes.
-    # Accept the 56% for blocks of 256 weights, where llama.cpp's single activation scale per block adds 440%.
+    # 8-bit weights need a tighter limit. In SmolLM2-135M, the error (KL divergence) of int8 activations then grows by
+    # 4% with `words=1`, and by 56% with `words=4`. The 56% is acceptable for blocks of 256 weights, because llama.cpp's
+    # method for those blocks, one scale per 256 activations, makes the same error grow by 440%.
     words = 4 if block_format.type.block_size == 256 else 1
     return SumLimit(words=words, total=int16_max // block_format.max_value)
 
@@ -160,19 +160,20 @@ def _read_codes(emitter: Emitter, locate_bits: Field, file_block: Pointer, first
 def _pack_run(codes: Value, bits: int) -> Value:
     """Pack 32 codes of `bits` bits, given one in each byte, into a vector of int32 words.
 
-    The codes form four streams, and stream k has the columns k, k + 4, ..., k + 28. Word w has byte w of each stream.
+    The columns are dealt into four streams, each stream is bit-packed, and the streams' bytes are interleaved. With
+    4-bit codes, the four bytes of the first word hold the columns (0, 4), (1, 5), (2, 6) and (3, 7).
     """
     n_words = bits  # 32 codes of n bits fill n words.
     if bits == 8:  # The codes are already in this layout.
         return codes.view(INT, n_words)
-    stream_columns = [column for stream in range(4) for column in range(stream, RUN_COLUMNS, 4)]
-    streams = codes.shuffle(stream_columns).view(LONG, lanes=4)  # One int64 per stream, with one code in each byte.
-    stream_bytes = _close_gaps(streams, bits).view(BYTE, RUN_COLUMNS)  # [4 streams, 8 bytes]
-    byte_order = [8 * stream + word for word in range(n_words) for stream in range(4)]
-    return stream_bytes.shuffle(byte_order).view(INT, n_words)
+    stream_order = [column for stream in range(4) for column in range(stream, RUN_COLUMNS, 4)]
+    streams = codes.shuffle(stream_order).view(LONG, lanes=4)  # One int64 per stream, with one code in each byte.
+    packed_bytes = _bit_pack(streams, bits).view(BYTE, RUN_COLUMNS)  # A stream now uses the first `bits` of 8 bytes.
+    interleaved_order = [8 * stream + byte for byte in range(bits) for stream in range(4)]
+    return packed_bytes.shuffle(interleaved_order).view(INT, n_words)
 
 
-def _close_gaps(streams: Value, bits: int) -> Value:
+def _bit_pack(streams: Value, bits: int) -> Value:
     """Move the eight codes of each int64, which are one to a byte, next to each other in the low bits.
 
     Each step merges neighboring chunks. With letters for 4-bit codes, `0h0g0f0e0d0c0b0a` becomes `00hg00fe00dc00ba`,
@@ -204,20 +205,19 @@ class BlockReader:
     def __init__(
         self, emitter: Emitter, block_format: BlockFormat, isa: InstructionSet, block: Pointer, rows: Sequence[Value]
     ) -> None:
-        """Emit the loads of the scales and minimums in the block's header."""
+        """Emit the loads of the block's scales and biases. With 8 lanes, `rows=[0, 8]` selects the rows 0 to 15."""
         self.emitter = emitter
         self.format = block_format
         self.isa = isa
         self.rows = rows
         self._block = block
-        self._panel_offset_by_file_offset = _locate_header(block_format)
         self._block_scales = [self._load_header_floats(block_format.scale, first_row) for first_row in rows]
         self._block_biases = self._load_block_biases()
-        # In some formats, each group has integers that multiply the block's scale and the block's bias.
-        scale_field = block_format.group_scales
-        minimum_field = block_format.group_minimums
-        self._group_scales = self._decode_groups(scale_field, block_format.group_zero_point) if scale_field else None
-        self._group_minimums = self._decode_groups(minimum_field, zero_point=0) if minimum_field else None
+        # In some formats, each group of columns has integer factors for the block's scale and for the block's bias.
+        scale_field, zero_point = block_format.group_scales, block_format.group_zero_point
+        bias_field = block_format.group_minimums  # ggml calls a bias a "minimum".
+        self._group_scale_factors = self._decode_group_factors(scale_field, zero_point) if scale_field else None
+        self._group_bias_factors = self._decode_group_factors(bias_field, zero_point=0) if bias_field else None
 
     def open_run(self, run: Value) -> "PackedRun":
         words = (self._block + _count_header_bytes(self.format)).cast("int32") + run * (self.format.bits * PANEL_ROWS)
@@ -230,29 +230,29 @@ class BlockReader:
             return (values + group * PANEL_ROWS + self.rows[vector]).load(self.isa.lanes).convert("sitofp", FLOAT)
 
         scale = self._block_scales[vector]
-        if self._group_scales:
-            scale *= load(self._group_scales)
+        if self._group_scale_factors:
+            scale *= load(self._group_scale_factors)
         if not self._block_biases:
             return Scaling(scale, None)
         bias = self._block_biases[vector]
-        if self._group_minimums:
-            bias *= load(self._group_minimums)
+        if self._group_bias_factors:
+            bias *= load(self._group_bias_factors)
         return Scaling(scale, bias)
 
     def _load_block_biases(self) -> list[Value]:
-        """Return the block's bias for each vector, derived from its minimum. Return [] if the format has no minimum."""
-        minimum_offset = self.format.minimum
-        if minimum_offset is None:
+        """Load the block's bias (ggml's "minimum") for each vector of rows. Return [] if the format has no bias."""
+        bias_offset = self.format.minimum  # A byte offset within a GGUF file's block.
+        if bias_offset is None:
             return []
-        # A weight's bias is `-minimum * group_minimum` if groups have minimums, and `+minimum` otherwise.
-        sign = -1 if self.format.group_minimums else 1
-        # The matmul multiplies a bias by a stored sum of activations, so cancel the constant factor in that sum.
+        is_bias_subtracted = bool(self.format.group_minimums)  # Q4_K and similar formats subtract it. Q4_1 adds it.
+        sign = -1 if is_bias_subtracted else 1
+        # The matmul computes `bias * sum(x)`, but `sum(x)` is stored times a constant. So divide the bias by that.
         factor = sign / SUM_FACTORS[self.format.group_size]
-        return [self._load_header_floats(minimum_offset, first_row) * factor for first_row in self.rows]
+        return [self._load_header_floats(bias_offset, first_row) * factor for first_row in self.rows]
 
     def _locate_header_item(self, file_offset: int) -> Pointer:
         """Return the panel's array [PANEL_ROWS] of the header item that a GGUF file's block stores at `file_offset`."""
-        return self._block + self._panel_offset_by_file_offset[file_offset]
+        return self._block + _locate_header(self.format)[file_offset]
 
     def _load_header_floats(self, file_offset: int, first_row: Value) -> Value:
         """Load a vector of the block's scales or minimums as float32, given their offset in a GGUF file's block."""
@@ -264,28 +264,33 @@ class BlockReader:
             return powers_of_two * 0.5  # FP4 weights are doubled to make them integers, so halve their scale.
         return (item_array.cast("float16") + first_row).load(lanes)
 
-    def _decode_groups(self, locate_bits: Field, zero_point: int) -> Pointer:
-        """Decode the groups' scales or minimums, less `zero_point`, into an int8 array [groups, PANEL_ROWS].
+    def _decode_group_factors(self, field: Field, zero_point: int) -> Pointer:
+        """Decode each group's integer scale factor or bias factor into an int8 array [groups, PANEL_ROWS].
 
-        `locate_bits(group)` lists the pieces of a group's value in a GGUF file's block, lowest bits first. The returned
-        array is on the stack, so that the kernel can select a group at run time.
+        `field` is a function that returns where the bits of a group's factor are stored. `zero_point` is subtracted
+        from each factor. The array is on the stack, so that the kernel can select a group at run time.
         """
         builder = self.emitter.builder
         with builder.goto_entry_block():
             stack_array = builder.alloca(vector_type(BYTE, PANEL_ROWS), self.format.n_groups)
-        decoded = Pointer(builder, builder.bitcast(stack_array, ir.PointerType()), "int8")
+        factors = Pointer(builder, builder.bitcast(stack_array, ir.PointerType()), "int8")
         for group in range(self.format.n_groups):
-            pieces = []
-            n_bits_read = 0
-            for file_offset, shift, width in locate_bits(group):
-                byte_per_row = self._locate_header_item(file_offset).load(PANEL_ROWS)
-                words = byte_per_row.view(INT, PANEL_ROWS // 4)  # `_move_bits` takes int32 lanes of four bytes each.
-                pieces.append(_move_bits(words, source=shift, target=n_bits_read, width=width))
-                n_bits_read += width
-            destination = decoded + group * PANEL_ROWS
-            value_per_row = reduce(operator.or_, pieces).view(BYTE, PANEL_ROWS)
-            destination.store(value_per_row - zero_point)
-        return decoded
+            bit_ranges = self._load_bit_ranges(locations=field(group))
+            destination = factors + group * PANEL_ROWS
+            unsigned_factors = reduce(operator.or_, bit_ranges).view(BYTE, PANEL_ROWS)
+            destination.store(unsigned_factors - zero_point)
+        return factors
+
+    def _load_bit_ranges(self, locations: list[Bits]) -> list[Value]:
+        """Load the bit ranges of an integer, lowest first, each shifted into place. Each result has a byte per row."""
+        bit_ranges = []
+        n_bits_read = 0
+        for file_offset, shift, width in locations:
+            byte_per_row = self._locate_header_item(file_offset).load(PANEL_ROWS)
+            words = byte_per_row.view(INT, PANEL_ROWS // 4)  # `_move_bits_per_byte` takes int32 lanes.
+            bit_ranges.append(_move_bits_per_byte(words, source=shift, target=n_bits_read, width=width))
+            n_bits_read += width
+        return bit_ranges
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,15 +308,15 @@ class PackedRun:
         """
         reader = self.reader
         bits = reader.format.bits
-        # The four columns are at the same bit offset of the four streams. A packed word holds 8 bits of each stream.
-        stream_bit_offset = word * bits
-        packed_index, shift = divmod(stream_bit_offset, 8)
-        address = self.words + packed_index * PANEL_ROWS + reader.rows[vector]
+        # A row's codes are packed into int32s, and each byte of an int32 supplies one of the four columns. For example,
+        # with 3-bit codes, the columns 8 to 11 take bits 6 and 7 of each byte of int32 0, and then bit 0 of int32 1.
+        int32_index, shift = divmod(word * bits, 8)
+        address = self.words + int32_index * PANEL_ROWS + reader.rows[vector]
         low_bits = min(bits, 8 - shift)
-        codes = _move_bits(address.load(reader.isa.lanes), source=shift, target=0, width=low_bits)
-        if low_bits < bits:  # The codes continue in the next packed word.
-            next_words = (address + PANEL_ROWS).load(reader.isa.lanes)
-            codes |= _move_bits(next_words, source=0, target=low_bits, width=bits - low_bits)
+        codes = _move_bits_per_byte(address.load(reader.isa.lanes), source=shift, target=0, width=low_bits)
+        if low_bits < bits:  # The codes continue in each row's next int32.
+            next_int32s = (address + PANEL_ROWS).load(reader.isa.lanes)
+            codes |= _move_bits_per_byte(next_int32s, source=0, target=low_bits, width=bits - low_bits)
         if table := reader.format.table:
             return reader.isa.look_up(reader.emitter.constant(table, BYTE), codes)
         return codes
@@ -320,7 +325,7 @@ class PackedRun:
         return self.reader.load_scaling(vector, self.first_group + group)
 
 
-def _move_bits(words: Value, source: int, target: int, width: int) -> Value:
+def _move_bits_per_byte(words: Value, source: int, target: int, width: int) -> Value:
     """Move `width` bits of each byte from bit `source` to bit `target`, and clear the others."""
     if source > target:
         words >>= source - target

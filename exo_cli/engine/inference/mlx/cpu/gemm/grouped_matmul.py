@@ -23,12 +23,12 @@ from exo_cli.engine.inference.mlx.cpu.gemm.matmul import (
 )
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks, pool
 
-_GROUP_WORDS = 3
+_GROUP_FIELDS = 3
 """A group is its expert, its start in the sorted slots and its size. Unused groups have size 0."""
 _BATCH_POSITIONS, _MAX_TASK_ROWS = 128, 4096
 """A task copies this many inputs and outputs at a time through its thread's scratch buffer."""
 _TASKS_PER_THREAD = 16
-_SLOTS_AND_GROUP_ARGS, _INPUT_ARG, _OUTPUT_ARG = slice(1, 3), 3, 4
+_SLOTS_ARG, _GROUP_ARG, _INPUT_ARG, _OUTPUT_ARG = 1, 2, 3, 4
 """Columns of a task row that hold addresses."""
 _INT64_BYTES, _FLOAT_BYTES = 8, 4
 
@@ -64,19 +64,19 @@ def plan_gather_matmul(
         conversion_rounds = []
     sort_round = build_tasks(_compile_sort(), indices_address, slots_address, groups_address, n_slots, n_experts)
 
-    # The matmul tasks are cached without buffer addresses. Fill in this call's addresses in a copy.
+    # The cached matmul tasks hold offsets into the buffers. Add this call's addresses to a copy of the tasks.
     tasks_by_matrix = _plan_groups(tuple(matrices), n_slots, top_k, pool.thread_count)
     tasks = np.concatenate(tasks_by_matrix)
-    tasks[:, _SLOTS_AND_GROUP_ARGS] += (slots_address, groups_address)
-    tasks[:, _INPUT_ARG] = np.repeat(input_addresses, [len(matrix_tasks) for matrix_tasks in tasks_by_matrix])
+    tasks[:, _SLOTS_ARG] += slots_address
+    tasks[:, _GROUP_ARG] += groups_address
+    tasks[:, _INPUT_ARG] += np.repeat(input_addresses, [len(matrix_tasks) for matrix_tasks in tasks_by_matrix])
     tasks[:, _OUTPUT_ARG] += out_address
 
     first_rounds = [sort_round, *conversion_rounds]
-    # Sort and convert in one parallel round. With a single conversion task, waking the pool would cost too much.
     n_conversion_tasks = sum(map(len, conversion_rounds))
-    if n_conversion_tasks > 1:
+    if n_conversion_tasks > 1:  # The conversion wakes the pool's threads anyway, so the sort can run alongside it.
         first_rounds = [np.concatenate(first_rounds)]
-    return [*first_rounds, tasks[::-1].copy()]  # The pool starts with the last task.
+    return [*first_rounds, tasks[::-1].copy()]  # Reverse the tasks, because the pool runs a round from back to front.
 
 
 def gather_matmul(matrix: WeightMatrix, x: Array, experts: Array) -> Array:
@@ -93,44 +93,47 @@ def gather_matmul(matrix: WeightMatrix, x: Array, experts: Array) -> Array:
 
 def routing_bytes(slots: int) -> int:
     """Return the size of the sorted slots and the groups, with which the scratch buffer starts."""
-    return 8 * slots * (1 + _GROUP_WORDS)
+    return 8 * slots * (1 + _GROUP_FIELDS)
 
 
 @lru_cache(maxsize=512)
 def _plan_groups(matrices: tuple[WeightMatrix, ...], n_slots: int, top_k: int, threads: int) -> list[Array]:
-    """Return each matrix's tasks, one per group and block of rows. The caller fills in the buffers' addresses."""
+    """Return each matrix's tasks, one per group and block of rows. The caller adds the buffers' addresses."""
     max_groups = min(n_slots, matrices[0].experts)  # Each group has a different expert and at least one slot.
-    total_rows = sum(matrix.rows for matrix in matrices)
+    out_width = sum(matrix.rows for matrix in matrices)  # The matrices' results lie side by side in the output.
     n_wanted_tasks = _TASKS_PER_THREAD * threads
-    max_task_rows = min(_MAX_TASK_ROWS, _ceil_div(total_rows * max_groups, n_wanted_tasks))
+    max_block_rows = min(_MAX_TASK_ROWS, _ceil_div(out_width * max_groups, n_wanted_tasks))
     tasks_by_matrix = []
-    n_earlier_rows = 0
+    out_column = 0
     for matrix in matrices:
-        # Divide the rows into equal blocks, rounded up to the matrix's alignment.
-        n_blocks = _ceil_div(matrix.rows, max_task_rows)
-        task_rows = _ceil_div(matrix.rows, n_blocks)
-        task_rows += -task_rows % matrix.row_multiple(n_slots)
-        block_starts = np.arange(0, matrix.rows, task_rows)
-
+        block_rows = _choose_block_rows(matrix.rows, max_block_rows, alignment=matrix.row_multiple(n_slots))
+        block_starts = np.arange(0, matrix.rows, block_rows)
         # These two arrays have one element per task, and list every combination of a group and a block.
         groups = np.repeat(np.arange(max_groups), len(block_starts))
         first_rows = np.tile(block_starts, max_groups)
         descriptor = _get_descriptor(matrix, has_large_groups=n_slots > MAX_JIT_POSITIONS)
         tasks = build_tasks(
             _compile_group_matmul(),
-            0,  # A placeholder for the address of the sorted slots.
-            _INT64_BYTES * _GROUP_WORDS * groups,  # The byte offset of the group's record.
-            0,  # A placeholder for the address of x.
-            _FLOAT_BYTES * (n_earlier_rows + first_rows),  # The byte offset in the concatenated outputs.
+            0,  # The offset in the sorted slots.
+            _INT64_BYTES * _GROUP_FIELDS * groups,  # The offset in the table of groups, which the sort task fills.
+            0,  # The offset in x.
+            _FLOAT_BYTES * (out_column + first_rows),  # The offset in the output.
             *matrix.locate_rows(first_rows),  # The addresses of the first expert's weights, scales and biases.
-            buffer_address(descriptor),  # The constants that all of this matrix's tasks share.
-            np.minimum(task_rows, matrix.rows - first_rows),  # The number of rows to compute.
+            buffer_address(descriptor),  # The arguments that all of this matrix's tasks share.
+            np.minimum(block_rows, matrix.rows - first_rows),  # The number of rows to compute.
             top_k,
-            total_rows,  # The stride of the output.
+            out_width,
         )
         tasks_by_matrix.append(tasks)
-        n_earlier_rows += matrix.rows
+        out_column += matrix.rows
     return tasks_by_matrix
+
+
+def _choose_block_rows(n_rows: int, max_block_rows: int, alignment: int) -> int:
+    """Divide `n_rows` evenly into blocks of up to `max_block_rows`. Return the block size, rounded up to align it."""
+    n_blocks = _ceil_div(n_rows, max_block_rows)
+    block_rows = _ceil_div(n_rows, n_blocks)
+    return _ceil_div(block_rows, alignment) * alignment
 
 
 def _ceil_div(dividend: int, divisor: int) -> int:
@@ -138,20 +141,19 @@ def _ceil_div(dividend: int, divisor: int) -> int:
 
 
 def _get_descriptor(matrix: WeightMatrix, has_large_groups: bool) -> Array:
-    """Return the int64 constants that a matrix's tasks read, cached on the matrix so that their address stays valid.
-
-    The constants start with three kernels: for one slot, for a small group, and for a large group, which has more than
-    `MAX_JIT_POSITIONS` slots. Without large groups, the second kernel is repeated, which saves compiling the third.
-    """
-    if has_large_groups not in matrix.descriptors:  # The cache has one descriptor for True and one for False.
-        small_size = 4  # All small groups use the kernel that is tuned for four positions.
-        large_size = MAX_JIT_POSITIONS + 1 if has_large_groups else small_size
-        kernels = [matrix.select_kernel(size).trampoline_address for size in (1, small_size, large_size)]
+    """Return a matrix's descriptor, an int64 array of the arguments that all of the matrix's tasks share."""
+    cache_key = has_large_groups
+    if cache_key not in matrix.descriptors:  # The cache also keeps the array alive, as tasks hold only its address.
+        kernel_for_one = matrix.select_kernel(positions=1)
+        kernel_for_few = matrix.select_kernel(positions=4)
+        # Avoid compiling a third kernel if no group can have more than `MAX_JIT_POSITIONS` positions.
+        kernel_for_many = matrix.select_kernel(positions=MAX_JIT_POSITIONS + 1) if has_large_groups else kernel_for_few
+        entry_points = [kernel.trampoline_address for kernel in (kernel_for_one, kernel_for_few, kernel_for_many)]
         position_bytes = matrix.input_format.size_bytes(matrix.columns)
         expert_strides = [matrix.rows * row_bytes for row_bytes in matrix.strides]  # Of weights, scales and biases.
-        constants = [*kernels, *expert_strides, matrix.columns, position_bytes]
-        matrix.descriptors[has_large_groups] = np.array(constants, np.int64)
-    return matrix.descriptors[has_large_groups]
+        descriptor = [*entry_points, *expert_strides, matrix.columns, position_bytes]
+        matrix.descriptors[cache_key] = np.array(descriptor, np.int64)
+    return matrix.descriptors[cache_key]
 
 
 @cache
@@ -159,7 +161,7 @@ def _compile_sort() -> CompiledKernel:
     """Compile a counting sort of the slots by expert.
 
     The kernel reads each slot's expert index. It writes the slot numbers in sorted order, and for each group a record
-    of `_GROUP_WORDS` integers: the expert, the group's start in the sorted slots, and the group's size.
+    of `_GROUP_FIELDS` integers: the expert, the group's start in the sorted slots, and the group's size.
     """
 
     @jit(n_pointers=3, n_integers=2)
@@ -192,12 +194,12 @@ def _compile_sort() -> CompiledKernel:
             count = (counters + expert).load()
             with emitter.when(zero.less_than(count)):
                 for word, value in enumerate((expert, start.value, count)):
-                    (groups + n_groups.value * _GROUP_WORDS + word).store(value)
+                    (groups + n_groups.value * _GROUP_FIELDS + word).store(value)
                 (counters + expert).store(start.value)
                 start.value, n_groups.value = start.value + count, n_groups.value + 1
         # Clear the unused groups, and put each slot in its place.
-        used_words = n_groups.value * _GROUP_WORDS
-        total_words = n_slots.at_most(n_experts) * _GROUP_WORDS
+        used_words = n_groups.value * _GROUP_FIELDS
+        total_words = n_slots.at_most(n_experts) * _GROUP_FIELDS
         with emitter.loop_between(used_words, total_words) as index:
             (groups + index).store(zero)
         with emitter.loop(n_slots) as slot:
@@ -214,12 +216,10 @@ def _compile_group_matmul() -> CompiledKernel:
     def kernel(emitter: Emitter) -> None:
         sorted_slots, group, x, out, weights, scales, biases, descriptor = emitter.pointers
         rows, top_k, out_stride = emitter.integers
-        expert, group_start, group_size = _load_int64s(group, count=_GROUP_WORDS)
-        constants = _load_int64s(descriptor, count=8)  # `_get_descriptor` stores these.
-        kernel_for_one, kernel_for_few, kernel_for_many = constants[:3]
-        expert_strides = constants[3:6]
-        columns, position_bytes = constants[6:]
-        tensors = [
+        expert, group_start, group_size = _load_int64s(group, count=_GROUP_FIELDS)
+        shared_args = _load_int64s(descriptor, count=8)  # `_get_descriptor` stores these.
+        kernel_for_one, kernel_for_few, kernel_for_many, *expert_strides, columns, position_bytes = shared_args
+        expert_tensors = [
             tensor.cast("int8") + expert * stride
             for tensor, stride in zip((weights, scales, biases), expert_strides, strict=True)
         ]
@@ -234,14 +234,13 @@ def _compile_group_matmul() -> CompiledKernel:
                 target = inputs + index * position_bytes
                 position = (slots + index).load() // top_k
                 target.copy_from(x.cast("int8") + position * position_bytes, position_bytes)
-            matmul = _select(batch_size.less_than(MAX_JIT_POSITIONS + 1), kernel_for_few, otherwise=kernel_for_many)
-            matmul = _select(batch_size.less_than(2), kernel_for_one, otherwise=matmul)
-            batch_stride = rows  # A batch's outputs are [batch_size, rows].
-            scratch = outputs + batch_stride * _BATCH_POSITIONS
-            emitter.call_task(matmul, scratch, *tensors, inputs, outputs, rows, columns, batch_size, batch_stride)
+            matmul = _select_by_size(batch_size, kernel_for_one, kernel_for_few, kernel_for_many)
+            matmul_scratch = outputs + rows * _BATCH_POSITIONS
+            sizes = rows, columns, batch_size, rows  # The last value is the stride of `outputs` [batch_size, rows].
+            emitter.call_task(matmul, matmul_scratch, *expert_tensors, inputs, outputs, *sizes)
             with emitter.loop(batch_size) as index:  # Scatter the outputs.
                 slot = (slots + index).load()
-                (out + slot * out_stride).copy_from(outputs + index * batch_stride, size_bytes=rows * _FLOAT_BYTES)
+                (out + slot * out_stride).copy_from(outputs + index * rows, size_bytes=rows * _FLOAT_BYTES)
 
     return kernel
 
@@ -250,6 +249,8 @@ def _load_int64s(pointer: Pointer, count: int) -> list[Value]:
     return [(pointer.cast("int64") + index).load() for index in range(count)]
 
 
-def _select(condition: Value, value: Value, otherwise: Value) -> Value:
-    """Emit `value if condition else otherwise`."""
-    return otherwise.replace(condition, value)
+def _select_by_size(size: Value, for_one: Value, for_few: Value, for_many: Value) -> Value:
+    """Emit `for_one if size <= 1 else for_few if size <= MAX_JIT_POSITIONS else for_many`."""
+    # `a.replace(condition, b)` emits `b if condition else a`.
+    for_several = for_many.replace(size.less_than(MAX_JIT_POSITIONS + 1), for_few)
+    return for_several.replace(size.less_than(2), for_one)

@@ -54,7 +54,7 @@ from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import SCRATCH_FLOATS,
 MAX_JIT_POSITIONS = 16
 """Up to this many positions, the row kernels are faster than those that dequantize blocks of rows."""
 _MIN_TASK_MULTIPLIES, _CONVERSION_TASK_VALUES, _INTERLEAVE_TASK_ROWS = 1 << 15, 1 << 15, 8 * PANEL_ROWS
-_MIN_PANELS_PER_THREAD, _MIN_BATCH_POSITIONS, _BATCH_MULTIPLE = 8, 32, 8
+_TASKS_PER_EXTRA_THREAD, _MIN_TASK_POSITIONS, _MAX_TILE_POSITIONS = 8, 32, 8
 _MIN_PANEL_SIZE = 512
 """Matrices with fewer rows or columns gain little from rounded inputs, and include MoE routers, which are sensitive."""
 _MIN_EXPERT_PANEL_SIZE = 128
@@ -264,42 +264,49 @@ def plan_matmul(
 
 
 def matmul(matrices: Sequence[WeightMatrix], x: Array) -> list[Array]:
-    """Compute `x @ W.T` for each matrix, [P, I] to [P, O]."""
-    buffer = aligned_zeros(input_floats(*x.shape))
-    buffer[: x.size] = x.reshape(-1)
-    bounds = list(itertools.accumulate((matrix.rows for matrix in matrices), initial=0))
-    out = np.empty((padded_positions(len(x)), bounds[-1]), np.float32)
-    pool.run(*plan_matmul(matrices, len(x), buffer_address(buffer), buffer_address(out)))
-    return [out[: len(x), start:end] for start, end in itertools.pairwise(bounds)]
+    """Compute `x @ W.T` for each matrix, [P, I] to [P, O]. The results are column slices of one array."""
+    buffer_size = input_floats(*x.shape)  # Room for x, and for copies of x in the kernels' input formats.
+    input_buffer = aligned_zeros(buffer_size)
+    input_buffer[: x.size] = x.reshape(-1)
+    column_bounds = list(itertools.accumulate((matrix.rows for matrix in matrices), initial=0))
+    out = np.empty((padded_positions(len(x)), column_bounds[-1]), np.float32)  # Kernels may write padding positions.
+    rounds = plan_matmul(matrices, len(x), buffer_address(input_buffer), buffer_address(out))
+    pool.run(*rounds)
+    return [out[: len(x), start:end] for start, end in itertools.pairwise(column_bounds)]
 
 
 @lru_cache(maxsize=2048)
 def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: int) -> list[Array]:
-    """Return a round that converts x, if any matrix needs it, and then a round that multiplies x by all matrices.
+    """Return a round of tasks that converts x, if any matrix needs it, and a round that multiplies x by all matrices.
 
-    The tasks refer to the input buffer and the output by byte offsets, to which the caller adds the buffers' addresses.
+    The plan assumes that the input buffer and the output are both at address 0. The caller adds the real addresses.
     """
+    x_bytes = _FLOAT_BYTES * padded_positions(positions) * matrices[0].columns  # The converted copies follow x.
+    conversion_rounds, input_addresses = plan_conversion(matrices, positions, x_address=0, scratch_address=x_bytes)
+    tasks = _plan_matmul_tasks(matrices, input_addresses, positions, threads)
+    return [*conversion_rounds, tasks[::-1].copy()]  # Reversed, because the pool runs a round from back to front.
+
+
+def _plan_matmul_tasks(matrices: Sequence[WeightMatrix], x_addresses: list[int], positions: int, threads: int) -> Array:
+    """Return tasks that each multiply some of one matrix's rows by some positions. The output is at address 0."""
     columns = matrices[0].columns
-    total_rows = sum(matrix.rows for matrix in matrices)
-    out_stride = total_rows  # The output is [P, total_rows], with the matrices' results side by side.
-    x_bytes = _FLOAT_BYTES * padded_positions(positions) * columns
-    conversion_rounds, input_offsets = plan_conversion(matrices, positions, x_address=0, scratch_address=x_bytes)
-    batch_bounds = _split_positions(matrices, positions, threads)
-    n_batches = len(batch_bounds) - 1
-    threads_per_batch = math.ceil(threads / n_batches)
+    out_width = sum(matrix.rows for matrix in matrices)  # The matrices' results lie side by side in the output.
+    position_bounds = _split_positions(matrices, positions, threads)
+    threads_per_range = math.ceil(threads / (len(position_bounds) - 1))
     tasks = []
-    n_earlier_rows = 0
-    for matrix, input_offset in zip(matrices, input_offsets, strict=True):
-        row_bounds = _split_rows(matrix, positions, columns, threads_per_batch, rows_left=total_rows - n_earlier_rows)
-        first_rows, row_counts, first_positions, position_counts = _list_task_ranges(row_bounds, batch_bounds)
-        x_offsets = input_offset + first_positions * matrix.input_format.size_bytes(columns)
-        out_offsets = _FLOAT_BYTES * (first_positions * out_stride + n_earlier_rows + first_rows)
+    out_column = 0
+    for matrix, x_address in zip(matrices, x_addresses, strict=True):
+        n_later_rows = out_width - out_column - matrix.rows
+        row_bounds = _split_rows(matrix, positions, columns, threads_per_range, n_later_rows)
+        # These ranges, and the addresses below, are arrays with one element per task.
+        first_rows, row_counts, first_positions, lengths = _list_task_ranges(row_bounds, position_bounds)
         weights, scales, biases = matrix.locate_rows(first_rows)
-        pointer_args = weights, scales, biases, x_offsets, out_offsets
-        integer_args = row_counts, columns, position_counts, out_stride
-        tasks.append(build_tasks(matrix.select_kernel(positions), *pointer_args, *integer_args))
-        n_earlier_rows += matrix.rows
-    return [*conversion_rounds, np.concatenate(tasks)[::-1].copy()]  # The pool starts with the last task.
+        x = x_address + first_positions * matrix.input_format.size_bytes(columns)
+        out = _FLOAT_BYTES * (first_positions * out_width + out_column + first_rows)
+        kernel = matrix.select_kernel(positions)
+        tasks.append(build_tasks(kernel, weights, scales, biases, x, out, row_counts, columns, lengths, out_width))
+        out_column += matrix.rows
+    return np.concatenate(tasks)
 
 
 def _list_task_ranges(row_bounds: list[int], batch_bounds: Array) -> tuple[Array, Array, Array, Array]:
@@ -310,31 +317,35 @@ def _list_task_ranges(row_bounds: list[int], batch_bounds: Array) -> tuple[Array
     return np.array(row_bounds)[block], np.diff(row_bounds)[block], batch_bounds[batch], np.diff(batch_bounds)[batch]
 
 
-def _split_rows(matrix: WeightMatrix, positions: int, columns: int, threads: int, rows_left: int) -> list[int]:
-    """Return the bounds of a matrix's blocks of rows. `rows_left` counts its rows and those of the later matrices."""
-    bounds = [0]
-    while (start := bounds[-1]) < matrix.rows:
-        # Guided scheduling: each task takes about half of a thread's share of the remaining rows, or all of them with
-        # one thread. Long tasks stream memory well, and short ones at the end balance the threads.
-        guided_rows = (rows_left - start) // (2 * threads - 1)
+def _split_rows(matrix: WeightMatrix, positions: int, columns: int, threads: int, n_later_rows: int) -> list[int]:
+    """Divide a matrix's rows among tasks. Return each task's first row, followed by `matrix.rows`.
+
+    This is guided scheduling: the first tasks are long, to stream memory well, and the last are short, to balance the
+    threads. `n_later_rows` counts the rows of other matrices that the same threads compute after this matrix.
+    """
+    n_shares = 2 * threads - 1  # Each task takes one share of the remaining rows. With one thread, that is all rows.
+    alignment = matrix.row_multiple(positions)
+    starts = []
+    start = 0
+    while start < matrix.rows:
+        starts.append(start)
+        n_remaining_rows = matrix.rows - start + n_later_rows
         min_rows = _MIN_TASK_MULTIPLIES // (positions * columns)
-        task_rows = max(guided_rows, min_rows, 1)
-        task_rows += -task_rows % matrix.row_multiple(positions)  # Round up.
-        bounds.append(min(matrix.rows, start + task_rows))
-    return bounds
+        task_rows = max(n_remaining_rows // n_shares, min_rows, 1)
+        start += math.ceil(task_rows / alignment) * alignment
+    return [*starts, matrix.rows]
 
 
 def _split_positions(matrices: Sequence[WeightMatrix], positions: int, threads: int) -> Array:
-    """Divide the positions into batches, and return the start of each followed by `positions`."""
-    # Several batches are needed only if the matrices have too few panels to balance the threads.
-    n_panels = sum(math.ceil(matrix.rows / PANEL_ROWS) for matrix in matrices)
-    wanted_tasks = _MIN_PANELS_PER_THREAD * (threads - 1)
-    wanted_batches = math.ceil(wanted_tasks / n_panels)
-    n_batches = min(wanted_batches, positions // _MIN_BATCH_POSITIONS)
-    if n_batches < 2 or any(matrix.uses_blas for matrix in matrices):  # BLAS's rounding depends on the batch size.
+    """Divide the positions into ranges if the rows alone give too few tasks. Return the bounds of the ranges."""
+    max_tasks_per_range = sum(math.ceil(matrix.rows / PANEL_ROWS) for matrix in matrices)  # One task per panel of rows.
+    wanted_tasks = _TASKS_PER_EXTRA_THREAD * (threads - 1)  # A single thread needs no load balancing.
+    wanted_ranges = math.ceil(wanted_tasks / max_tasks_per_range)
+    n_ranges = min(wanted_ranges, positions // _MIN_TASK_POSITIONS)
+    if n_ranges < 2 or any(matrix.uses_blas for matrix in matrices):  # BLAS's rounding would depend on the split.
         return np.array([0, positions])
-    starts = np.arange(n_batches) * positions // n_batches
-    aligned_starts = starts - starts % _BATCH_MULTIPLE
+    starts = np.arange(n_ranges) * positions // n_ranges
+    aligned_starts = starts - starts % _MAX_TILE_POSITIONS  # The panel kernel can then compute full tiles of positions.
     return np.append(aligned_starts, positions)
 
 

@@ -13,6 +13,7 @@ from functools import cache
 from typing import NamedTuple
 
 import mlx.core as mx
+import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import NO_LIMIT, InstructionSet, SumLimit
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
@@ -51,9 +52,10 @@ def compile_interleave(layout: Interleaving) -> CompiledKernel:
     The kernel transposes each panel's bytes from [PANEL_ROWS, runs, parts, words, part_bytes] to
     [runs, words, PANEL_ROWS, parts, part_bytes].
     """
-    parts, words, part_bytes = layout
-    word_bytes = parts * part_bytes
-    run_bytes = words * word_bytes
+    word_bytes = layout.parts * layout.part_bytes
+    run_bytes = layout.words * word_bytes
+    byte_indices = np.arange(run_bytes).reshape(layout.parts, layout.words, layout.part_bytes)
+    byte_indices_by_word = [byte_indices[:, word, :].flatten().tolist() for word in range(layout.words)]
 
     @jit(n_pointers=1, n_integers=2)
     def kernel(emitter: Emitter) -> None:
@@ -63,14 +65,11 @@ def compile_interleave(layout: Interleaving) -> CompiledKernel:
             panel = emitter.pointers[0].cast("int8") + first_row * row_bytes
             original.copy_from(panel, row_bytes * PANEL_ROWS)  # The loop below overwrites the panel.
             with emitter.loop(row_bytes, step=run_bytes) as run_offset, emitter.loop(PANEL_ROWS) as row:
-                source_run = (original + row * row_bytes + run_offset).load(run_bytes)  # [parts, words, part_bytes]
-                for word in range(words):
-                    # Copy source_run[:, word, :] to target_run[word, row].
-                    piece_starts = [(part * words + word) * part_bytes for part in range(parts)]
-                    byte_indices = [start + byte for start in piece_starts for byte in range(part_bytes)]
-                    target_run = panel + run_offset * PANEL_ROWS  # [words, PANEL_ROWS, word_bytes]
-                    destination = target_run + (row + word * PANEL_ROWS) * word_bytes
-                    destination.store(source_run.shuffle(byte_indices))
+                source_run = (original + row * row_bytes + run_offset).load(run_bytes)
+                for word, source_indices in enumerate(byte_indices_by_word):
+                    target_run = panel + run_offset * PANEL_ROWS  # Skip the earlier runs of all rows.
+                    destination = target_run + (row + word * PANEL_ROWS) * word_bytes  # target_run[word, row]
+                    destination.store(source_run.shuffle(source_indices))
 
     return kernel
 

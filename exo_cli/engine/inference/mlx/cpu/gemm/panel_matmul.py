@@ -36,6 +36,7 @@ _TILE_SIZES = (8, 4, 3, 2, 1)
 _CACHE_LINE_BYTES = 64
 _PREFETCH_BYTES, _PREFETCH_LEVEL = 8192, 2
 """L2 can have more misses in flight than L1, so one core reads a quarter more."""
+_SCALE_PREFETCH_ELEMENTS = 16 * PANEL_ROWS
 _FP4_CODES = [FP4_ZERO_POINT + sign * doubled for sign in (1, -1) for doubled in (0, 1, 2, 3, 4, 6, 8, 12)]
 
 
@@ -53,17 +54,19 @@ class _PanelEmitter:
     ) -> None:
         self._emitter = emitter
         self._format = weight_format
-        self._input = input_format
+        self._input_format = input_format
         self._isa = isa
         self._is_fp4 = weight_format.mode == "mxfp4"
         self._weights, self._scales, self._biases, self._x, self._out = emitter.pointers
         self._rows, self._columns, self._positions, self._out_stride = emitter.integers
         self._n_blocks = self._columns // input_format.block_columns
+        self._max_code = max(_FP4_CODES) if self._is_fp4 else (1 << weight_format.bits) - 1
         float_bits = 32 if weight_format.dtype == "float32" else 16
-        bits = weight_format.bits or float_bits  # Unquantized formats have `bits` 0.
-        self._block_bytes = PANEL_ROWS * input_format.block_columns * bits // 8
-        min_vectors = 2  # A tile computes at least two vectors, and needs an accumulator per vector and position.
-        self._tile_sizes = [n_positions for n_positions in _TILE_SIZES if min_vectors * n_positions <= isa.accumulators]
+        bits_per_weight = weight_format.bits or float_bits  # Unquantized formats have `bits` 0.
+        weights_per_block = PANEL_ROWS * input_format.block_columns  # Weights and x use the same blocks of columns.
+        self._block_weight_bytes = weights_per_block * bits_per_weight // 8
+        min_registers_per_position = 2  # Two registers of output rows can then share each load of x.
+        self._tile_sizes = [size for size in _TILE_SIZES if size * min_registers_per_position <= isa.accumulators]
 
     def emit(self) -> None:
         """Emit a loop over panels. Each covers the positions with the largest tiles first, then smaller ones."""
@@ -91,37 +94,35 @@ class _PanelEmitter:
     def _emit_tile(self, panel: Value, vector_starts: Sequence[Value], first_position: Value, tile_size: int) -> None:
         """Compute and store the outputs of some of a panel's vectors, for `tile_size` positions."""
         emitter = self._emitter
-        vectors_and_positions = list(itertools.product(range(len(vector_starts)), range(tile_size)))
         accumulators = [[emitter.accumulator(self._isa.lanes) for _ in range(tile_size)] for _ in vector_starts]
-        panel_weights = self._weights.cast("int8") + panel * self._n_blocks * self._block_bytes
-        prefetch_start, prefetch_step = self._plan_prefetch(first_position)
+        panel_weights = self._weights.cast("int8") + panel * self._n_blocks * self._block_weight_bytes
+        prefetch_offset, prefetch_step = self._plan_prefetch(first_position)  # Both are in bytes.
         with emitter.loop(self._n_blocks) as block:
-            # Prefetch one block's worth of the weights that will be needed later.
-            for line_offset in range(0, self._block_bytes, _CACHE_LINE_BYTES):
-                (panel_weights + prefetch_start + block * prefetch_step + line_offset).prefetch(_PREFETCH_LEVEL)
-            # Read the accumulators, add this block's products, and write the sums back.
-            x = [self._locate_input(first_position + position, block) for position in range(tile_size)]
+            for line_offset in range(0, self._block_weight_bytes, _CACHE_LINE_BYTES):
+                upcoming_weights = panel_weights + prefetch_offset + block * prefetch_step
+                (upcoming_weights + line_offset).prefetch(_PREFETCH_LEVEL)
+            x_blocks = [self._locate_input(first_position + position, block) for position in range(tile_size)]
             sums = [[accumulator.value for accumulator in by_position] for by_position in accumulators]
-            block_weights = panel_weights + block * self._block_bytes
+            block_weights = panel_weights + block * self._block_weight_bytes
             if self._format.bits:  # The weights are quantized.
-                scale_index = self._locate_scales(panel, block)
-                sums = self._multiply_codes(sums, block_weights, vector_starts, x, scale_index)
+                first_scale = self._locate_scales(panel, block)
+                sums = self._multiply_codes(sums, block_weights, vector_starts, x_blocks, first_scale=first_scale)
             else:
-                sums = self._multiply_floats(sums, block_weights, vector_starts, x)
-            for vector, position in vectors_and_positions:
+                sums = self._multiply_floats(sums, block_weights, vector_starts, x_blocks)
+            for vector, position in itertools.product(range(len(vector_starts)), range(tile_size)):
                 accumulators[vector][position].value = sums[vector][position]
-
-        for vector, position in vectors_and_positions:
-            panel_out = self._out + (first_position + position) * self._out_stride + panel * PANEL_ROWS
-            (panel_out + vector_starts[vector]).store(accumulators[vector][position].value)
+        for vector_start, vector_accumulators in zip(vector_starts, accumulators, strict=True):
+            for position, accumulator in enumerate(vector_accumulators):
+                panel_out = self._out + (first_position + position) * self._out_stride + panel * PANEL_ROWS
+                (panel_out + vector_start).store(accumulator.value)
 
     def _locate_input(self, position: Value, block: Value) -> Pointer:
-        return self._x + (position * self._n_blocks + block) * self._input.block_words
+        return self._x + (position * self._n_blocks + block) * self._input_format.block_words
 
     def _locate_scales(self, panel: Value, block: Value) -> Value:
         """Return the index of a block's first scale and bias. They are stored as [panel, quantization group, row]."""
         groups_per_row = self._columns // self._format.group_size
-        blocks_per_group = self._format.group_size // self._input.block_columns
+        blocks_per_group = self._format.group_size // self._input_format.block_columns
         group = panel * groups_per_row + block // blocks_per_group
         return group * PANEL_ROWS
 
@@ -133,110 +134,119 @@ class _PanelEmitter:
         """
         tile_size = max(self._tile_sizes)
         n_tiles = (self._positions + (tile_size - 1)) // tile_size
-        step = self._emitter.integer(self._block_bytes) // n_tiles
+        step = self._emitter.integer(self._block_weight_bytes) // n_tiles
         tile_index = first_position // tile_size
-        # Skip this panel (n_blocks * block_bytes) and the shares of the earlier tiles (n_blocks * step each).
-        share_start = self._n_blocks * (tile_index * step + self._block_bytes)
+        # Skip the earlier tiles' shares, of `step` bytes per block each, and the whole current panel.
+        skipped_bytes_per_block = tile_index * step + self._block_weight_bytes
+        share_start = self._n_blocks * skipped_bytes_per_block
         is_single_tile = n_tiles.less_than(2)
-        # `a.replace(condition, b)` emits `b if condition else a`.
-        return share_start.replace(is_single_tile, _PREFETCH_BYTES), step
+        return share_start.replace(is_single_tile, _PREFETCH_BYTES), step  # `a.replace(c, b)` emits `b if c else a`.
 
-    def _multiply_floats(self, sums: Tile, block: Pointer, rows: Sequence[Value], x: Sequence[Pointer]) -> Tile:
-        """Add one block's products for unquantized weights. With bfloat16 input, each word is a pair of columns."""
-        has_pairs = self._input.dtype == "bfloat16"
-        weights = block.cast("int32" if has_pairs else self._format.dtype)
+    def _multiply_floats(self, sums: Tile, block: Pointer, first_rows: Sequence[Value], x: Sequence[Pointer]) -> Tile:
+        """Return `sums` plus the products of one block of unquantized weights, stored as [words, PANEL_ROWS], and x."""
+        if self._input_format.dtype == "bfloat16":  # Two columns are loaded together, as one int32.
+            weights = block.cast("int32")
+            x = [pointer.cast("int32") for pointer in x]
+            add_products = _add_bfloat16_products
+        else:
+            weights = block.cast(self._format.dtype)
+            add_products = self._add_float32_products
 
-        def load(word: int) -> list[Value]:
-            return [(weights + word * PANEL_ROWS + row).load(self._isa.lanes) for row in rows]
+        def load_weights(word: int) -> list[Value]:
+            return [(weights + word * PANEL_ROWS + first_row).load(self._isa.lanes) for first_row in first_rows]
 
-        def add_product(total: Value, weight_vector: Value, activations: Value) -> Value:
-            if has_pairs:  # This instruction adds the products of both columns.
-                return total.call("llvm.x86.avx512bf16.dpbf16ps.512", total.ir.type, weight_vector, activations)
-            total = weight_vector.multiply_add(activations, total)
-            return total if self._isa.is_arm else pin(total)  # On x86, LLVM would reorder the sums and spill.
+        return accumulate(sums, load_weights, x, words=range(self._input_format.block_words), step=add_products)
 
-        x_words = [pointer.cast("int32") for pointer in x] if has_pairs else x
-        return accumulate(sums, load, x_words, range(self._input.block_words), add_product)
+    def _add_float32_products(self, total: Value, weights: Value, x: Value) -> Value:
+        total = weights.multiply_add(x, total)
+        # `pin` is an optimization barrier. Without it, LLVM reorders the additions on x86 and runs out of registers.
+        return total if self._isa.is_arm else pin(total)
 
     def _multiply_codes(
-        self, sums: Tile, block: Pointer, vector_starts: Sequence[Value], x: Sequence[Pointer], scale_index: Value
+        self, sums: Tile, block: Pointer, first_rows: Sequence[Value], x_blocks: Sequence[Pointer], first_scale: Value
     ) -> Tile:
         """Add one block's products for quantized weights to `sums` in place, and return `sums`.
 
-        `x` points to the block at each position. Each sum gains `scale * x_scale * dot(codes, x_int8) + bias * sum(x)`.
+        Each sum gains `bias * x_sum + scale * x_scale * dot(codes, x_int8)`. `first_rows` has each vector's first row.
+        The block has a scale and a bias for each row of the panel, from index `first_scale` on.
         """
-        max_code = max(_FP4_CODES) if self._is_fp4 else (1 << self._format.bits) - 1
-        dots = self._dot_codes(block, vector_starts, x, max_code)
-        # On Arm, the dot products subtract 128 from 8-bit codes. `_load_scaling` adjusts the bias to compensate.
-        subtracted_zero_point = self._isa.zero_point(max_code)
-        for vector, vector_start in enumerate(vector_starts):
-            scale, bias = self._load_scaling(scale_index + vector_start, subtracted_zero_point)
-            for position, x_block in enumerate(x):
+        dots = self._dot_codes(block, first_rows, x_blocks)
+        for vector, first_row in enumerate(first_rows):
+            scale, bias = self._load_scaling(first_scale + first_row)
+            for position, x_block in enumerate(x_blocks):
                 if bias is not None:
                     x_sum = (x_block + SUM_WORD).load()
                     sums[vector][position] = bias.multiply_add(x_sum, sums[vector][position])
-                combined_scale = scale * (x_block + SCALE_WORD).load()
+                x_scale = (x_block + SCALE_WORD).load()
+                combined_scale = scale * x_scale
                 dot = dots[vector][position].convert("sitofp", FLOAT)
                 sums[vector][position] = dot.multiply_add(combined_scale, sums[vector][position])
         return sums
 
-    def _dot_codes(self, block: Pointer, vector_starts: Sequence[Value], x: Sequence[Pointer], max_code: int) -> Tile:
+    def _dot_codes(self, block: Pointer, first_rows: Sequence[Value], x_blocks: Sequence[Pointer]) -> Tile:
         """Return the int32 dot products of one block's weight codes with the int8 activations of each position."""
         lanes = self._isa.lanes
-        x_blocks = [pointer.cast("int32") for pointer in x]
+        x_headers = [x_block.cast("int32") for x_block in x_blocks]  # A block of x is a header, then the int8 values.
         if self._is_fp4:
-            # FP4 codes include a zero point. To cancel it, start from `-zero_point * sum(x_int8)`, which x stores.
-            initial_by_position = [(x_block + OFFSET_WORD).load().broadcast(lanes) for x_block in x_blocks]
+            # FP4 codes include a zero point. To cancel it, start from the header's `-zero_point * sum(x_int8)`.
+            initial_by_position = [(header + OFFSET_WORD).load().broadcast(lanes) for header in x_headers]
         else:
-            initial_by_position = [self._emitter.constant([0] * lanes, INT)] * len(x)
-        initial_dots = [initial_by_position] * len(vector_starts)
+            initial_by_position = [self._emitter.constant([0] * lanes, INT)] * len(x_blocks)
+        initial_dots = [initial_by_position] * len(first_rows)
 
         def load_codes(word: int) -> list[Value]:
-            return [self._unpack_codes(block.cast("int32") + vector_start, word) for vector_start in vector_starts]
+            return [self._unpack_codes(block.cast("int32") + first_row, word) for first_row in first_rows]
 
-        x_int8 = [x_block + HEADER_WORDS for x_block in x_blocks]
-        n_words = self._input.block_columns // 4  # A word holds four int8 activations.
-        # Some CPUs add products in int16. The largest code and the bound on sums of x tell them how many products fit.
-        sum_limit = self._input.sum_limit
-        return self._isa.multiply(initial_dots, load_codes, x_int8, n_words, max_code=max_code, limit=sum_limit)
+        x_int8 = [header + HEADER_WORDS for header in x_headers]
+        n_words = self._input_format.block_columns // 4  # A word holds four int8 activations.
+        x_limit = self._input_format.sum_limit  # x was quantized within this limit, to prevent overflow.
+        return self._isa.multiply(initial_dots, load_codes, x_int8, n_words, self._max_code, x_limit)
 
     def _unpack_codes(self, packed_words: Pointer, code_index: int) -> Value:
-        """Return four codes for each row of a vector, one in each byte. FP4 codes are mapped to unsigned integers.
+        """Unpack four codes for each row of a vector, one code into each byte of the row's lane.
 
-        `packed_words` points to the vector's first row in a block [words, PANEL_ROWS]. A row stores its codes in four
-        bit streams, and word n holds byte n of each stream. The result has code number `code_index` of each stream.
+        `packed_words` points to the vector's first row in a block [words, PANEL_ROWS]. The same shift and mask apply to
+        all four bytes. With 3-bit codes, `code_index` 2 takes bits 6 and 7 of each byte of word 0, and bit 0 of word 1.
         """
-        bits = self._format.bits
-        lanes = self._isa.lanes
-        # For example, with 3-bit codes, code 2 starts at bit 6 of its stream. It has 2 bits in word 0 and 1 in word 1.
+        bits, lanes = self._format.bits, self._isa.lanes
         word, shift = divmod(code_index * bits, 8)
         low_bits = min(bits, 8 - shift)
         low_mask = (1 << low_bits) - 1
         codes = ((packed_words + word * PANEL_ROWS).load(lanes) >> shift) & _in_each_byte(low_mask)
-        if low_bits < bits:  # The codes' high bits are at the bottom of the next word's bytes.
-            high_mask = (1 << bits) - (1 << low_bits)
+        if high_bits := bits - low_bits:  # The codes continue at the bottom of the next word's bytes.
+            high_mask = (1 << high_bits) - 1
             high = (packed_words + (word + 1) * PANEL_ROWS).load(lanes) << low_bits
-            codes |= high & _in_each_byte(high_mask)
-        return self._isa.look_up(self._emitter.constant(_FP4_CODES, BYTE), codes) if self._is_fp4 else codes
+            codes |= high & _in_each_byte(high_mask << low_bits)
+        if self._is_fp4:  # Map the 4-bit floats to unsigned integers, which the dot product instructions need.
+            return self._isa.look_up(self._emitter.constant(_FP4_CODES, BYTE), codes)
+        return codes
 
-    def _load_scaling(self, index: Value, zero_point: int) -> tuple[Value, Value | None]:
-        """Load a vector of scales and of biases (None for FP4). The biases make up for subtracting `zero_point`."""
-        lanes = self._isa.lanes
-        prefetch_distance = 16 * PANEL_ROWS  # 16 quantization groups
+    def _load_scaling(self, index: Value) -> tuple[Value, Value | None]:
+        """Load one register of scales and one of biases, from element `index` of their arrays. FP4 has no biases."""
         if self._is_fp4:
-            exponents = self._scales.cast("int8") + index
-            (exponents + prefetch_distance).prefetch(_PREFETCH_LEVEL)
-            float_bits = exponents.load(lanes).convert("zext", INT) << 23  # This is a float32's exponent field.
-            return float_bits.view(FLOAT, lanes) * 0.5, None  # Halved, because `_FP4_CODES` are doubled.
+            return self._load_fp4_scales(index), None
         scales = self._scales.cast(self._format.dtype) + index
         biases = self._biases.cast(self._format.dtype) + index
-        (scales + prefetch_distance).prefetch(_PREFETCH_LEVEL)
-        (biases + prefetch_distance).prefetch(_PREFETCH_LEVEL)
-        scale = scales.load(lanes)
-        bias = biases.load(lanes)
-        if zero_point:
+        (scales + _SCALE_PREFETCH_ELEMENTS).prefetch(_PREFETCH_LEVEL)
+        (biases + _SCALE_PREFETCH_ELEMENTS).prefetch(_PREFETCH_LEVEL)
+        scale = scales.load(self._isa.lanes)
+        bias = biases.load(self._isa.lanes)
+        # On Arm, the dot product uses `code - 128` for 8-bit codes. Adding `scale * 128` to the bias makes up for that.
+        if zero_point := self._isa.zero_point(self._max_code):
             bias += scale * zero_point
         return scale, bias
+
+    def _load_fp4_scales(self, index: Value) -> Value:
+        """Load one register of MXFP4 scales, which are stored as 8-bit exponents, from element `index`."""
+        exponents = self._scales.cast("int8") + index
+        (exponents + _SCALE_PREFETCH_ELEMENTS).prefetch(_PREFETCH_LEVEL)
+        float_bits = exponents.load(self._isa.lanes).convert("zext", INT) << 23  # float32's exponent starts at bit 23.
+        return float_bits.view(FLOAT, self._isa.lanes) * 0.5  # The kernel doubles FP4 weights to make them integers.
+
+
+def _add_bfloat16_products(total: Value, weights: Value, x: Value) -> Value:
+    """Multiply the two bfloat16 values in each lane of `weights` by those of `x`, and add both products to `total`."""
+    return total.call("llvm.x86.avx512bf16.dpbf16ps.512", total.ir.type, weights, x)
 
 
 def _in_each_byte(mask: int) -> int:

@@ -27,21 +27,25 @@ def dump_program(program: GraphProgram, method_name: str, folder: Path) -> None:
 
 
 def format_program(program: GraphProgram, method_name: str) -> str:
-    """List a program's operations in order, and then its buffers. No array's values appear."""
+    """List a program's operation calls in order, and then its buffers. No array's values appear.
+
+    Each call runs as a list of steps. A step is either a Python function or a round of parallel native tasks.
+    """
     names = _name_buffers(program)
 
     def format_views(views: Sequence[View]) -> str:
         return ", ".join(_format_view(view, names[view.buffer]) for view in views)
 
-    steps = [step for call_steps in program.steps for step in call_steps]
-    n_python_steps = sum(map(callable, steps))
+    steps_by_call = program.steps
+    steps = [step for call_steps in steps_by_call for step in call_steps]
+    n_python_steps = sum(callable(step) for step in steps)
     lines = [
         f"{method_name}({format_views(program.inputs)}) -> {format_views([program.output])}",
         f"operations: {len(program.calls)}, rounds: {len(steps) - n_python_steps}, Python steps: {n_python_steps}, "
         f"arena: {program.arena_bytes} bytes",
         "",
     ]
-    for index, (call, call_steps) in enumerate(zip(program.calls, program.steps, strict=True)):
+    for index, (call, call_steps) in enumerate(zip(program.calls, steps_by_call, strict=True)):
         cache = "" if call.cache_index is None else f" on cache {call.cache_index}"
         lines += [
             f"{index:<5}{call.operation.describe()}{cache}",

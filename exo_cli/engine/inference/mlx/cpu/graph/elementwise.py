@@ -1,4 +1,7 @@
-"""Generated kernels that evaluate a fused elementwise expression, and optionally reduce it along one axis."""
+"""Generated kernels that evaluate a fused elementwise expression, and optionally reduce it along one axis.
+
+A kernel visits one *row* at a time. A row spans the last axis (the *width*), and any other reduced axis (the *depth*).
+"""
 
 import math
 from collections.abc import Sequence
@@ -89,18 +92,19 @@ class Elementwise(RangeOperation):
         return find_row_domain(outputs[0], unit=_RANGE_COLUMNS)
 
     def plan_ranges(self, inputs: Sequence[Array], outputs: Sequence[Array], split: Split | None) -> list[Array]:
-        """Return a list with one array, which holds the thread-pool tasks that evaluate the expression.
+        """Return the rounds of parallel tasks that evaluate the expression. This operation needs only one round.
 
         `split` says which range of elements each task computes. If `split` is None, `plan_rows` divides the work.
         """
         arrays = [*inputs, *outputs]
         if not self._shape:  # A scalar becomes a row of one element.
             arrays = [array[None] for array in arrays]
-        # The kernel loops over the last axis (the width). To reduce a different axis, it also loops over `depth_axis`.
         reduces_width = self._axis == len(self._shape) - 1
-        layout = tuple(row_layout(arrays, depth_axis=None if reduces_width else self._axis))
-        kernel, merged_layout = _select_kernel(self._formula, self._reduction, layout, reduces_width=reduces_width)
-        return [plan_rows(kernel, arrays, merged_layout, split)]
+        reduces_other_axis = self._axis is not None and not reduces_width
+        layout = tuple(row_layout(arrays, depth_axis=self._axis if reduces_other_axis else None))  # Shape and strides.
+        # `_select_kernel` may join short rows into longer rows, so it also returns the new layout.
+        kernel, joined_layout = _select_kernel(self._formula, self._reduction, layout, reduces_width=reduces_width)
+        return [plan_rows(kernel, arrays, joined_layout, split)]
 
     def _to_formula(self, value: views.Value) -> _Formula:
         if isinstance(value, views.View):
@@ -129,7 +133,7 @@ def _select_kernel(
     shape, *array_strides = merged_layout
     last_axis_strides = [strides[-1] for strides in array_strides]
     is_vectorized = shape[-1] > 1 and _can_vectorize(formula, last_axis_strides)
-    needs_broadcast = tuple(is_vectorized and stride == 0 for stride in last_axis_strides)
+    needs_broadcast = tuple(is_vectorized and stride == 0 for stride in last_axis_strides[:-1])  # Inputs only.
     lanes = vector_lanes() if is_vectorized else 1
     return _compile(formula, reduction, needs_broadcast, lanes, reduces_width=reduces_width), merged_layout
 
@@ -150,9 +154,10 @@ def _find_vector_strides(formula: _Formula) -> dict[int, int]:
     strides: dict[int, int] = {}
     for operand in formula.operands:
         strides |= _find_vector_strides(operand)
-    if formula.name == "Take":  # A gather, which reads its source at the given byte offsets.
+    if formula.name == "Take":  # A gather. Both of its operands are always plain inputs.
         _source, byte_offsets = formula.operands
-        strides[byte_offsets.input_index] = 0  # Override the loop's entry: all lanes must share one offset.
+        # The kernel loads a whole vector from a single offset, so the offset must not vary along the last axis.
+        strides[byte_offsets.input_index] = 0
     return strides
 
 
@@ -160,14 +165,13 @@ def _find_vector_strides(formula: _Formula) -> dict[int, int]:
 def _compile(
     formula: _Formula, reduction: str | None, needs_broadcast: tuple[bool, ...], lanes: int, *, reduces_width: bool
 ) -> CompiledKernel:
-    """Compile a kernel that evaluates a formula one "row" at a time. A row is a 2-D block of shape [depth, width].
+    """Compile a kernel that evaluates a formula, and applies any `reduction` along the width or else the depth.
 
-    A `reduction` runs along the width axis if `reduces_width`, and otherwise along the depth axis. `needs_broadcast`
-    has a flag for each input and then for the output, which is True if that array is broadcast along the width axis.
+    `needs_broadcast` has a flag for each input, which is True if that input is broadcast along the width.
     """
 
-    def emit_row(emitter: Emitter, rows: Sequence[Row], depth: Value, width: Value) -> None:
-        row_emitter = _RowEmitter(emitter, formula, needs_broadcast, lanes, rows, depth, width)
+    def emit_row(emitter: Emitter, row_by_array: Sequence[Row], depth: Value, width: Value) -> None:
+        row_emitter = _RowEmitter(emitter, formula, needs_broadcast, lanes, rows=row_by_array, depth=depth, width=width)
         if reduction is None:
             row_emitter.emit_map()
         elif reduces_width:
@@ -175,7 +179,7 @@ def _compile(
         else:
             row_emitter.emit_depth_reduction(reduction)
 
-    return compile_rows(n_arrays=len(needs_broadcast), emit_row=emit_row)
+    return compile_rows(n_arrays=len(needs_broadcast) + 1, emit_row=emit_row)  # The inputs, and the output.
 
 
 class _RowEmitter(NamedTuple):
@@ -199,19 +203,21 @@ class _RowEmitter(NamedTuple):
     def emit_width_reduction(self, reduction: str) -> None:
         """Emit code that reduces the formula's values along the width to one total, and stores that total."""
         combine = FUNCTIONS[reduction]
-        # `emit_columns` visits whole vectors and then single elements, so keep a running total for each lane count.
+        *_inputs, output = self.rows
+        # `emit_columns` visits whole vectors, then the leftover elements one at a time. Each part has its own total.
         totals_by_lanes = self._create_totals(reduction)
+        vector_total, leftover_total = totals_by_lanes[self.lanes], totals_by_lanes[1]
 
         def accumulate(column: Value, n_lanes: int) -> None:
             total = totals_by_lanes[n_lanes]
-            total.value = combine(total.value, self._evaluate(column, n_lanes, depth_index=self.emitter.integer(0)))
+            depth_index = self.emitter.integer(0)  # A width reduction has a depth of 1.
+            total.value = combine(total.value, self._evaluate(column, n_lanes, depth_index))
 
         emit_columns(self.emitter, self.width, self.lanes, accumulate)
-        scalar_total = totals_by_lanes[self.lanes].value.reduce(combine)
-        row_total = scalar_total.broadcast(lanes=1)  # `combine` takes only vectors, so make a vector of one lane.
-        if self.lanes > 1:  # Include the elements after the last whole vector.
-            row_total = combine(row_total, totals_by_lanes[1].value)
-        store(self.rows[-1].start, self.formula.dtype, row_total)
+        row_total = vector_total.value.reduce(combine).broadcast(lanes=1)  # A one-lane vector, like `leftover_total`.
+        if self.lanes > 1:  # With one lane, there are no leftover elements.
+            row_total = combine(row_total, leftover_total.value)
+        store(output.start, self.formula.dtype, row_total)
 
     def emit_depth_reduction(self, reduction: str) -> None:
         combine = FUNCTIONS[reduction]

@@ -1,6 +1,9 @@
 """Fuse consecutive light operations, so that each thread-pool task runs all of them on one range of elements.
 
 Alone, each is too small to repay a barrier, and would run on one thread. In a prefill, a task's results stay in cache.
+
+Only a `RangeOperation` can be fused, because it can compute any range of its elements separately. Its `Domain` gives
+the number of elements (`size`), the length of a row (`width`), and the smallest range that it can compute (`unit`).
 """
 
 import math
@@ -13,29 +16,28 @@ from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, buffer_address
 from exo_cli.engine.inference.mlx.cpu.graph.ranges import Domain, RangeOperation, Split
 from exo_cli.engine.inference.mlx.cpu.graph.schedule import Call
-from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import MAX_TASK_ARGS, build_tasks, pool
 
 _MIN_TASK_WORK, _MAX_TASK_WORK, _BARRIER_WORK = 1 << 10, 1 << 16, 1 << 12
 """Work counts each element once per operation. A barrier is assumed to take a few microseconds at most."""
-_MIN_UNITS_PER_TASK = 4
+_MIN_CHUNKS_PER_TASK = 4
 _TASK_WORDS = 1 + MAX_TASK_ARGS
 
 
 class _Fused(Operation):
     """Several calls as one operation, which takes all their inputs and outputs.
 
-    The members with the same number of elements form a *chain*, and are split into the same ranges. Chains do not
+    The calls with the same number of elements form a *chain*, and are split into the same ranges. Chains do not
     depend on each other.
     """
 
     def __init__(self, members: Sequence[tuple[Call, Domain]]) -> None:
-        self._members = members
+        self._calls_and_domains = members
         self._referenced_arrays: list[Array] = []
 
     def describe(self) -> str:
-        return "; ".join(call.operation.describe() for call, _ in self._members)
+        return "; ".join(call.operation.describe() for call, _ in self._calls_and_domains)
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
         """Plan the fused calls as a single round, unless that would save no barrier.
@@ -54,58 +56,55 @@ class _Fused(Operation):
         return [np.concatenate([_build_chain_tasks(table) for table in tables])]
 
     def _plan_each_call(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> dict[int, list[Array]]:
-        """Plan each call separately, and return the calls' arrays of tasks, grouped by the calls' element counts.
+        """Plan each call separately. Return the rounds of parallel tasks, grouped by the calls' element counts.
 
-        `inputs` and `outputs` list the arrays of all calls, one call after another.
+        `inputs` and `outputs` list the operands of all calls, one call after another.
         """
-        splits_by_size = _split_chains(tuple(domain for _call, domain in self._members), pool.thread_count)
-        task_arrays_by_size: dict[int, list[Array]] = {size: [] for size in splits_by_size}
+        splits_by_size = _split_chains(tuple(domain for _call, domain in self._calls_and_domains), pool.thread_count)
+        rounds_by_size: dict[int, list[Array]] = {size: [] for size in splits_by_size}
         remaining_inputs, remaining_outputs = iter(inputs), iter(outputs)
-        for call, domain in self._members:
-            assert isinstance(call.operation, RangeOperation), "it has a domain"
+        for call, domain in self._calls_and_domains:
+            assert isinstance(call.operation, RangeOperation), "it has a domain"  # No other operation has a `Domain`.
             call_inputs = [next(remaining_inputs) for _ in call.inputs]
             call_outputs = [next(remaining_outputs) for _ in call.outputs]
-            size = domain.size  # The call's element count.
-            task_arrays_by_size[size] += call.operation.plan_ranges(call_inputs, call_outputs, splits_by_size[size])
-        return task_arrays_by_size
+            split = splits_by_size[domain.size]
+            rounds_by_size[domain.size] += call.operation.plan_ranges(call_inputs, call_outputs, split)
+        return rounds_by_size
 
 
 def fuse_calls(calls: Sequence[Call]) -> list[Call]:
-    """Replace each run of consecutive range operations by one fused call.
-
-    A run ends before a call that reads an earlier member's result in another order or size, or that overwrites a buffer
-    which the run uses. Either would make one range depend on another.
-    """
-    fused: list[Call] = []
-    members: list[tuple[Call, Domain]] = []
-    written = set[Buffer]()
-    used = set[Buffer]()
-
-    def end_run() -> None:
-        if members:
-            inputs = [view for call, _ in members for view in call.inputs]
-            outputs = [view for call, _ in members for view in call.outputs]
-            fused.append(Call(_Fused(members.copy()), inputs, outputs))
-        for collection in (members, written, used):
-            collection.clear()
-
+    """Replace each run of consecutive calls that can be split into independent ranges by one fused call."""
+    new_calls: list[Call] = []
+    run: list[tuple[Call, Domain]] = []
     for call in calls:
         operation = call.operation
         domain = operation.find_domain(call.inputs, call.outputs) if isinstance(operation, RangeOperation) else None
-        if domain is None or not domain.size:  # It cannot be split into ranges, so it stays a call of its own.
-            end_run()
-            fused.append(call)
-            continue
-        earlier_results = (view for view in call.inputs if view.buffer in written)
-        reads_in_order = all(view.fills_buffer and math.prod(view.shape) == domain.size for view in earlier_results)
-        overwrites_buffer_in_use = any(view.buffer in used for view in call.outputs)
-        if not reads_in_order or overwrites_buffer_in_use:
-            end_run()
-        members.append((call, domain))
-        written.update(view.buffer for view in call.outputs)
-        used.update(view.buffer for view in (*call.inputs, *call.outputs))
-    end_run()
-    return fused
+        if domain is None or not domain.size:  # The call cannot be split into ranges, so it is not fused.
+            new_calls += [*_fuse_run(run), call]
+            run = []
+        elif _can_join_run(run, call, domain):
+            run.append((call, domain))
+        else:
+            new_calls += _fuse_run(run)
+            run = [(call, domain)]
+    return new_calls + _fuse_run(run)
+
+
+def _can_join_run(run: Sequence[tuple[Call, Domain]], call: Call, domain: Domain) -> bool:
+    """Return whether `call` can follow the calls in `run` without making one range of elements depend on another."""
+    read_buffers = {view.buffer for earlier_call, _ in run for view in earlier_call.inputs}
+    written_buffers = {view.buffer for earlier_call, _ in run for view in earlier_call.outputs}
+    earlier_results = (view for view in call.inputs if view.buffer in written_buffers)
+    # Element i reads element i of an earlier result if the view is that whole buffer, in order and of equal size.
+    reads_same_range = all(view.fills_buffer and math.prod(view.shape) == domain.size for view in earlier_results)
+    overwrites_buffer = any(view.buffer in read_buffers or view.buffer in written_buffers for view in call.outputs)
+    return reads_same_range and not overwrites_buffer
+
+
+def _fuse_run(run: Sequence[tuple[Call, Domain]]) -> list[Call]:
+    inputs = [view for call, _ in run for view in call.inputs]
+    outputs = [view for call, _ in run for view in call.outputs]
+    return [Call(_Fused(run), inputs, outputs)] if run else []
 
 
 @lru_cache(maxsize=512)
@@ -134,30 +133,31 @@ def _split_chain(chain: Sequence[Domain], threads: int) -> Split:
     # Use one task per thread, but fewer if they would be too small, and more if they would be too large.
     n_busy_threads = min(threads, work // _MIN_TASK_WORK)
     n_wanted_tasks = max(1, n_busy_threads, work // _MAX_TASK_WORK)
-    unit = _choose_unit(chain, n_wanted_tasks)  # The length of every range is a multiple of this.
+    unit = _choose_chunk_size(chain, n_wanted_tasks)  # The length of every range is a multiple of this.
     n_ranges = min(n_wanted_tasks, size // unit)
     return Split(size, unit if n_ranges > 1 else size, n_ranges)
 
 
-def _choose_unit(chain: Sequence[Domain], n_tasks: int) -> int:
-    """Return the *unit* for a chain of equally large operations. Each task will get a multiple of that many elements.
+def _choose_chunk_size(chain: Sequence[Domain], n_tasks: int) -> int:
+    """Return the size of the chunks in which a chain of equally large operations hands its elements to `n_tasks` tasks.
 
-    Large units are faster, because a kernel has an overhead for each row or part of a row. Small units give the tasks
+    Large chunks are faster, because a kernel has an overhead for each row or part of a row. Small chunks give the tasks
     more equal shares.
     """
     size = chain[0].size
-    # Each operation has its own smallest unit and its own row width. Find common multiples that suit all operations.
-    min_unit = math.lcm(*(domain.unit for domain in chain))
-    row_size = math.lcm(min_unit, *(domain.width for domain in chain))
-    # If there are more tasks than rows, try to cut the rows into equal parts, with at most one part per task.
-    for part_size in range(min_unit, row_size, min_unit):
-        if row_size % part_size == 0 and part_size * n_tasks >= size:
+    # Find the smallest chunk and the row length that suit all operations.
+    min_chunk_size = math.lcm(*(domain.unit for domain in chain))
+    row_size = math.lcm(min_chunk_size, *(domain.width for domain in chain))
+    # Prefer the smallest equal part of a row that yields at most one chunk per task.
+    for part_size in range(min_chunk_size, row_size, min_chunk_size):
+        if row_size % part_size == 0 and size / part_size <= n_tasks:
             return part_size
-    # Otherwise use whole rows. Double the unit as long as each task would still get several units.
-    unit = row_size
-    while size % (2 * unit) == 0 and size >= 2 * unit * _MIN_UNITS_PER_TASK * n_tasks:
-        unit *= 2
-    return unit
+    # Otherwise use whole rows. Double the chunk size as long as that leaves enough equal chunks.
+    min_n_chunks = _MIN_CHUNKS_PER_TASK * n_tasks
+    chunk_size = row_size
+    while size % (2 * chunk_size) == 0 and size // (2 * chunk_size) >= min_n_chunks:
+        chunk_size *= 2
+    return chunk_size
 
 
 def _build_chain_tasks(table: Array) -> Array:

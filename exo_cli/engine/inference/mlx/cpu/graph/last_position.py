@@ -17,29 +17,27 @@ _ALONG_AXIS = {"ArgPartition", "ArgReduce", "ArgSort", "Concatenate", "GatherAxi
 def push_down_slice(graph: Graph) -> Graph:
     """If a graph's output is `x[:, -1:]`, take that slice as early as possible. Otherwise return the graph as is.
 
-    To *narrow* a variable is to replace it with a new variable that holds only its last position.
+    To *narrow* a variable `v` is to replace it with the variable named "v[:, -1:]", which holds only the last position.
     """
     output_node = next((node for node in reversed(graph.nodes) if graph.output in node.outputs), None)
     if output_node is None or not _is_last_position_slice(output_node):
         return graph
-    plan = _plan_narrowing(graph, output_node)
+    input_masks_by_node = _plan_narrowing(graph, output_node)  # A mask selects the inputs to narrow.
     nodes = []
-    already_narrowed = set[Variable]()
+    has_narrow_version = set[Variable]()
     for node in graph.nodes:
-        should_narrow_each_input = plan.get(id(node))
-        if should_narrow_each_input is None:  # The node still computes every position.
+        if id(node) not in input_masks_by_node:  # The node still computes every position.
             nodes.append(node)
             continue
-        inputs_to_narrow = list(compress(node.inputs, should_narrow_each_input))
-        # Insert a Slice node whose output is `_narrow(variable)`, unless an earlier node already has that output.
-        nodes += [_create_slice_node(variable) for variable in inputs_to_narrow if variable not in already_narrowed]
-        already_narrowed.update(inputs_to_narrow)
+        inputs_to_narrow = list(compress(node.inputs, input_masks_by_node[id(node)]))
+        inputs_to_slice = [variable for variable in inputs_to_narrow if variable not in has_narrow_version]
+        nodes += [_create_last_position_slice(variable) for variable in inputs_to_slice]
         inputs = [_narrow(variable) if variable in inputs_to_narrow else variable for variable in node.inputs]
         if node is output_node:  # Its input is narrowed now, so there is nothing left to slice.
             nodes.append(Node("Copy", arguments=(), inputs=inputs, outputs=node.outputs))
         else:
             nodes.append(node._replace(inputs=inputs, outputs=list(map(_narrow, node.outputs))))
-        already_narrowed.update(node.outputs)  # The new node computes only the last position of its outputs.
+        has_narrow_version.update(inputs_to_slice, node.outputs)  # The nodes just added compute these.
     return graph._replace(nodes=nodes)
 
 
@@ -47,8 +45,9 @@ def _is_last_position_slice(node: Node) -> bool:
     if node.name != "Slice":
         return False
     source = node.inputs[0]
-    _, shape, _ = source
-    return len(shape) >= 2 and node.arguments == _create_slice_node(source).arguments
+    _name, shape, _dtype = source
+    has_position_axis = len(shape) >= 2  # Shapes are [batch, positions, ...].
+    return has_position_axis and node.arguments == _create_last_position_slice(source).arguments
 
 
 def _plan_narrowing(graph: Graph, output_slice: Node) -> dict[int, list[bool]]:
@@ -81,7 +80,7 @@ def _narrow(variable: Variable) -> Variable:
     return f"{name}[:, -1:]", replace_axis(shape, 1, 1), dtype
 
 
-def _create_slice_node(variable: Variable) -> Node:
+def _create_last_position_slice(variable: Variable) -> Node:
     _, shape, _ = variable
     starts = replace_axis((0,) * len(shape), 1, shape[1] - 1)
     return Node("Slice", [starts, shape, (1,) * len(shape)], [variable], [_narrow(variable)])
@@ -100,22 +99,25 @@ def _select_narrowed_inputs(node: Node, batch_and_length: tuple[int, ...]) -> li
         return None
     has_positions = [shape[:2] == batch_and_length for shape in input_shapes]
     if node.name == "Broadcast":
-        n_new_axes = output_ndim - len(input_shapes[0])
-        aligned_shape = (1,) * n_new_axes + input_shapes[0]
-        is_same_for_all_positions = aligned_shape[1] == 1
-        can_narrow = is_same_for_all_positions or n_new_axes == 0  # New leading axes shift the input's axis 1.
-        flags = [not is_same_for_all_positions]
-    elif node.name == "Gather":  # The first input is the table, which stays whole. The other inputs are indices.
-        can_narrow = all(has_positions[1:])
-        flags = [False, *has_positions[1:]]
-    elif isinstance(node.operation, RowOperation):  # Such as RMSNorm, whose weight vector stays whole.
+        return _select_broadcast_input(input_shapes[0], output_ndim)
+    if node.name == "Gather":  # The first input is the table, which stays whole. The other inputs are indices.
+        return [False, *has_positions[1:]] if all(has_positions[1:]) else None
+    if isinstance(node.operation, RowOperation):  # Such as RMSNorm, whose weight vector stays whole.
         mixes_positions = output_ndim <= 2  # The operation mixes the last axis, and in 2-D that is axis 1.
-        can_narrow = not mixes_positions and all(len(shape) == 1 for shape in input_shapes[1:])
-        flags = has_positions
-    else:
-        can_narrow = _keeps_positions_apart(node) and all(has_positions)
-        flags = has_positions
-    return flags if can_narrow else None
+        other_inputs_are_vectors = all(len(shape) == 1 for shape in input_shapes[1:])
+        return has_positions if other_inputs_are_vectors and not mixes_positions else None
+    return has_positions if _keeps_positions_apart(node) and all(has_positions) else None
+
+
+def _select_broadcast_input(input_shape: tuple[int, ...], output_ndim: int) -> list[bool] | None:
+    """Return [True] to cut a Broadcast's input to its last position, [False] to keep it, or None if neither works."""
+    n_new_axes = output_ndim - len(input_shape)
+    aligned_shape = (1,) * n_new_axes + input_shape
+    if aligned_shape[1] == 1:  # All positions get the same values, as from [D] to [B, L, D].
+        return [False]
+    if n_new_axes == 0:  # The input has its positions on axis 1 too, as from [B, L, 1] to [B, L, D].
+        return [True]
+    return None  # The input has its positions on another axis, as from [L, D] to [B, L, D].
 
 
 def _keeps_positions_apart(node: Node) -> bool:
@@ -127,18 +129,20 @@ def _keeps_positions_apart(node: Node) -> bool:
     if node.name in _ELEMENTWISE or node.name in RESHAPES:
         return True
     if node.name in _ALONG_AXIS:
-        axis: int = node.arguments[-1]
-        return axis > 1
+        *_, mixed_axis = node.arguments
+        return bool(mixed_axis > 1)
     if node.name == "Reduce":
-        axes: list[int] = node.arguments[1]
-        return min(axes) > 1
-    if node.name == "Slice":  # The length is unchanged, so a slice with step 1 must start at position 0.
-        steps: list[int] = node.arguments[2]
-        return steps[1] == 1
+        _kind, reduced_axes = node.arguments
+        return bool(min(reduced_axes) > 1)
+    if node.name == "Slice":  # The slice keeps all positions, but a step other than 1 could reverse their order.
+        _starts, _stops, steps = node.arguments
+        return bool(steps[1] == 1)
     if node.name == "Softmax":  # It mixes the last axis, which must not be axis 1.
         _name, shape, _dtype = node.outputs[0]
         return len(shape) > 2
-    input_ndims = [len(shape) for _name, shape, _dtype in node.inputs]
-    dense_ndims = [3]  # x [batch, length, features]
-    moe_ndims = [5, 3]  # x [batch, length, 1 or top_k, 1, features] and expert indices [batch, length, top_k]
-    return isinstance(node.operation, Projection) and input_ndims in (dense_ndims, moe_ndims)
+    if isinstance(node.operation, Projection):  # A dense or MoE linear layer, which mixes only the features.
+        input_ndims = [len(shape) for _name, shape, _dtype in node.inputs]
+        dense_ndims = [3]  # x [batch, length, features]
+        moe_ndims = [5, 3]  # x [batch, length, 1 or top_k, 1, features] and expert indices [batch, length, top_k]
+        return input_ndims in (dense_ndims, moe_ndims)
+    return False
