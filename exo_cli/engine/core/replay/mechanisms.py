@@ -1,8 +1,10 @@
 """Rules for which fault can cause which, by host and mechanism. Nearness in time is necessary, but never sufficient.
+
 A fault is an `Incident`. It began at `start`, was logged at `detected`, and ended at `cleared` (None while it lasts).
 Its `end` is when its models had recovered too. All four are log positions: `a.is_within(s, b)` means `a <= b + s`
 seconds. A condition is a health problem of a host, link or runner, such as a slow disk or packet loss. It is tracked
 as an incident whose `condition` field is set. An incident's `root_cause` is a category, such as "disk" or "version".
+`LOST_SECONDS` is the heartbeat timeout. The `*DETECTION_SECONDS` constants bound how late a fault is logged.
 """
 
 from collections.abc import Mapping
@@ -32,41 +34,39 @@ Instances = Mapping[str, InstanceInfo]
 
 def are_independent(first: Incident, second: Incident) -> bool:
     """Return whether two faults other than conditions have different causes, although they may overlap."""
-    return not (_may_share_cause(first, second) and _may_share_cause(second, first))
+    if first.kind in _HOST_DOWN_KINDS and not _may_share_cause(host_fault=first, other=second):
+        return True
+    return second.kind in _HOST_DOWN_KINDS and not _may_share_cause(host_fault=second, other=first)
 
 
 def _may_share_cause(host_fault: Incident, other: Incident) -> bool:
     """Return whether a host's loss, stop or restart may have the same cause as `other`."""
-    if host_fault.kind not in _HOST_DOWN_KINDS:
-        return True  # The rules below say nothing about other kinds of fault.
-    if _is_too_early(host_fault, other):
+    if _came_long_before_host_fault(other, host_fault):
         return False
     if host_fault.node_id == other.node_id:
-        return not _is_new_fault_of_host(host_fault, other)
+        return not _shows_host_went_down_again(other, host_fault)
     if other.kind in _LINK_KINDS:
         return host_fault.node_id == other.peer_id  # The host must be at the other end of the link.
-    other_has_specific_cause = other.failure_cause not in _UNSPECIFIC_CAUSES  # For example, it ran out of memory.
-    if other_has_specific_cause:
-        return False
-    return _may_share_cause_across_hosts(host_fault, other)
+    is_unexplained = other.failure_cause in _UNSPECIFIC_CAUSES  # A specific cause is, for example, a lack of memory.
+    return is_unexplained and _may_share_cause_across_hosts(host_fault, other)
 
 
 def _may_share_cause_across_hosts(host_fault: Incident, other: Incident) -> bool:
     """Return whether a host's loss, stop or restart may have the same cause as `other`, a fault on a different host."""
-    was_only_member = host_fault.reason == "alone"
-    had_no_peers_yet = was_only_member and host_fault.start.index < other.start.index
-    if _has_local_cause(host_fault) or had_no_peers_yet:
-        # The cause is confined to this host. It can break instances elsewhere, but not stop or readdress another host.
+    was_only_member = host_fault.reason == "alone"  # The host restarted while the cluster had no other member.
+    other_host_joined_later = was_only_member and host_fault.start.index < other.start.index
+    if _was_taken_down_on_purpose(host_fault) or other_host_joined_later:
+        # Such a fault can break instances on the other host, but cannot take that host down or change its address.
         return other.kind not in _HOST_DOWN_KINDS and other.kind != "address_changed"
     are_both_lost = host_fault.kind == other.kind == "node_lost"
     if are_both_lost and host_fault.peer_id == other.peer_id:  # A lost node's peer is the master that noticed the loss.
         # If two nodes go silent together, then one master times them out at nearly the same time.
-        return other.detected.is_within(_SIMULTANEOUS_LOSS_SECONDS, host_fault.detected)
-    return True
+        return _are_close(other.detected, host_fault.detected, _SIMULTANEOUS_LOSS_SECONDS)
+    return True  # Nothing rules out a common cause, such as a power cut.
 
 
-def _has_local_cause(host_fault: Incident) -> bool:
-    """Return whether a fault is a clean stop or an impairment, whose cause is known to lie on its own host."""
+def _was_taken_down_on_purpose(host_fault: Incident) -> bool:
+    """Return whether a user stopped the host, or the master removed the host as unhealthy."""
     return host_fault.is_deliberate or _was_removed_as_unhealthy(host_fault)
 
 
@@ -84,7 +84,7 @@ def _is_link_condition(incident: Incident) -> bool:
     return bool(incident.peer_id)
 
 
-def _persists_until_fixed(incident: Incident) -> bool:
+def _needs_manual_fix(incident: Incident) -> bool:
     """Return whether an incident's condition lasts until a user intervenes, as a firewall rule does."""
     return CONDITION_TYPES[_get_condition(incident).kind].needs_action
 
@@ -94,19 +94,19 @@ def _list_downed_instance_ids(fault: Incident) -> list[str]:
     return [outage.instance_ids[0] for outage in fault.outages]
 
 
-def _is_new_fault_of_host(host_fault: Incident, other: Incident) -> bool:
-    """Return whether `other` is a new fault, rather than a late sign of `host_fault`. Both are on the same host."""
-    was_back_up = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
-    if not was_back_up or other.kind not in HOST_KINDS:
-        return False  # For a new fault, the host must come back up and then drop out again.
-    if _has_local_cause(host_fault):
-        return True  # The first fault is already fully explained, for example by a clean stop.
-    if other.is_deliberate:
-        return True  # A user stopped the host after it came back.
-    return other.kind == host_fault.kind  # One fault is not logged twice with the same kind.
+def _shows_host_went_down_again(other: Incident, host_fault: Incident) -> bool:
+    """Return whether `other` shows that a host recovered from `host_fault` and then went down a second time."""
+    had_recovered = host_fault.cleared is not None and host_fault.cleared.index <= other.detected.index
+    reports_host_as_down = other.kind in HOST_KINDS
+    if not (had_recovered and reports_host_as_down):
+        return False
+    if _was_taken_down_on_purpose(host_fault) or other.is_deliberate:
+        return True  # An intentional shutdown is always a separate event.
+    # One crash may be logged once as "node_lost" and once as "node_restarted". A repeated kind means a second crash.
+    return other.kind == host_fault.kind
 
 
-def _is_too_early(host_fault: Incident, other: Incident) -> bool:
+def _came_long_before_host_fault(other: Incident, host_fault: Incident) -> bool:
     """Return whether `other` came too long before `host_fault` to be its symptom, or part of the same power cut."""
     if other.kind in _HOST_DOWN_KINDS and other.node_id != host_fault.node_id:
         return not host_fault.detected.is_within(DETECTION_SECONDS, other.detected)
@@ -120,17 +120,15 @@ def rank_condition(condition: Condition) -> int:
 
 
 def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
-    """Return whether `cause` accounts for `symptom`. Only pairs with a condition or a version mismatch can match."""
-    if _is_version_mismatch(cause) and _is_upgrade_step(mismatch=cause, fault=symptom):
+    """Return whether `cause` accounts for `symptom`."""
+    if _is_version_mismatch(cause) and _upgrade_explains(cause, symptom):
         return True
     if cause.condition is not None:
         return _condition_explains(cause, symptom, instances)
-    if symptom.condition is not None:
-        return _is_side_effect_of_node_or_link_loss(symptom, loss=cause)
-    return _was_stopped_for_upgrade(stop=symptom, mismatch=cause)
+    return symptom.condition is not None and _loss_explains_condition(cause, symptom)
 
 
-def _was_stopped_for_upgrade(stop: Incident, mismatch: Incident) -> bool:
+def _restart_began_mismatch(stop: Incident, mismatch: Incident) -> bool:
     """Return whether `stop` is a node's clean stop, and `mismatch` a version mismatch that came soon after its restart.
 
     An upgraded node's own log shows this sequence: the stop, the restart, and then peers with the wrong version.
@@ -147,7 +145,7 @@ def _condition_explains(cause: Incident, symptom: Incident, instances: Instances
         return False
     if symptom.condition is not None:
         return _explains_other_condition(cause, symptom, instances)
-    if _is_side_effect_of_node_or_link_loss(cause, loss=symptom):
+    if _loss_explains_condition(loss=symptom, effect=cause):
         return False  # It is the other way around: `symptom` led to the condition.
     return _explains_fault(cause, symptom, instances)
 
@@ -168,23 +166,25 @@ def _is_version_mismatch(fault: Incident) -> bool:
     return "version_mismatch" in {fault.kind, fault.condition and fault.condition.kind}
 
 
-def _is_upgrade_step(mismatch: Incident, fault: Incident) -> bool:
-    """Return whether `fault` is over, and was part of the rolling upgrade that caused a version `mismatch`."""
-    if fault.cleared is None or fault.end is None:
-        return False  # The fault or one of its outages is ongoing, so it needs a remedy of its own.
+def _upgrade_explains(mismatch: Incident, fault: Incident) -> bool:
+    """Return whether `fault` was part of the rolling upgrade that caused a version `mismatch`."""
+    if _restart_began_mismatch(fault, mismatch):
+        return True
+    is_fully_resolved = fault.cleared is not None and fault.end is not None
+    if not is_fully_resolved:
+        return False  # A fault that is ongoing, or whose models are still down, must be reported separately.
     if fault.kind in _RESTART_KINDS:
         return _restart_ended_mismatch(fault, mismatch)
-    if _is_version_mismatch(fault):  # A second mismatch must show that the upgrade has reached another node.
-        is_later_on_other_node = fault.node_id != mismatch.node_id and fault.detected.index >= mismatch.detected.index
-        if not is_later_on_other_node:
-            return False
-    is_version_problem = fault.root_cause == "version"  # A second mismatch, or a package that changed on disk.
-    # The two must overlap in time, which means that each lasts until the other starts.
-    return (
-        is_version_problem
-        and _lasts_until(mismatch, fault.start, slack_seconds=DETECTION_SECONDS)
-        and _lasts_until(fault, mismatch.start, slack_seconds=DETECTION_SECONDS)
-    )
+    return fault.root_cause == "version" and _is_from_same_upgrade(fault, mismatch)
+
+
+def _is_from_same_upgrade(problem: Incident, mismatch: Incident) -> bool:
+    """Return whether a version `problem` (a changed exo package or a second mismatch) accompanies `mismatch`."""
+    is_later_on_other_node = problem.node_id != mismatch.node_id and problem.detected.index >= mismatch.detected.index
+    if _is_version_mismatch(problem) and not is_later_on_other_node:
+        return False  # A second mismatch counts only as a sign that the upgrade has moved on to the next node.
+    mismatch_lasts_until_problem = _lasts_until(mismatch, problem.start, slack_seconds=DETECTION_SECONDS)
+    return mismatch_lasts_until_problem and _lasts_until(problem, mismatch.start, slack_seconds=DETECTION_SECONDS)
 
 
 def _restart_ended_mismatch(restart: Incident, mismatch: Incident) -> bool:
@@ -199,11 +199,17 @@ def _overlaps_in_time(cause: Incident, fault: Incident) -> bool:
     """Return whether `fault` and the condition `cause` were active together, allowing for delays in detection."""
     if cause.cleared is not None and fault.start.index > cause.cleared.index:
         # The fault came after the condition ended, but may be a heartbeat timeout that began during the condition.
-        return fault.start.is_within(LOST_SECONDS, cause.cleared)
-    # A condition is noticed late, so the fault may seem to end before the condition starts.
-    needs_longer_slack = _is_link_condition(cause) or fault.condition is not None
-    slack_seconds = CONDITION_DETECTION_SECONDS if needs_longer_slack else DETECTION_SECONDS
+        return is_no_later_than(fault.start, cause.cleared, slack_seconds=LOST_SECONDS)
+    # A condition is noticed late, so the fault may seem to end before the condition starts. Allow extra time for a
+    # link, which must first fail several probes, and for a pair of conditions, which are both noticed late.
+    needs_extra_time = _is_link_condition(cause) or fault.condition is not None
+    slack_seconds = CONDITION_DETECTION_SECONDS if needs_extra_time else DETECTION_SECONDS
     return _lasts_until(fault, cause.start, slack_seconds)
+
+
+def is_no_later_than(position: Position, limit: Position, slack_seconds: float) -> bool:
+    """Return whether `position` is at most `slack_seconds` after `limit`. If either time is unknown, return True."""
+    return position.is_within(slack_seconds, limit)
 
 
 def _lasts_until(fault: Incident, position: Position, slack_seconds: float = 0) -> bool:
@@ -233,34 +239,29 @@ def _is_duplicate_report(report: Incident, original: Incident) -> bool:
 
 def _is_same_link_fault(first: Incident, second: Incident) -> bool:
     """Return whether two link conditions report one network fault. A link leads from `peer_id` to `node_id`."""
-    first_link = _get_condition(first)
-    second_link = _get_condition(second)
+    is_same_kind = _get_condition(first).kind is _get_condition(second).kind
     began_together = _are_close(first.start, second.start, CONDITION_DETECTION_SECONDS)
-    is_same_kind = first_link.kind is second_link.kind
-    shared_ends = {first_link.node_id, first_link.peer_id} & {second_link.node_id, second_link.peer_id}
-    if len(shared_ends) == 2:  # It is the same link, in either direction.
-        # One fault can be reported again later, or can show as two kinds at once, such as lossy and slow.
-        return is_same_kind or began_together
-    # Different links must fail in the same way, and the first must still be failing when the second starts to fail.
-    if not is_same_kind or not _lasts_until(first, second.start):
-        return False
-    if first_link.node_id == second_link.node_id:
-        return True  # Both links lead to the same node, which is the likely culprit.
-    return bool(shared_ends) and began_together  # Any other shared end is weaker evidence, so the starts must match.
+    n_shared_nodes = len({first.node_id, first.peer_id} & {second.node_id, second.peer_id})
+    if n_shared_nodes == 2:  # Both conditions are on the same link, in either direction.
+        return is_same_kind or began_together  # One fault can show as two kinds at once, such as lossy and slow.
+    # Two different links have one fault if they fail in the same way, overlap in time, and implicate the same node.
+    has_same_destination = first.node_id == second.node_id
+    implicate_same_node = has_same_destination or (n_shared_nodes == 1 and began_together)
+    return is_same_kind and _lasts_until(first, second.start) and implicate_same_node
 
 
 def _impairs_same_component(cause: Incident, symptom: Incident, instances: Instances) -> bool:
-    """Return whether the condition `cause` impairs the node, link or instance on which `symptom` occurred."""
+    """Return whether the condition `cause` can block the work of the node, link or instance that shows `symptom`."""
     if not _can_block_work(cause):
         return False
-    is_runner_condition = bool(cause.runner_id)  # A runner can impair its instance, but no node or link.
+    impairs_host_or_link = not cause.runner_id
+    impaired_node_ids = {cause.node_id, cause.peer_id} if _is_link_condition(cause) else {cause.node_id}
     if _is_about_node(symptom):
-        return not is_runner_condition and symptom.node_id in {cause.node_id, cause.peer_id}
-    if symptom.kind in _LINK_KINDS:  # The condition must be on that link, or on a host at one of its ends.
-        impaired_node_ids = {cause.node_id, cause.peer_id} - {""}  # A host's condition has an empty `peer_id`.
-        return not is_runner_condition and impaired_node_ids.issubset({symptom.node_id, symptom.peer_id})
-    # Otherwise, the symptom affected instances (`exposed`) or took them down. One of them must use the impaired part.
-    affected_ids = [*symptom.exposed, *_list_downed_instance_ids(symptom)]
+        return impairs_host_or_link and symptom.node_id in impaired_node_ids
+    if symptom.kind in _LINK_KINDS:  # The condition must be on the failed link, or on a host at one end of that link.
+        return impairs_host_or_link and impaired_node_ids.issubset({symptom.node_id, symptom.peer_id})
+    # The symptom is about instances. One of those instances must use the runner, link or host that has the condition.
+    affected_ids = [*symptom.exposed, *_list_downed_instance_ids(symptom)]  # `exposed` is keyed by instance ID.
     return any(bears_on(cause, instances[instance_id]) for instance_id in affected_ids if instance_id in instances)
 
 
@@ -281,18 +282,25 @@ def _is_about_node(fault: Incident) -> bool:
 
 def _explains_fault(cause: Incident, fault: Incident, instances: Instances) -> bool:
     """Return whether the condition `cause` accounts for `fault`, which is not itself a condition."""
-    is_on_same_host = fault.node_id == cause.node_id
     if fault.kind in _RESTART_KINDS and fault.node_id in {cause.node_id, cause.peer_id}:
         return _is_related_restart(cause, fault)  # Even a deliberate restart can be a response to the condition.
     if fault.is_deliberate or fault.kind in _KINDS_NOT_CAUSED_BY_CONDITIONS:
         return False
     if _was_removed_as_unhealthy(fault):  # The master removes a node only for a condition that disables the node.
-        return is_on_same_host and impact_of(_get_condition(cause)) is Impact.DISABLE
-    if is_on_same_host and cause.root_cause == "version":
-        return _version_problem_explains(cause, fault)
-    if is_on_same_host and _memory_or_disk_explains(cause, fault):
-        return True
-    return _explains_by_blocking(cause, fault, instances)
+        return fault.node_id == cause.node_id and impact_of(_get_condition(cause)) is Impact.DISABLE
+    return _explains_failure(cause, fault, instances)
+
+
+def _explains_failure(cause: Incident, fault: Incident, instances: Instances) -> bool:
+    """Return whether the condition `cause` accounts for `fault`, a failure such as a crash or a lost node."""
+    if fault.node_id == cause.node_id:  # Version, memory and disk problems act directly on their own host.
+        category = cause.root_cause
+        if category == "version":
+            return _version_problem_explains(cause, fault)
+        is_same_resource_problem = category in {"memory", "disk"} and fault.root_cause == category
+        if is_same_resource_problem or _slow_disk_delayed_recovery(cause, fault):
+            return True
+    return _explains_by_blocking_work(cause, fault, instances)
 
 
 def _version_problem_explains(cause: Incident, fault: Incident) -> bool:
@@ -302,7 +310,7 @@ def _version_problem_explains(cause: Incident, fault: Incident) -> bool:
     return fault.kind in RUNNER_KINDS  # A package that changes under a running node breaks the node's runners.
 
 
-def _explains_by_blocking(cause: Incident, fault: Incident, instances: Instances) -> bool:
+def _explains_by_blocking_work(cause: Incident, fault: Incident, instances: Instances) -> bool:
     """Return whether the condition `cause` led to `fault` by blocking a node, link or runner."""
     if fault.kind == "version_mismatch":
         return False  # Being blocked does not change a node's version.
@@ -314,17 +322,14 @@ def _explains_by_blocking(cause: Incident, fault: Incident, instances: Instances
     return _impairs_same_component(cause, fault, instances)
 
 
-def _memory_or_disk_explains(cause: Incident, fault: Incident) -> bool:
-    """Return whether the condition `cause` is a memory or disk problem that accounts for `fault` on the same host."""
-    if fault.root_cause == cause.root_cause:
-        return cause.root_cause in {"memory", "disk"}
-    is_single_crash = fault.kind == "runner_crashed" and fault.count <= 1
-    if _get_condition(cause).kind is ConditionKind.DISK_SLOW and is_single_crash:
-        # A slow disk goes unnoticed until a crashed runner reloads its model, so it is detected during the recovery.
-        was_detected_after_crash = fault.start.index < cause.detected.index
-        was_still_recovering = fault.end is None or fault.end.index > cause.detected.index
-        return was_detected_after_crash and was_still_recovering
-    return False
+def _slow_disk_delayed_recovery(cause: Incident, fault: Incident) -> bool:
+    """Return whether the condition `cause` is a slow disk that delayed the reload of a model after a runner's crash."""
+    is_single_crash = fault.kind == "runner_crashed" and fault.count <= 1  # A crash loop is reported separately.
+    if _get_condition(cause).kind is not ConditionKind.DISK_SLOW or not is_single_crash:
+        return False
+    was_detected_after_crash = fault.start.index < cause.detected.index
+    was_detected_before_recovery = fault.end is None or cause.detected.index < fault.end.index
+    return was_detected_after_crash and was_detected_before_recovery
 
 
 def _is_related_restart(cause: Incident, restart: Incident) -> bool:
@@ -335,7 +340,7 @@ def _is_related_restart(cause: Incident, restart: Incident) -> bool:
         return is_on_same_host and diagnose_condition(_get_condition(cause)).command.startswith("exo node restart")
     # The restart came first. It is related if the condition kept the node from rejoining, as a firewall on a peer can.
     had_not_rejoined = restart.cleared is None or restart.cleared.index > cause.detected.index
-    return had_not_rejoined and _persists_until_fixed(cause)
+    return had_not_rejoined and _needs_manual_fix(cause)
 
 
 def _may_have_cut_off_node(cause: Incident, loss: Incident) -> bool:
@@ -344,10 +349,13 @@ def _may_have_cut_off_node(cause: Incident, loss: Incident) -> bool:
     if loss.cleared is None:
         # The node is still missing and may simply be off. An older condition counts only if it is still reported.
         return began_together or _is_still_reported(cause)
-    if loss.root_cause == "partition":
-        return True  # The node returned without a restart, so it was running all along.
-    # The node came back restarted or at a new address. A user may have done that in an attempt to fix a blocked link.
-    return began_together and _is_link_condition(cause) and _persists_until_fixed(cause)
+    has_returned_unchanged = loss.root_cause == "partition"
+    if has_returned_unchanged:
+        return True  # The node was running all along.
+    # The node came back restarted or at a new address, which normally means that the node was off. But if a link was
+    # blocked at the time of the loss, as by a firewall, then the restart may have been a user's attempt at a fix.
+    is_link_blocked = _is_link_condition(cause) and _needs_manual_fix(cause)
+    return is_link_blocked and began_together
 
 
 def _is_still_reported(incident: Incident) -> bool:
@@ -356,22 +364,26 @@ def _is_still_reported(incident: Incident) -> bool:
     return incident.cleared is None and not incident.awaited_ids
 
 
-def _is_side_effect_of_node_or_link_loss(symptom: Incident, loss: Incident) -> bool:
-    """Return whether `loss` is the loss of a node or link, and the condition `symptom` is only a side effect of it."""
+def _loss_explains_condition(loss: Incident, effect: Incident) -> bool:
+    """Return whether `loss` is the loss of a node or link, and the condition `effect` is only a result of that loss."""
     if loss.kind not in HOST_KINDS | _LINK_KINDS:
         return False
     if _was_removed_as_unhealthy(loss):
         return False  # A condition led to this loss, not the other way around.
-    # A loss is detected late. `may_precede` allows for that when it checks that the loss came before the condition.
-    began_during_loss = loss.may_precede(symptom.start) and _lasts_until(loss, symptom.start)
-    symptom_kind = _get_condition(symptom).kind
-    if symptom_kind is ConditionKind.RUNNER_STALLED:  # The loss must have taken down the stalled runner's instance.
-        stalled_instance_ids = symptom.exposed.keys()
-        downed_instance_ids = _list_downed_instance_ids(loss)
-        return began_during_loss and any(instance_id in stalled_instance_ids for instance_id in downed_instance_ids)
-    if symptom_kind is ConditionKind.LOG_LAGGING:  # The lagging node must be at one end of a lost link.
-        return began_during_loss and loss.kind in _LINK_KINDS and symptom.node_id in {loss.node_id, loss.peer_id}
+    effect_kind = _get_condition(effect).kind
+    if effect_kind is ConditionKind.RUNNER_STALLED:
+        stalled_instance_ids = set(effect.exposed)
+        took_down_stalled_instance = bool(stalled_instance_ids.intersection(_list_downed_instance_ids(loss)))
+        return took_down_stalled_instance and _began_during_loss(effect, loss)
+    if effect_kind is ConditionKind.LOG_LAGGING:
+        is_at_end_of_lost_link = loss.kind in _LINK_KINDS and effect.node_id in {loss.node_id, loss.peer_id}
+        return is_at_end_of_lost_link and _began_during_loss(effect, loss)
     # A link to a dead node looks lossy or slow until the node's heartbeats time out.
-    is_transient_link_condition = _is_link_condition(symptom) and not _persists_until_fixed(symptom)
-    ends_at_lost_node = loss.kind in HOST_KINDS and loss.node_id in {symptom.node_id, symptom.peer_id}
-    return is_transient_link_condition and ends_at_lost_node and _are_close(loss.detected, symptom.start, LOST_SECONDS)
+    is_transient_link_condition = _is_link_condition(effect) and not _needs_manual_fix(effect)
+    ends_at_lost_node = loss.kind in HOST_KINDS and loss.node_id in {effect.node_id, effect.peer_id}
+    return is_transient_link_condition and ends_at_lost_node and _are_close(loss.detected, effect.start, LOST_SECONDS)
+
+
+def _began_during_loss(effect: Incident, loss: Incident) -> bool:
+    """Return whether `effect` began while a node or link was lost, allowing for the delay in detecting the loss."""
+    return loss.may_precede(effect.start) and _lasts_until(loss, effect.start)

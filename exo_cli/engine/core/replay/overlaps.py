@@ -20,7 +20,7 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.health import Condition, describe_condition
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.replay.signals import summarize_error
-from exo_cli.engine.core.runners import SERVING, RunnerFailed
+from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerIdle
 from exo_cli.engine.core.state import State, is_serving
 
 MAX_SPANS = 20_000
@@ -142,7 +142,10 @@ class SpanTracker:
         if isinstance(status, RunnerFailed):
             what = f"runner {event.runner_id} failed: {summarize_error(status.error_message)}"
             self.add(Span("runner_failed", event.runner_id, what, instance.node_ids, start=at, end=at))
-        elif status.type == "RunnerIdle":
+        elif isinstance(status, RunnerIdle):
+            # Every new runner process starts as idle. On the first start, a load span is already open and is kept.
             self._begin_load(instance, "restarting", at)
-        elif status.type in SERVING and is_serving(state, instance, ignoring=event.runner_id):
-            self.end("load", instance.instance_id, at)
+        elif status.type in SERVING:
+            are_other_runners_serving = is_serving(state, instance, ignoring=event.runner_id)
+            if are_other_runners_serving:
+                self.end("load", instance.instance_id, at)

@@ -48,10 +48,12 @@ from exo_cli.engine.core.scheduler.scheduler import Scheduler
 from exo_cli.engine.core.state import State
 
 _RECORDS_ADAPTER = TypeAdapter(list[Record])
+_STATUS_REJECTED = "refused"
 
 
 class RecordedScheduler(Scheduler):
     """Takes placement decisions from the recorded effects of a step, and decides all other commands itself.
+
     The effects, set by `begin_step`, hold the events that the step logged, its rejections, and the results it sent.
     A decision is a rejection or a tuple of events. An empty tuple is a no-op.
     """
@@ -96,44 +98,39 @@ class RecordedScheduler(Scheduler):
         """
         if command_id in self._rejection_by_command:
             return self._rejection_by_command[command_id]
-        decision = self._decide_uncached(state, command, command_id, busy)
+        decision = self._read_or_decide(state, command, command_id, busy)
         if isinstance(decision, Rejection):
             self._rejection_by_command[command_id] = decision
             if self._remaining_rejections:
                 self._remaining_rejections.popleft()
         return decision
 
-    def _decide_uncached(self, state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:
-        """Read a decision from the recording if it needs the placement planner. Decide any other command as usual.
-
-        Each `_match_*` function returns the leading recorded events that such a command produces, or () if none fit.
-        """
+    def _read_or_decide(self, state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:
+        """Read a decision from the recording if it needs the placement planner. Decide any other command as usual."""
         match command:
+            # The log has the ID of a user's command, so the command's events are found by that ID.
             case PlaceInstance():
                 return self._read_decision(state, command, command_id)
             case RestartInstance():
                 return self._decide_restart(state, command, command_id)
-            case ReconcilePlacement():
+            # The master's own commands log no ID, so their events are recognized by type.
+            case ReconcilePlacement():  # This command is never rejected.
                 return _match_reconciliation(state, self._next_events(state))
-            case MoveInstance():
-                if move_events := _match_move(self._next_events(state)):
-                    return move_events
-                return self._peek_rejection() or ()
+            case MoveInstance():  # A move without events was either rejected or a no-op.
+                return _match_move(self._next_events(state)) or self._get_next_rejection() or ()
             case _:
                 return super().decide(state, command, command_id, busy)
 
     def _decide_restart(self, state: State, command: RestartInstance, command_id: str) -> Decision:
-        """Decide a restart as usual, but use the recorded decision in the two cases that involve the planner.
-
-        In the first case, the model is still waiting to be placed. In the second, the restart is rejected as infeasible
-        (too little memory), either in the recording or by the current code.
-        """
-        if placement_status(state, command.instance_id).pending is not None:
+        """Decide a restart as usual, but use the recorded decision if the outcome depends on the placement planner."""
+        must_place_model = placement_status(state, command.instance_id).pending is not None
+        if must_place_model:
             return self._read_decision(state, command, command_id)
         current_decision = super().decide(state, command, command_id)
-        # If this command logged events, then it succeeded, and the next recorded rejection is for a later command.
-        recorded_as_infeasible = _is_infeasible(self._peek_rejection()) and not self._find_events(state, command_id)
-        if recorded_as_infeasible or _is_infeasible(current_decision):
+        has_recorded_events = bool(self._find_events(state, command_id))
+        recorded_rejection = None if has_recorded_events else self._get_next_rejection()
+        # Releases may disagree on whether a model fits in memory. If either release says no, follow the recording.
+        if _is_infeasible(recorded_rejection) or _is_infeasible(current_decision):
             return self._read_decision(state, command, command_id)
         return current_decision
 
@@ -148,16 +145,16 @@ class RecordedScheduler(Scheduler):
         self._commands_without_events.add(command_id)
         if self._was_noop(state, command, command_id):
             return ()  # The command succeeded, so any remaining rejection is for another command.
-        return self._peek_rejection() or ()
+        return self._get_next_rejection() or ()
 
     def _was_noop(self, state: State, command: PlaceInstance | RestartInstance, command_id: str) -> bool:
         """Return whether a command that logged no events succeeded as a no-op, rather than being rejected."""
         if (result := self._find_result(command_id)) is not None:
             return result.get("status") == "committed"
-        has_rejected_other_commands = any(other.get("status") == "refused" for other in _list_results(self._effects))
-        if has_rejected_other_commands:
-            return True  # If this command had been rejected too, its result would have been sent along with theirs.
-        # The result is in a later step, because a batch of commands is answered only once its events are on disk.
+        # The command's result is sent in a later step, so the outcome has to be inferred.
+        step_sent_rejections = any(other.get("status") == _STATUS_REJECTED for other in _list_results(self._effects))
+        if step_sent_rejections:
+            return True  # Assume that the step sent all its rejections together. This command is not among them.
         return _infer_noop_from_state(state, command, command_id)
 
     # Timing
@@ -209,7 +206,7 @@ class RecordedScheduler(Scheduler):
     def _next_events(self, state: State) -> tuple[Event, ...]:
         return tuple(record.event for record in self._next_records(state))
 
-    def _peek_rejection(self) -> Rejection | None:
+    def _get_next_rejection(self) -> Rejection | None:
         return self._remaining_rejections[0] if self._remaining_rejections else None
 
     def _find_events(self, state: State, command_id: str) -> tuple[Event, ...]:
@@ -259,18 +256,18 @@ def _match_reconciliation(state: State, events: tuple[Event, ...]) -> tuple[Even
 
 
 def _match_rescheduling(state: State, events: tuple[Event, ...]) -> tuple[Event, ...]:
-    """Return the leading events that create an instance for a pending placement or in place of another, or ()."""
+    """Return the prefix of `events` that creates a new instance and deletes the old one if it still exists, or ()."""
     creation = _match_creation(events)
     if not creation:
         return ()
-    instance = cast("InstanceCreated", creation[-1]).instance
-    if instance.placement_id in state.pending_placements:
+    new_instance = cast("InstanceCreated", creation[-1]).instance
+    is_old_instance_gone = new_instance.placement_id in state.pending_placements
+    if is_old_instance_gone:
         return creation
-    # Unlike a drain, a reconciliation deletes the instance that it replaces at once.
     deletion = _match_deletion(events[len(creation) :])
-    if deletion and _find_moved_instance_id(deletion) == instance.replaces:
+    if deletion and cast("InstanceDeleted", deletion[-1]).instance_id == new_instance.replaces:
         return (*creation, *deletion)
-    return ()
+    return ()  # The creation belongs to a different command, such as `MoveInstance`.
 
 
 def _match_move(events: tuple[Event, ...]) -> tuple[Event, ...]:

@@ -329,7 +329,8 @@ INPUT_TYPES: dict[str, type[StepInput]] = {ENCODINGS[cls].tag: cls for cls in ge
 @cache
 def _input_adapter(tag: str) -> TypeAdapter[StepInput]:
     """Build a validator that reads an input's serialized keys, and names those keys in its errors."""
-    config = ConfigDict(alias_generator=ENCODINGS[INPUT_TYPES[tag]].keys.__getitem__)
+    json_key_by_attribute = ENCODINGS[INPUT_TYPES[tag]].keys
+    config = ConfigDict(alias_generator=lambda attribute: json_key_by_attribute[attribute])
     # TypeAdapter rejects a config for a bare dataclass, but passes it down through an optional one.
     optional_type: Any = INPUT_TYPES[tag] | None
     return TypeAdapter(optional_type, config=config)

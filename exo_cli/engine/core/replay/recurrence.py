@@ -1,4 +1,5 @@
 """Merge the incidents of a fault that keeps returning, and measure its pattern.
+
 An `Incident` began at `start` and was last logged at `detected`. Its fault ended at `cleared`, and its models had
 recovered at `end`. All four are log positions: `a.is_within(s, b)` means `a <= b + s` seconds. One incident may stand
 for `count` occurrences. An incident's `condition` is set if the fault is a health problem, such as packet loss.
@@ -83,31 +84,30 @@ def _count(incident: Incident) -> int:
 
 def _measure_length(fault: Incident) -> float | None:
     """Return how many seconds one occurrence of a fault lasted, or None if that is unknown or zero."""
+    starts_at_latest_occurrence = fault.count <= 1 or fault.first_start is not None
+    if not starts_at_latest_occurrence:
+        return None  # The time since `start` covers several occurrences.
     # A condition or a lost node lasts until it clears, and any other fault until its models have recovered.
     over_at = fault.cleared if fault.condition is not None or fault.kind == "node_lost" else fault.end
     if over_at is None or over_at.has_clock_step_since(fault.start):
         return None
-    # Repeats are stored in one of two ways. If `first_start` holds the first occurrence, then `start` is the latest.
-    # Otherwise `start` is the first occurrence, and the period from `start` to `over_at` covers all the repeats.
-    covers_several_occurrences = fault.count > 1 and fault.first_start is None
-    if covers_several_occurrences:
+    if (seconds := over_at.seconds_since(fault.start)) is None:
         return None
-    seconds = over_at.seconds_since(fault.start)
-    if seconds is not None and fault.reason == "silent":
-        # The node's heartbeats had already been missing for LOST_SECONDS when its loss was detected.
-        seconds_after_detection = over_at.seconds_since(fault.detected) or 0.0
-        return max(seconds, seconds_after_detection + LOST_SECONDS)
-    return seconds or None
+    is_heartbeat_timeout = fault.reason == "silent"
+    if is_heartbeat_timeout:  # The node was down for at least LOST_SECONDS before its loss was detected.
+        lower_bound_seconds = (over_at.seconds_since(fault.detected) or 0.0) + LOST_SECONDS
+        return max(seconds, lower_bound_seconds)
+    return seconds if seconds > 0 else None
 
 
-def _is_dropout(incident: Incident) -> bool:
+def _is_network_outage(incident: Incident) -> bool:
     """Return whether an incident is a network outage, whose length makes it a link condition, loss or partition."""
     if incident.condition is not None:
         return bool(incident.peer_id) and not CONDITION_TYPES[incident.condition.kind].needs_action
     return incident.root_cause in {"partition", "link"}
 
 
-def _is_still_silent(incident: Incident) -> bool:
+def _is_missing_for_unknown_reason(incident: Incident) -> bool:
     """Return whether a node is away, so that it is not known yet whether it went down or is unreachable."""
     is_away = incident.cleared is None or incident.is_retired
     return incident.reason == "silent" and is_away and len(incident.downed_ids) == 1
@@ -118,14 +118,12 @@ def _is_same_fault(old: Incident, new: Incident) -> bool:
     if not (old.can_recur and new.can_recur):
         return False
     has_same_nodes = {old.node_id, old.peer_id} == {new.node_id, new.peer_id}
-    # Network dropouts match even if their kinds differ. A node that is still not responding may be in a dropout too.
-    if _is_dropout(old) and (_is_dropout(new) or _is_still_silent(new)):
+    if _is_network_outage(old) and (_is_network_outage(new) or _is_missing_for_unknown_reason(new)):
+        # One node's flaky connection can be logged as a different kind of fault each time, and by a different peer.
         return has_same_nodes or old.node_id == new.node_id
     if old.condition is not None and new.condition is not None:
         return has_same_nodes and old.condition.kind is new.condition.kind
-    if old.condition is not None or new.condition is not None:
-        return False  # Only one of them is a condition.
-    return _has_same_node_and_cause(old, new)
+    return old.condition is None and new.condition is None and _has_same_node_and_cause(old, new)
 
 
 def _has_same_node_and_cause(old: Incident, new: Incident) -> bool:
@@ -166,7 +164,7 @@ def _merge(chain: Sequence[Incident]) -> Incident:
 
     def informativeness(incident: Incident) -> tuple[bool, bool, bool]:
         names_mechanism = incident.condition is not None  # For example, packet loss.
-        has_known_cause = not _is_still_silent(incident)  # Only its return shows why a node stopped responding.
+        has_known_cause = not _is_missing_for_unknown_reason(incident)
         names_lost_node = incident.kind == "node_lost"  # An election or a lost link is just an effect of that loss.
         return names_mechanism, has_known_cause, names_lost_node
 

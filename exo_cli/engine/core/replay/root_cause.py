@@ -1,7 +1,9 @@
 """Group the faults that have one cause into one incident, attributed to that cause.
+
 A fault is an `Incident` that runs from `start` to `cleared`. A merged incident is a copy of its root fault, with the
 other faults in `consequences`. An outage is a period in which a placement (a deployed model) did not serve. Times are
 log positions, and an `end` or `cleared` of None means ongoing. `a.is_within(s, b)` means `a <= b + s` seconds.
+A condition is a fault that is a lasting health problem, such as a slow disk.
 """
 
 from collections import Counter, deque
@@ -11,7 +13,7 @@ from typing import Final
 
 from exo_cli.engine.core.replay.incidents import HOST_KINDS, Incident, IncidentKind, Outage, Position
 from exo_cli.engine.core.replay.incidents.faults import DETECTION_SECONDS
-from exo_cli.engine.core.replay.mechanisms import Instances, are_independent, explains, rank_condition
+from exo_cli.engine.core.replay.mechanisms import Instances, are_independent, explains, is_no_later_than, rank_condition
 
 # Among faults that were logged at about the same time, an earlier kind explains a later one. A host that went down
 # explains them all, so "node_lost" stands here for one that was only unreachable.
@@ -36,12 +38,13 @@ _NODE_LOSS_AFTEREFFECTS: Final = frozenset({"master_changed", "address_changed",
 def group_by_root_cause(faults: Iterable[Incident], instances: Instances) -> list[Incident]:
     """Merge single faults into one incident per cause, and return those incidents, oldest first."""
     ordered = sorted(faults, key=lambda fault: fault.start.index)
-    conditions = [fault for fault in ordered if fault.condition]  # Health problems, such as a slow disk.
-    other_faults = [fault for fault in ordered if fault.condition is None]
-    # First merge the faults of one event, such as a power cut. Then merge each incident into any that explains it.
-    merged = _attach_symptoms([*_group_by_event(other_faults), *conditions], instances)
-    # A model may stay down after its fault has ended. The rest of that outage can belong to a different cause.
-    incidents = [part for incident in merged for part in _hand_over_outages(incident, merged)]
+    conditions = [fault for fault in ordered if fault.condition]
+    sudden_faults = [fault for fault in ordered if fault.condition is None]
+    # Sudden faults that coincide, as in a power cut, are merged first. A condition is merged only by a causal rule.
+    merged = _merge_into_root_causes([*_merge_coinciding_faults(sudden_faults), *conditions], instances)
+    incidents: list[Incident] = []
+    for incident in merged:  # If a model stayed down for a second reason, stop blaming the first incident.
+        incidents.extend(_cut_superseded_outages(incident, merged))
     return sorted(incidents, key=lambda incident: incident.start.index)
 
 
@@ -70,7 +73,7 @@ def _merge_outages(first: Outage, second: Outage) -> Outage:
     return replace(last, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
 
 
-def _group_by_event(faults: Sequence[Incident]) -> Iterator[Incident]:
+def _merge_coinciding_faults(faults: Sequence[Incident]) -> Iterator[Incident]:
     """Group the faults that stem from one event, such as a power cut, and yield one incident per group."""
     groups: list[list[Incident]] = []
     for new_faults in _pair_elections(faults):
@@ -129,29 +132,29 @@ def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
             yield [fault]
 
 
-def _pop_master_loss(faults: deque[Incident], election: Incident) -> Incident | None:
-    """Remove and return the first loss of the old master that was detected soon after `election`, if any."""
-    for index, fault in enumerate(faults):
-        is_master_loss = fault.kind == "node_lost" and fault.node_id == election.node_id
-        if is_master_loss and fault.start.is_within(DETECTION_SECONDS, election.start):
-            del faults[index]
+def _pop_master_loss(later_faults: deque[Incident], election: Incident) -> Incident | None:
+    """Remove and return the first loss of the old master that began soon after `election`, if any."""
+    old_master_id = election.node_id
+    for index, fault in enumerate(later_faults):
+        is_master_loss = fault.kind == "node_lost" and fault.node_id == old_master_id
+        if is_master_loss and is_no_later_than(fault.start, election.start, slack_seconds=DETECTION_SECONDS):
+            del later_faults[index]
             return fault
     return None
 
 
 def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
     """Return whether `fault` has the same cause as the earlier faults in `group`."""
-    outages = [outage for earlier in group for outage in earlier.outages]
-    still_down = {item.placement_id for item in outages if item.end is None or item.end.index >= fault.start.index}
-    recovered = {outage.placement_id for outage in outages} - still_down
-    affected = {outage.placement_id for outage in fault.outages}
-    if affected and affected.issubset(still_down):
-        return True  # Every model that the fault affects was already down because of the group.
-    # A model that recovered had working hosts, so its next outage has a new cause. The exception is a model that ran
-    # on the losing side of a partition. When the partition heals, that model is logged as pending placement again.
-    is_healing_partition = fault.kind == "placement_pending"
-    if affected & recovered and not is_healing_partition:
-        return False
+    affected_ids = {outage.placement_id for outage in fault.outages}
+    group_outages = [outage for earlier in group for outage in earlier.outages]
+    open_outages = [outage for outage in group_outages if outage.end is None or outage.end.index >= fault.start.index]
+    still_down_ids = {outage.placement_id for outage in open_outages}
+    if affected_ids and affected_ids.issubset(still_down_ids):
+        return True  # Every placement that the fault affects was already down because of the group.
+    recovered_ids = {outage.placement_id for outage in group_outages} - still_down_ids
+    is_new_failure = fault.kind != "placement_pending"  # That kind restates an old failure, as when a partition heals.
+    if is_new_failure and affected_ids & recovered_ids:
+        return False  # A placement recovered and then failed again, so the second failure has a new cause.
     return any(_is_same_membership_event(earlier, fault) for earlier in group)
 
 
@@ -169,14 +172,13 @@ def _is_same_membership_event(earlier: Incident, later: Incident) -> bool:
 
 
 def _is_delayed_effect(earlier: Incident, later: Incident) -> bool:
-    """Return whether `later` stems from the same event as `earlier`, although it began much later."""
-    # The steps of an upgrade can be far apart, and its version mismatch can come before or after the other steps.
-    involves_upgrade = "version_mismatch" in {earlier.kind, later.kind}
-    if later.kind not in _NODE_LOSS_AFTEREFFECTS and not involves_upgrade:
+    """Return whether two membership faults, such as a node's loss and an election, are related but began far apart."""
+    is_rolling_upgrade = "version_mismatch" in {earlier.kind, later.kind}  # Upgrading each node in turn takes a while.
+    if not (later.kind in _NODE_LOSS_AFTEREFFECTS or is_rolling_upgrade):
         return False
-    if earlier.cleared is not None:  # A node's return can have effects too, such as an election.
-        return later.start.is_within(DETECTION_SECONDS, earlier.cleared)
-    # The earlier fault is ongoing, so the later fault only has to involve the same node.
+    if earlier.cleared is not None:  # The later fault must begin during the earlier fault, or soon after its end.
+        return is_no_later_than(later.start, earlier.cleared, slack_seconds=DETECTION_SECONDS)
+    # An ongoing fault sets no time limit, so require instead that the later fault involves the same node.
     outage_node_ids = (node_id for outage in later.outages for node_id in outage.node_ids)
     return earlier.node_id in {later.node_id, later.peer_id, *outage_node_ids}
 
@@ -194,15 +196,16 @@ def _causal_rank(fault: Incident) -> tuple[int, bool]:
     return order, not fault.outages
 
 
-def _attach_symptoms(incidents: Sequence[Incident], instances: Instances) -> list[Incident]:
-    """Merge each incident into the one that explains it, directly or through others."""
+def _merge_into_root_causes(incidents: Sequence[Incident], instances: Instances) -> list[Incident]:
+    """Return one incident per root cause, with the incidents that the cause explains as its consequences."""
     groups: dict[int, list[Incident]] = {}
     for incident, root_index in zip(incidents, _find_root_indexes(incidents, instances), strict=True):
         groups.setdefault(root_index, []).append(incident)
     merged: list[Incident] = []
     for root_index, group in groups.items():
-        root = _select_representative(incidents[root_index], group)
-        merged.append(combine(root, (incident for incident in group if incident is not root)))
+        # Several nodes may report the same root cause. The best report represents the group.
+        best_report = _select_representative(incidents[root_index], group)
+        merged.append(combine(best_report, others=(incident for incident in group if incident is not best_report)))
     return merged
 
 
@@ -210,21 +213,24 @@ def _find_root_indexes(incidents: Sequence[Incident], instances: Instances) -> l
     """Return the index of each incident's root cause (its own if nothing explains it), as in a union-find."""
     likeliest_causes_first = sorted(range(len(incidents)), key=lambda index: _rank_cause(incidents[index]))
     roots = list(range(len(incidents)))  # Each incident starts as the root of its own tree.
-    for symptom_index, symptom in enumerate(incidents):
-        symptom_tree = [incident for incident, root in zip(incidents, roots, strict=True) if root == symptom_index]
-        # This stable sort only moves the causes that do not overlap the symptom in time to the end.
-        cause_indexes = sorted(likeliest_causes_first, key=lambda index: _are_disjoint(incidents[index], symptom))
-        for cause_index in cause_indexes:
+    for index, incident in enumerate(incidents):
+        # Only this iteration can attach `incident` to a cause, so `incident` is still the root of its tree.
+        tree = [member for member, root in zip(incidents, roots, strict=True) if root == index]
+        outside_tree = [other for other in likeliest_causes_first if roots[other] != index]  # This prevents a cycle.
+        for cause_index in _iter_cause_indexes(incident, outside_tree, incidents, instances):
             new_root = roots[cause_index]
-            if new_root == symptom_index:
-                continue  # Attaching the symptom to its own tree would make a cycle.
-            if not explains(incidents[cause_index], symptom, instances):
-                continue
-            # The symptom's whole tree moves under the cause's root, so that root must precede everything in the tree.
-            if _may_precede_all(incidents[new_root], symptom_tree):
-                roots = [new_root if root == symptom_index else root for root in roots]
+            if _may_precede_all(incidents[new_root], tree):
+                roots = [new_root if root == index else root for root in roots]  # Move the whole tree.
                 break
     return roots
+
+
+def _iter_cause_indexes(
+    symptom: Incident, candidate_indexes: Iterable[int], incidents: Sequence[Incident], instances: Instances
+) -> Iterator[int]:
+    """Yield the index of each candidate that explains `symptom`. Candidates that overlap it in time come first."""
+    overlapping_first = sorted(candidate_indexes, key=lambda index: _are_disjoint(incidents[index], symptom))
+    return (index for index in overlapping_first if explains(incidents[index], symptom, instances))
 
 
 def _may_precede_all(root: Incident, symptoms: Iterable[Incident]) -> bool:
@@ -256,36 +262,37 @@ def _select_representative(root: Incident, group: Sequence[Incident]) -> Inciden
     return max([root, *reports], key=lambda report: mentions[report.node_id])
 
 
-def _hand_over_outages(incident: Incident, incidents: Sequence[Incident]) -> Iterator[Incident]:
-    """Yield `incident`, with each outage that continues for another reason cut short and marked "superseded".
+def _cut_superseded_outages(incident: Incident, incidents: Sequence[Incident]) -> Iterator[Incident]:
+    """Yield any new incidents for models whose node has left, and then `incident` with its superseded outages ended.
 
-    Usually one of `incidents` covers the rest of such an outage. If the model is still down only because its node has
-    left the cluster for good, then a new incident for the rest of the outage is yielded first.
+    An outage is superseded if the incident's faults are over, but the model stays down for a second reason. The second
+    reason is either one of `incidents`, or the departure of the model's node from the cluster.
     """
-    if (cleared := _find_last_cleared(incident)) is None:
-        yield incident
+    if (faults_ended_at := _find_last_cleared(incident)) is None:
+        yield incident  # A fault is ongoing, so the incident is still to blame for all its outages.
         return
-    has_node_left = incident.is_retired
     outages: list[Outage] = []
     for outage in incident.outages:
-        if (successor := _find_successor(outage, cleared, incidents)) is not None:
-            handover = max(cleared, successor.start, key=lambda position: position.index)
-            outages.append(replace(outage, status="superseded", end=handover))
-        elif has_node_left and outage.end is None:
-            yield _build_pending_incident(outage, departed_node_id=incident.node_id, start=cleared)
-            outages.append(replace(outage, status="superseded", end=cleared))
+        if (superseding := _find_superseding_incident(outage, faults_ended_at, incidents)) is not None:
+            superseded_at = max(faults_ended_at, superseding.start, key=lambda position: position.index)
+            outages.append(replace(outage, status="superseded", end=superseded_at))
+        elif incident.is_retired and outage.end is None:  # The node has left for good, and the model is still down.
+            yield _build_departure_incident(outage, departed_node_id=incident.node_id, departed_at=faults_ended_at)
+            outages.append(replace(outage, status="superseded", end=faults_ended_at))
         else:
             outages.append(outage)
     yield replace(incident, outages=outages)
 
 
-def _build_pending_incident(outage: Outage, departed_node_id: str, start: Position) -> Incident:
+def _build_departure_incident(outage: Outage, departed_node_id: str, departed_at: Position) -> Incident:
     """Return an incident for a model that is still down after its node has left the cluster for good."""
-    cause = f"it ran on {departed_node_id}, which is no longer a member"
-    pending = Incident("placement_pending", root_cause="other", start=start, node_id="", cause=cause, outages=[outage])
-    pending.cleared = start  # The departure itself is over at once. Only the outage goes on.
-    pending.is_retired = True
-    return pending
+    message = f"it ran on {departed_node_id}, which is no longer a member"
+    # `node_id` is empty because no current member is at fault. `root_cause` is only a broad category.
+    incident = Incident("placement_pending", root_cause="other", start=departed_at, node_id="", cause=message)
+    incident.cleared = departed_at  # The departure is instantaneous. The outage is what keeps the incident open.
+    incident.is_retired = True  # This flag says that the node will not return.
+    incident.outages = [outage]
+    return incident
 
 
 def _find_last_cleared(incident: Incident) -> Position | None:
@@ -294,19 +301,16 @@ def _find_last_cleared(incident: Incident) -> Position | None:
     return None if None in ends else max(filter(None, ends), key=lambda end: end.index)
 
 
-def _find_successor(outage: Outage, cleared: Position, incidents: Sequence[Incident]) -> Incident | None:
-    """Return the earliest incident that kept the model of `outage` down after `cleared`, or None.
-
-    `cleared` is when the fault that first caused the outage ended.
-    """
-    if not _ends_after(outage.end, cleared):
+def _find_superseding_incident(outage: Outage, fault_end: Position, incidents: Sequence[Incident]) -> Incident | None:
+    """Return the earliest incident that kept the model of `outage` down after its first fault ended, or None."""
+    if not _ends_after(outage.end, fault_end):
         return None  # The outage was over by then.
-    successors: list[Incident] = []
+    candidates: list[Incident] = []
     for incident in incidents:
         began_before_outage_ended = _ends_after(outage.end, incident.start)
-        if began_before_outage_ended and _keeps_placement_down(incident, outage.placement_id, beyond=cleared):
-            successors.append(incident)
-    return min(successors, key=lambda successor: successor.start.index, default=None)
+        if began_before_outage_ended and _keeps_placement_down(incident, outage.placement_id, beyond=fault_end):
+            candidates.append(incident)
+    return min(candidates, key=lambda candidate: candidate.start.index, default=None)
 
 
 def _keeps_placement_down(incident: Incident, placement_id: str, beyond: Position) -> bool:

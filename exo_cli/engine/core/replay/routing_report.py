@@ -8,18 +8,23 @@ from exo_cli.engine.core.tasks import ReplicaPrediction, Routing
 
 
 def explain_routing(routing: Routing | None, hosts: Mapping[str, list[str]]) -> RoutingReport | None:
-    """Explain the router's choice of a replica, or return None if it had no choice. `hosts` is per replica."""
+    """Explain the router's choice of a replica, if it had a choice. `hosts` maps instance IDs to host names."""
     if routing is None:
         return None
-    reasons = [_compare(*routing.predictions[:2])] if len(routing.predictions) > 1 else []
+    reasons: list[str] = []
+    if len(routing.predictions) > 1:
+        chosen, next_best = routing.predictions[:2]
+        reasons.append(_explain_choice(chosen, next_best))
     if routing.n_excluded:
         excluded = format_count(routing.n_excluded, "other replica")
         reasons.append(f"{excluded} could not take it: silent, impaired, draining or without image input")
+    if not reasons:
+        return None  # There was no other replica.
     replicas = [_describe_replica(prediction, hosts[prediction.instance_id]) for prediction in routing.predictions]
-    return {"why": "; ".join(reasons), "replicas": replicas} if reasons else None
+    return {"why": "; ".join(reasons), "replicas": replicas}
 
 
-def _compare(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> str:
+def _explain_choice(chosen: ReplicaPrediction, next_best: ReplicaPrediction) -> str:
     """Explain a choice between two replicas by the phase in which the chosen one was predicted to gain the most."""
     if chosen.seconds == next_best.seconds:
         return f"it was predicted to be as quick as {next_best.instance_id}"

@@ -316,15 +316,16 @@ def _on_runner_status(state: State, event: RunnerStatusUpdated) -> Signal | None
 
 
 def _on_instance_deleted(state: State, event: InstanceDeleted) -> Signal:
-    """Signal an instance's deletion, with its placement's ID if that placement will have or has another instance."""
+    """Signal an instance's deletion, and list its placement in `placement_ids` if the placement survives."""
     task_ids = _list_active_requests(state, event.instance_id)
     signal = Signal("instance_deleted", instance_id=event.instance_id, detail=event.reason.value, task_ids=task_ids)
     instance = state.instances.get(event.instance_id)
     if instance is None or instance.placement is None:
         return signal
-    is_rescheduled = event.is_paused or (event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule)
-    # `state` precedes the event, so the count still includes the deleted instance.
-    placement_survives = is_rescheduled or len(placement_instances(state, instance.placement_id)) > 1
+    will_resume = event.is_paused  # A pause is logged as a deletion.
+    will_be_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule
+    has_other_instance = len(placement_instances(state, instance.placement_id)) > 1  # `state` precedes the deletion.
+    placement_survives = will_resume or will_be_rescheduled or has_other_instance
     return signal._replace(placement_ids=(instance.placement_id,)) if placement_survives else signal
 
 
@@ -403,24 +404,25 @@ def _make_link_fault_signal(state: State, kind: Literal["link_lost", "port_block
     affected_ids = tuple(
         instance_id
         for instance_id, instance in state.instances.items()
-        if _needs_link(state, instance, edge, is_lost=kind == "link_lost")
+        if _is_affected_by_link(state, instance, edge, is_lost=kind == "link_lost")
     )
     return _make_link_signal(kind, edge, affected_ids) if affected_ids else None
 
 
-def _needs_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> bool:
-    """Return whether an instance's ring is affected by a link that is lost or, if not `is_lost`, has a blocked port."""
+def _is_affected_by_link(state: State, instance: Instance, edge: Edge, is_lost: bool) -> bool:
+    """Return whether a faulty link affects the ring of connections between an instance's ranks.
+
+    `is_lost` is True if the link is down, and False if a firewall only blocks one of the link's ports.
+    """
     if edge.source not in instance.node_ids or edge.sink not in instance.node_ids:
         return False
     sink_rank = instance.node_ids.index(edge.sink)
     sink_runner = state.runners.get(instance.runner_ids[sink_rank])
-    link_host = address_host(edge.address)
+    listen_address = sink_runner.ring_endpoint if sink_runner else None
+    ring_uses_link = address_host(listen_address or "") == address_host(edge.address)
     if is_serving(state, instance):
-        # A firewall spares established connections, so only the loss of the link in use affects a serving ring.
-        return is_lost and sink_runner is not None and address_host(sink_runner.ring_endpoint or "") == link_host
-    if sink_runner is None or not sink_runner.ring_endpoint:
-        return True  # The sink has not chosen an address, so the ring may yet try this link.
-    return address_host(sink_runner.ring_endpoint) == link_host
+        return ring_uses_link and is_lost  # A firewall does not break established connections.
+    return ring_uses_link or not listen_address  # A runner without an address may still choose this link.
 
 
 def _on_term_started(state: State, event: TermStarted) -> Signal | None:

@@ -132,24 +132,22 @@ class RequestAnalyzer:
         return task_id == self.id_prefix or (task_id.startswith(self.id_prefix) and self.id_prefix not in self.matches)
 
     def _admit(self, state: State, task: GenerationTask, at: datetime) -> None:
-        """Begin to track a request. One that matches the ID prefix also gets the details that its report needs."""
+        """Begin to track a request. Note whether it matches `id_prefix`, or resumes a request that matches."""
         model, node_ids = find_model_and_nodes(state, task.instance_id)
         request = LoggedRequest(task, model, node_ids, at)
         if task.task_id == self.id_prefix:  # An exact match replaces all prefix matches.
-            self.matches.clear()
-            self._spans.period = None  # Keep all spans again, not only those that overlap an earlier match.
+            self._forget_matches()
         if self._matches_prefix(task.task_id) and len(self.matches) < _MAX_MATCHES:
-            request = replace(
-                request,
-                candidate_node_ids=_list_candidate_nodes(state, task),
-                neighbor_ids=_find_neighbors(state, request.node_ids),
-                saves_prefixes=_saves_prefixes(state, request.node_ids),
-            )
+            request = _add_report_details(state, request)
             self.matches[task.task_id] = request
-        if task.migration and task.migration.task_id in self.matches:  # It resumes a matching request.
+        if task.migration and task.migration.task_id in self.matches:
             self._resumed_as_task_id = task.task_id
         self._running[task.task_id] = request
         self._spans.begin(request.to_span())
+
+    def _forget_matches(self) -> None:
+        self.matches.clear()
+        self._spans.period = None  # Remove the time filter that `_finish` sets when a matching request ends.
 
     def _finish(self, end: TaskStatusUpdated, at: datetime) -> None:
         """Record the end of a request, and whether it was the first to generate tokens since its instance was loaded.
@@ -200,22 +198,23 @@ class RequestAnalyzer:
         """Return the latency report of the request in `matches`, which must hold exactly one."""
         [request] = self.matches.values()
         task = request.task
-        end = request.end or TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.RUNNING)
+        # A request that has not ended is reported as running until the log's last event.
+        status = request.end or TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.RUNNING)
+        last_seen_at = request.ended_at or self._last_event_at
+        elapsed = last_seen_at - request.started_at
         samples = self._samples[request.model, task.type]
-        phases = _compare_phases(request, end, samples)
-        start = request.started_at
-        stop = request.ended_at or self._last_event_at
-        overlaps, n_requests = self._list_overlaps(request, start, stop)
+        phases = _compare_phases(request, status, samples)
+        overlaps, n_overlapping_requests = self._list_overlaps(request, request.started_at, last_seen_at)
         hosts = [format_host(node_id) for node_id in request.node_ids]
-        task_item = finished_task_item(task, end, request.ended_at, request.model, hosts)
-        miss = end.timing.cache_miss if end.timing else None
+        task_item = finished_task_item(task, status, request.ended_at, request.model, hosts)
+        miss = status.timing.cache_miss if status.timing else None
         return {
             "task": task_item,
-            "why": _summarize(phases, task_item) if end.timing else _explain_missing_timing(end, stop - start),
+            "why": _summarize(phases, task_item) if status.timing else _explain_missing_timing(status, elapsed),
             "phases": phases,
             "compared_requests": len(samples),
             "overlaps": overlaps,
-            "overlapping_requests": n_requests,
+            "overlapping_requests": n_overlapping_requests,
             "resumed_as": self._resumed_as_task_id,
             "cache_miss": explain_miss(miss, saves_prefixes=request.saves_prefixes) if miss else None,
             "routing": explain_routing(task.routing, request.name_candidate_hosts(format_host)),
@@ -244,8 +243,15 @@ def _find_neighbors(state: State, node_ids: Sequence[str]) -> frozenset[str]:
     return frozenset({*node_ids, *(node_id for node_id, host_id in hosts.items() if host_id in own_hosts)})
 
 
-def _saves_prefixes(state: State, node_ids: Sequence[str]) -> bool:
-    return all(node_id in state.nodes and state.nodes[node_id].facts.saves_prefixes for node_id in node_ids)
+def _add_report_details(state: State, request: LoggedRequest) -> LoggedRequest:
+    """Return a copy of `request` with the facts from `state` that its report will need."""
+    nodes = (state.nodes.get(node_id) for node_id in request.node_ids)
+    return replace(
+        request,
+        candidate_node_ids=_list_candidate_nodes(state, request.task),
+        neighbor_ids=_find_neighbors(state, request.node_ids),
+        saves_prefixes=all(node is not None and node.facts.saves_prefixes for node in nodes),
+    )
 
 
 def _is_typical(task: GenerationTask, end: TaskStatusUpdated) -> bool:
@@ -280,7 +286,8 @@ def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Seq
     add_phase("prefill", timing.prefill_seconds, scaled_prefills, _describe_prompt(request, timing))
     step_seconds = [sample.timing.decode_seconds / sample.n_steps for sample in samples if sample.n_steps]
     scaled_decodes = [seconds * own_sample.n_steps for seconds in step_seconds]
-    add_phase("decode", timing.decode_seconds, scaled_decodes, _describe_decode(end, own_sample, step_seconds))
+    decode_detail = _describe_decode(end.tokens or 0, own_sample.n_steps, timing.decode_seconds, step_seconds)
+    add_phase("decode", timing.decode_seconds, scaled_decodes, decode_detail)
     return phases
 
 
@@ -294,11 +301,12 @@ def _scale_prefills(own: _Sample, samples: Sequence[_Sample]) -> list[float]:
     return [sample.timing.prefill_seconds * n_tokens_without_miss / sample.n_prefilled for sample in similar]
 
 
-def _describe_decode(end: TaskStatusUpdated, own: _Sample, sample_step_seconds: Sequence[float]) -> str:
-    detail = format_count(end.tokens or 0, "token")
-    if own.n_steps and own.timing.decode_seconds:
-        detail += f" at {own.n_steps / own.timing.decode_seconds:.1f}/s"
-        usual_step_seconds = median(sample_step_seconds) if sample_step_seconds else 0
+def _describe_decode(n_tokens: int, n_steps: int, seconds: float, baseline_step_seconds: Sequence[float]) -> str:
+    """Describe a request's decode phase, for example as "120 tokens at 30.0/s (usually 45.0/s)"."""
+    detail = format_count(n_tokens, "token")
+    if n_steps and seconds:  # Each decode step yields one token. `n_tokens` also counts the first token, from prefill.
+        detail += f" at {n_steps / seconds:.1f}/s"
+        usual_step_seconds = median(baseline_step_seconds) if baseline_step_seconds else 0
         if usual_step_seconds:
             detail += f" (usually {1 / usual_step_seconds:.1f}/s)"
     return detail

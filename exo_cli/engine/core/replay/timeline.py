@@ -165,18 +165,22 @@ class TimelineBuilder:
     def to_dict(
         self, findings: Iterable[FindingJson], rejections: Iterable[Mapping[str, Any]], state: State
     ) -> reports.Timeline:
-        """Serialize the lanes: nodes first, then each instance followed by its runners. `state` is the final state."""
+        """Serialize the lanes: nodes first, then each instance followed by its runners. `state` is the final state.
+
+        `rejections` are the journal's entries about rejected commands. The caller fills in the two incident fields.
+        """
         if self.first_index is None:
             self._open_initial_spans(state, state.index)
+        assert self.first_index is not None
         last_index = state.index if self.to_index is None else min(self.to_index, state.index)
-        is_truncated = last_index < state.index
-        first_index = min(self.first_index or 0, last_index)
+        includes_end_of_log = last_index == state.index
+        first_index = min(self.first_index, last_index)
 
         def is_in_range(rejection: Mapping[str, Any]) -> bool:
             index = rejection.get("index")
             if isinstance(index, int):
                 return first_index <= index <= last_index
-            return not is_truncated  # Most rejections have no index, and so no position on a truncated timeline.
+            return includes_end_of_log  # A rejection without a log index is shown at the end of the log.
 
         rejections_in_range = [rejection for rejection in rejections if is_in_range(rejection)]
         all_findings = list(findings)
@@ -285,23 +289,24 @@ class TimelineBuilder:
 
     def _evict_oldest_spans(self) -> None:
         """Evict the oldest quarter of the closed spans and drop empty lanes."""
-        evicted_ids = set(self._sort_closed_span_ids()[: MAX_CLOSED_SPANS // 4])
+        evicted_addresses = set(self._sort_closed_span_addresses()[: MAX_CLOSED_SPANS // 4])  # Each is an `id(span)`.
         for key, spans in list(self._lanes.items()):
-            spans[:] = [span for span in spans if id(span) not in evicted_ids]
+            spans[:] = [span for span in spans if id(span) not in evicted_addresses]
             if not spans:
                 del self._lanes[key]
-        # Forget the instances whose lanes are gone, and their runners.
-        kept_ids = set(self._list_lane_ids("instance"))
-        self._instance_by_runner = {
-            runner_id: instance_id
-            for runner_id, instance_id in self._instance_by_runner.items()
-            if instance_id in kept_ids
-        }
-        self._instances = {name: instance for name, instance in self._instances.items() if name in kept_ids}
-        self._n_closed -= len(evicted_ids)
-        self.n_omitted += len(evicted_ids)
+        self._forget_instances_without_lanes()
+        self._n_closed -= len(evicted_addresses)
+        self.n_omitted += len(evicted_addresses)
 
-    def _sort_closed_span_ids(self) -> list[int]:
+    def _forget_instances_without_lanes(self) -> None:
+        kept_ids = set(self._list_lane_ids("instance"))
+        for runner_id, instance_id in list(self._instance_by_runner.items()):
+            if instance_id not in kept_ids:
+                del self._instance_by_runner[runner_id]
+        for instance_id in self._instances.keys() - kept_ids:
+            del self._instances[instance_id]
+
+    def _sort_closed_span_addresses(self) -> list[int]:
         """Return the `id()` of each closed span in eviction order, which is by start index.
 
         An instance's span counts as starting with its runners' newest span, so that it is evicted after all of theirs.
@@ -370,19 +375,23 @@ class TimelineBuilder:
     def _lane_to_dict(
         self, key: Key, findings: list[FindingJson], rejections_by_runner: Mapping[str, list[reports.Rejection]]
     ) -> reports.Lane:
+        """Serialize the lane of a node, instance or runner. The fields that do not apply to its type stay empty."""
         entity_type, entity_id = key
         lane_findings = [finding for finding in findings if finding["id"] == entity_id]
-        is_runner = entity_type == "runner"
-        instance_id = self._instance_by_runner.get(entity_id, entity_id)  # An instance's lane has the ID itself.
-        instance = self._instances.get(instance_id)  # None for a node's lane
-        shard = instance.shard_for_runner(entity_id) if instance else None
-        runner_node_id = shard.node_id if shard else None
-        return {
+        parent_instance_id = self._instance_by_runner.get(entity_id)  # Only a runner has a parent.
+        instance = self._instances.get(parent_instance_id or entity_id)  # This is None for a node.
+        lane: reports.Lane = {
             "entity_type": entity_type,
             "id": entity_id,
-            "instance_id": self._instance_by_runner.get(entity_id) if is_runner else None,
-            "node_id": entity_id if entity_type == "node" else runner_node_id,
+            "instance_id": None,
+            "node_id": entity_id if entity_type == "node" else None,
             "model_id": instance.model_card.model_id if instance else None,
             "spans": [span.to_dict(lane_findings) for span in self._lanes[key]],
-            "rejections": rejections_by_runner[entity_id][:MAX_CLOSED_SPANS] if is_runner else [],
+            "rejections": [],
         }
+        if entity_type == "runner":
+            lane["instance_id"] = parent_instance_id
+            if instance and (shard := instance.shard_for_runner(entity_id)):
+                lane["node_id"] = shard.node_id
+            lane["rejections"] = rejections_by_runner[entity_id][:MAX_CLOSED_SPANS]  # Bound the size, as for spans.
+        return lane

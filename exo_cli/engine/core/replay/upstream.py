@@ -238,7 +238,11 @@ class UpstreamTranslator:
         self._command_ids: dict[str, str] = {}
 
     def suggest_remedy(self, kind: str, subject: str) -> str:
-        """Return a `Hint` whose upstream API call fixes a finding of `kind` about `subject`, or else inspects it."""
+        """Return a curl command that fixes a finding through upstream's API. `subject` is the affected entity's ID.
+
+        If no API call can fix the finding, return a `Hint`: a command that shows the state, plus advice to restart.
+        """
+        # Canceling a task takes its command ID, which is known only for the most recent tasks that logged one.
         if kind == "orphan_task" and (command_id := self._command_ids.get(subject)):
             return f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}"
         if kind in {"no_progress", "overwritten_instance"}:
@@ -327,10 +331,10 @@ class UpstreamTranslator:
         return RunnerStatusUpdated.model_validate({"runner_id": runner_id, "runner_status": status})
 
     def _track_prefill_port(self, runner_id: str, port: object) -> None:
-        """Count the times that a runner becomes ready without a prefill port while upstream keeps its earlier one."""
+        """Count the stale ports that upstream leaves behind. `port` is that of a ready runner's prefill server."""
         if port is not None:
             self._runners_with_port.add(runner_id)
-        elif runner_id in self._runners_with_port:
+        elif runner_id in self._runners_with_port:  # The runner no longer has a port, but upstream keeps the old port.
             self.counters["ports_left"] += 1
 
     def _translate_download_progress(self, fields: Fields) -> Event:

@@ -25,6 +25,7 @@ from exo_cli.engine.core.events import (
     TaskDeleted,
     TaskStatusUpdated,
 )
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.ledger import find_overcommitments, without_instances
 from exo_cli.engine.core.placement.refusal import reject_overcommitment
 from exo_cli.engine.core.protocol.commands import (
@@ -222,7 +223,11 @@ def _join_node(state: State, report: ReportNode) -> Decision:
 
 
 def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
-    """Remove a node: fail its tasks, shut down its runners, and pause or delete the instances that use it."""
+    """Remove a node: fail its tasks, shut down its runners, and pause or delete the instances that use it.
+
+    `NodeTimedOut` is the event that removes a node for any reason, and is logged last. If a crash cuts the write short,
+    then the node is still a member, so its removal can be decided again.
+    """
     if report.node_id not in state.nodes:
         if report.reason == "retired":  # The node was lost earlier. Log that it will not return.
             return (NodeTimedOut(node_id=report.node_id, reason=report.reason),)
@@ -230,18 +235,18 @@ def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
     events = _fail_node_tasks(state, report.node_id, f"node {report.node_id} was lost")
     events += _shut_down_node_runners(state, report.node_id)
     for instance in state.instances.values():
-        if report.node_id not in instance.node_ids:
-            continue
-        can_resume = report.may_return and instance.placement is not None and instance.placement.reschedule
-        if can_resume:
-            instance_events = pause.pause_events(state, instance, DeleteReason.NODE_LOST)
-        else:
-            instance_events = list(instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST))
-        events += _omit_redundant_events(instance_events, earlier=events)
-    had_announced_stop = report.may_return and state.nodes[report.node_id].facts.is_stopping
-    reason = "stopped" if had_announced_stop else report.reason
-    # `NodeTimedOut` goes last, so that a torn write is retried.
-    return (*events, NodeTimedOut(node_id=report.node_id, reason=reason))
+        if report.node_id in instance.node_ids:
+            instance_events = _pause_or_delete(state, instance, node_may_return=report.may_return)
+            events += _omit_redundant_events(instance_events, earlier=events)  # Do not end a task or runner twice.
+    is_temporary_stop = report.may_return and state.nodes[report.node_id].facts.is_stopping
+    return (*events, NodeTimedOut(node_id=report.node_id, reason="stopped" if is_temporary_stop else report.reason))
+
+
+def _pause_or_delete(state: State, instance: Instance, *, node_may_return: bool) -> list[Event]:
+    """Return the events that pause an instance that has lost a node, or that delete it if it cannot resume."""
+    if node_may_return and instance.placement is not None and instance.placement.reschedule:
+        return pause.pause_events(state, instance, DeleteReason.NODE_LOST)
+    return list(instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST))
 
 
 def _omit_redundant_events(events: list[Event], earlier: list[Event]) -> list[Event]:
@@ -254,26 +259,32 @@ def _omit_redundant_events(events: list[Event], earlier: list[Event]) -> list[Ev
 def _decide_runner_report(state: State, report: ReportRunner) -> Decision:
     """Log a runner's new status. A repeated report is a no-op, and a stale or invalid one is rejected."""
     logged = state.runners.get(report.runner_id)
-    is_shutdown = isinstance(report.status, RunnerShutdown)
-    if logged is None and is_shutdown:  # A shutdown removes a runner from the state, and there is none to remove.
+    if logged is None and isinstance(report.status, RunnerShutdown):  # There is no runner to remove from the state.
         return _reject_stale_report(report, "unknown runner")
+    # Each restart of a runner is a new attempt. Only logs from the upstream exo project lack attempt numbers.
     if logged is not None and logged.attempt is not None and report.attempt < logged.attempt:
         return _reject_stale_report(report, f"attempt {report.attempt} is older than {logged.attempt}")
-
-    shard = state.shard_of_runner(report.runner_id)
-    if shard is None and not is_shutdown:  # The runner of a deleted instance may only report its shutdown.
-        return _reject_stale_report(report, "its instance was deleted")
-    if shard is not None and shard.node_id != report.node_id:
-        return _reject_stale_report(report, f"it belongs to node {shard.node_id}")
-    if report.node_id not in state.nodes:
-        return _reject_stale_report(report, f"node {report.node_id} is not a member")
-
+    if rejection := _check_runner_ownership(state, report):
+        return rejection
     if logged is not None and logged.attempt == report.attempt:  # A new attempt may start with any status.
         if logged.status == report.status:
             return ()
         if not is_valid_transition(logged.status.type, report.status.type):
             return _reject_stale_report(report, f"{report.status.type} cannot follow {logged.status.type}")
     return (RunnerStatusUpdated(runner_id=report.runner_id, runner_status=report.status, attempt=report.attempt),)
+
+
+def _check_runner_ownership(state: State, report: ReportRunner) -> Rejection | None:
+    """Reject a report unless its sender is the member that hosts the runner. Otherwise return None."""
+    shard = state.shard_of_runner(report.runner_id)
+    if shard is None:  # The runner's instance was deleted, so the runner may only report its shutdown.
+        if not isinstance(report.status, RunnerShutdown):
+            return _reject_stale_report(report, "its instance was deleted")
+    elif shard.node_id != report.node_id:
+        return _reject_stale_report(report, f"it belongs to node {shard.node_id}")
+    if report.node_id not in state.nodes:
+        return _reject_stale_report(report, f"node {report.node_id} is not a member")
+    return None
 
 
 def _reject_stale_report(report: ReportRunner, reason: str) -> Rejection:
@@ -290,32 +301,36 @@ def _decide_download_report(state: State, report: ReportDownload) -> Decision:
 
 
 def _decide_task_report(state: State, report: ReportTask) -> Decision:
-    """Log a task's start, its end or both. If its instance was deleted, accept only a report that ends the task."""
+    """Log that a task begins, ends or both. If its instance was deleted, accept only a report that ends the task."""
     task = report.task
     if task.instance_id not in state.instances:
         if task.instance_id not in state.past_instances:
             return Rejection("stale", f"task {task.task_id} refers to an unknown instance")
         if not report.ends:
             return Rejection("stale", f"task {task.task_id} is running on a deleted instance")
+    if (logged_task := state.tasks.get(task.task_id)) is None:
+        return _decide_absent_task(report)
+    if not report.ends:
+        return ()  # The log already shows that the task has begun.
+    if logged_task.task_status in ACTIVE_TASK_STATUSES:
+        return (_task_end_event(task), TaskDeleted(task_id=task.task_id))
+    return (TaskDeleted(task_id=task.task_id),)  # The log already shows that the task has ended.
 
-    if (logged_task := state.tasks.get(task.task_id)) is not None:
-        if not report.ends:  # Its start is already logged.
-            return ()
-        if logged_task.task_status in ACTIVE_TASK_STATUSES:
-            return (_task_result_event(task), TaskDeleted(task_id=task.task_id))
-        return (TaskDeleted(task_id=task.task_id),)  # Its result is already logged.
 
-    if not report.begins:  # A finished task is deleted from the state.
+def _decide_absent_task(report: ReportTask) -> Decision:
+    """Decide a report about a task that is not in the state, because the task is new or was deleted when it ended."""
+    task = report.task
+    if not report.begins:
         return Rejection("stale", f"task {task.task_id} has already finished")
     if not report.ends:
         return (TaskCreated(task_id=task.task_id, task=task),)
-    # The report has both the start and the end, so first log the task as it was at its start.
-    started_task = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS})
-    created = TaskCreated(task_id=task.task_id, task=started_task)
-    return (created, _task_result_event(task), TaskDeleted(task_id=task.task_id))
+    # The task both begins and ends in this report, so first log the task as it was when it began.
+    running_task = task.model_copy(update={"task_status": TaskStatus.RUNNING, **_EMPTY_RESULT_FIELDS})
+    created = TaskCreated(task_id=task.task_id, task=running_task)
+    return (created, _task_end_event(task), TaskDeleted(task_id=task.task_id))
 
 
-def _task_result_event(task: GenerationTask) -> TaskStatusUpdated:
+def _task_end_event(task: GenerationTask) -> TaskStatusUpdated:
     return TaskStatusUpdated(
         task_id=task.task_id,
         task_status=task.task_status,

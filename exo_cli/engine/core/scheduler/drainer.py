@@ -202,7 +202,7 @@ class DrainTracker:
             is_overdue = is_drain_overdue(state, instance, at)
             can_advance = False
             if replacement is None:
-                can_advance = self._try_planning_replacement(state, instance)
+                can_advance = self._should_request_replacement(state, instance)
             elif is_serving(state, replacement) and not is_in_use(state, instance, busy_ids):
                 new_idle_since[instance_id] = self._idle_since.get(instance_id, now)
                 can_advance = now - new_idle_since[instance_id] >= DRAIN_GRACE_SECONDS
@@ -217,9 +217,11 @@ class DrainTracker:
             for instance in draining
         }
 
-    def _try_planning_replacement(self, state: State, instance: Instance) -> bool:
-        """Return whether a replacement fits, or False for a stopped instance or a log index that was already tried."""
-        if has_failed_permanently(state, instance) or self._planned_at_log_index[instance.instance_id] == state.index:
+    def _should_request_replacement(self, state: State, instance: Instance) -> bool:
+        """Return whether to request a replacement now, judging by a trial plan. The request's handler plans again."""
+        if has_failed_permanently(state, instance):
             return False
+        if self._planned_at_log_index[instance.instance_id] == state.index:
+            return False  # The state has not changed since the last trial, whose result has already been acted on.
         self._planned_at_log_index[instance.instance_id] = state.index
         return isinstance(plan_replacement(state, instance), Plan)

@@ -58,14 +58,15 @@ class _RunnerContext:
         status = "not in the state" if runner is None else f"{runner.status.type} since record {runner.since_index}"
         return f"{shard.runner_id} on node {shard.node_id}{connective} is {status}"
 
-    def describe_blocker(self, allowed_statuses: frozenset[str]) -> str | None:
-        """Describe the first sibling whose status is not in `allowed_statuses`, or return None if there is none.
+    def describe_wait_for(self, sibling: Shard) -> str:
+        """Return a phrase such as "waits for r1 on node n2, which is RunnerLoading since record 42"."""
+        return f"waits for {self.describe_rank(sibling, connective=', which')}"
 
-        For example: "waits for r1 on node n2, which is RunnerLoading since record 42".
-        """
+    def describe_blocker(self, allowed_statuses: frozenset[str]) -> str | None:
+        """Describe the first sibling whose status is not in `allowed_statuses`, or return None if there is none."""
         for sibling in self.siblings():
             if self.view.runner_status(sibling.runner_id) not in allowed_statuses:
-                return f"waits for {self.describe_rank(sibling, connective=', which')}"
+                return self.describe_wait_for(sibling)
         return None
 
 
@@ -180,11 +181,11 @@ def _explain_no_create(context: _RunnerContext) -> str:
     if context.shard.runner_id in context.view.local.runners:
         return f"already exists: {context.describe_rank(context.shard)}"
     failures = state.failures.get(instance_id)
-    if failures is not None and failures.terminal:
+    if failures is not None and failures.terminal:  # The summary is a phrase such as "failed 5 times in a row".
         return f"instance {instance_id} {failures.summary}; last error: {failures.last_error}"
     for sibling in context.siblings():
-        if context.view.runner_status(sibling.runner_id) == "RunnerFailed":
-            return f"waits for {context.describe_rank(sibling, ', which')}"
+        if context.view.runner_status(sibling.runner_id) == "RunnerFailed":  # A failed sibling must restart first.
+            return context.describe_wait_for(sibling)
     backoff_seconds = context.view.local.start_backoff.retry_at(instance_id) - context.view.now
     last_error = failures.last_error if failures is not None else None
     return f"retrying in {backoff_seconds:.1f} s; last error: {last_error}"
@@ -238,19 +239,15 @@ def _explain_no_connect(context: _RunnerContext) -> str:
 
 def _explain_no_load(context: _RunnerContext) -> str:
     """Say why the model is not loading: the runner's status, a node without its files, or a sibling's status."""
-    instance = context.instance
-    nodes_without_files = (node_id for node_id in instance.node_ids if not context.view.has_files(instance, node_id))
-    incomplete_node_id = next(nodes_without_files, None)
     required_status = "RunnerIdle" if context.shard.world_size == 1 else "RunnerConnected"
     if context.status_name != required_status:
         return f"runner is {context.status_name}, not {required_status}"
-    if incomplete_node_id is not None:
-        shard = next(candidate for candidate in instance.shards if candidate.node_id == incomplete_node_id)
-        return (
-            f"waits for node {incomplete_node_id}: {context.describe_rank(shard)}; "
-            f"{_describe_download(context, incomplete_node_id)}"
-        )
-    return context.describe_blocker(frozenset({"RunnerConnected", "RunnerLoading", "RunnerLoaded"})) or "not blocked"
+    for shard in context.instance.shards:
+        if not context.view.has_files(context.instance, shard.node_id):
+            download = _describe_download(context, shard.node_id)
+            return f"waits for node {shard.node_id}: {context.describe_rank(shard)}; {download}"
+    connected_statuses = frozenset({"RunnerConnected", "RunnerLoading", "RunnerLoaded"})
+    return context.describe_blocker(allowed_statuses=connected_statuses) or "not blocked"
 
 
 def _explain_no_warm_up(context: _RunnerContext) -> str:

@@ -16,15 +16,15 @@ _RESTART = "exo runners restart {instance}"
 _RETRY = Hint(_RESTART, "after fixing the cause")
 _LOGS = Hint("exo runners logs {runner_id}", "this shows what the runner did before it failed")
 _SHORTEN = "or place the model with a smaller --context"
-_REPLACE = Hint(
+_PLACE_MODEL_AGAIN = Hint(
     "exo delete {instance} && exo place {source}",
     "this loads {path} as it is now: run it where the model was placed, with the same options",
 )
 _SUSPECT_HARDWARE = "if it is intact, the memory or the GPU of {host} may be faulty"
-_RESTORE = Hint(_RESTART, f"first restore {{source}} on {{host}} from a good copy; {_SUSPECT_HARDWARE}")
-_VERIFY = Hint("exo models verify {model}", f"run this on {{host}} to check the model; {_SUSPECT_HARDWARE}")
+_RESTORE_MODEL = Hint(_RESTART, f"first restore {{source}} on {{host}} from a good copy; {_SUSPECT_HARDWARE}")
+_VERIFY_MODEL = Hint("exo models verify {model}", f"run this on {{host}} to check the model; {_SUSPECT_HARDWARE}")
 # Only the runner's own log can explain the other causes.
-_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
+_HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.HOST_MEMORY: Hint(_RESTART, f"first free memory on {{host}} or raise its limit; {_SHORTEN}"),
     FailureCause.DEVICE_MEMORY: Hint(_RESTART, f"first close other programs on the GPU of {{host}}; {_SHORTEN}"),
     FailureCause.FILE_MISSING: Hint(_RESTART, "first restore {path} on {host}, or mount its disk"),
@@ -38,7 +38,7 @@ _BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.SIGNAL: Hint(_RESTART, "first stop the program that kills runners on {host}, such as earlyoom"),
 }
 # For the errors that a retry would repeat.
-_BY_EXIT_CODE: Final[Mapping[int | None, tuple[str, ...]]] = {
+_HINTS_BY_EXIT_CODE: Final[Mapping[int | None, tuple[str, ...]]] = {
     ExitCode.INFEASIBLE: (Hint("exo models search", "find a supported model"), _LOGS),
     ExitCode.UNAVAILABLE: (Hint("exo doctor", "run this on {host}"), _RETRY),
     ExitCode.CONFLICT: ("exo node restart {node_id}",),
@@ -57,16 +57,18 @@ class Failure(NamedTuple):
 
 
 def find_failure(state: State, instance: Instance) -> Failure:
-    """Return an instance's failed download, which runners wait for, else its runner failure, else an empty one."""
+    """Return where and why an instance failed. If nothing has failed, all the fields of the result are empty."""
     names = {node_id: node.facts.name for node_id, node in state.nodes.items()}
-    for progress in state.downloads_of(instance):
+    for progress in state.downloads_of(instance):  # Check the downloads first, because the runners depend on them.
         if progress.kind is DownloadKind.FAILED:
             cause = FailureCause.DISK_FULL if progress.missing_disk_bytes else progress.cause
-            return Failure(progress.node_id, names.get(progress.node_id, progress.node_id), cause, progress.path)
-    if (failures := state.failures.get(instance.instance_id)) is None:
+            host = names.get(progress.node_id, progress.node_id)
+            return Failure(node_id=progress.node_id, host=host, cause=cause, path=progress.path)
+    if (crash := state.failures.get(instance.instance_id)) is None:  # This record describes the last runner failure.
         return Failure()
-    node_id = state.node_of_runner(failures.runner_id) or ""
-    return Failure(node_id, names.get(node_id, node_id), failures.cause, failures.path, failures.runner_id)
+    node_id = state.node_of_runner(crash.runner_id) or ""
+    host = names.get(node_id, node_id)
+    return Failure(node_id=node_id, host=host, cause=crash.cause, path=crash.path, runner_id=crash.runner_id)
 
 
 def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = False) -> list[str]:
@@ -87,13 +89,19 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
 def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> tuple[str, ...]:
     """Return the hint templates for a failure whose remedy is known, or none."""
     if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:  # A local model cannot be fetched.
-        return (_REPLACE,)
-    if failure.cause in _BY_CAUSE:
-        return (_BY_CAUSE[failure.cause],)
-    runner_error = state.failures[instance.instance_id].last_error if failure.runner_id else None
-    if NON_FINITE_LOGITS in (runner_error or ""):  # The weights may be corrupt.
-        return (_VERIFY, _RETRY) if instance.model_card.commit else (_RESTORE,)  # Only the hub publishes checksums.
-    runner = state.runners.get(failure.runner_id)
+        return (_PLACE_MODEL_AGAIN,)
+    if failure.cause in _HINT_BY_CAUSE:
+        return (_HINT_BY_CAUSE[failure.cause],)
+    return _list_runner_hints(state, instance, failure.runner_id) if failure.runner_id else ()
+
+
+def _list_runner_hints(state: State, instance: Instance, runner_id: str) -> tuple[str, ...]:
+    """Return the hint templates that match a failed runner's error message or exit code, or none."""
+    error_message = state.failures[instance.instance_id].last_error or ""
+    if NON_FINITE_LOGITS in error_message:  # The weights may be corrupt.
+        is_from_hub = bool(instance.model_card.commit)  # Only the hub publishes checksums to verify against.
+        return (_VERIFY_MODEL, _RETRY) if is_from_hub else (_RESTORE_MODEL,)
+    runner = state.runners.get(runner_id)
     if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.is_permanent:
-        return _BY_EXIT_CODE.get(runner.status.exit_code, ())
+        return _HINTS_BY_EXIT_CODE.get(runner.status.exit_code, ())
     return ()

@@ -22,15 +22,15 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
     return tuple(names.get(node_id, "") for node_id in node_ids)
 
 
-def _find_new_ids(state: State, pending: PendingPlacement, placement: Placement) -> dict[str, str]:
-    """Map the old ID of each absent node of a pending placement to the ID of the member that now has its host name."""
+def _find_new_ids(state: State, pending: PendingPlacement, constraints: Placement) -> dict[str, str]:
+    """Return `{old ID: new ID}` for each host that a pending placement needs and that has rejoined with a new ID."""
     ids_by_name = _members_by_name(state)
-    new_ids = _match_lost_ranks(state, pending, ids_by_name)
-    # Also match the nodes that the user listed in `--nodes`. Their saved names were unique, so any member may match.
-    for old_id, name in zip(placement.nodes, placement.node_names, strict=False):
+    new_ids = _match_lost_ranks(state, pending, ids_by_name)  # These are the hosts that ran the lost instance.
+    # Add the hosts that the user listed in `--nodes`. The zip is not strict, because an old log has no `node_names`.
+    for old_id, name in zip(constraints.nodes, constraints.node_names, strict=False):
         if name in ids_by_name:
             new_ids[old_id] = ids_by_name[name]
-    used_ids = {*placement.nodes, *pending.instance.node_ids}  # A member that is already used cannot replace another.
+    used_ids = {*constraints.nodes, *pending.instance.node_ids}  # A member that is already used cannot replace another.
     return {old: new for old, new in new_ids.items() if old not in state.nodes and new not in used_ids}
 
 

@@ -53,11 +53,12 @@ def find_existing_instance(state: State, command: PlaceInstance) -> Instance | N
 
 
 def matching_instances(state: State, command: PlaceInstance) -> list[Instance]:
-    """Return the instances that satisfy the command, ignoring its `new` flag and preferring those not draining.
+    """Return the instances that satisfy the command, ignoring its `new` flag.
 
-    The last entries are the lost instances of matching pending placements.
+    Draining instances are omitted, unless every live match is draining. Instances of pending placements come last.
     """
     placed = [instance for instance in state.instances.values() if satisfies_command(instance, command)]
+    # `follow_hosts` returns a pending placement's lost instance, updated with the new IDs of hosts that have rejoined.
     lost = (follow_hosts(state, pending) for pending in state.pending_placements.values())
     return [
         *prefer_not_draining(state, placed),
@@ -80,9 +81,9 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
 
 
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
-    """Return the events that place a model, evictions first; none if a matching instance exists."""
+    """Return the events that place a model, evictions first. If a matching instance exists, reuse it instead."""
     if existing := find_existing_instance(state, command):
-        return _raise_min_context(existing, command)
+        return _min_context_events(existing, command)  # At most, the instance gets a higher minimum context length.
     if find_retried_placement(state, command, command_id):  # This command has already taken effect.
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
@@ -92,7 +93,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         event for instance in evicted for event in deletion_events(state, instance.instance_id, DeleteReason.EVICTED)
     ]
     instance = plan.to_instance(command_id)
-    if command.reschedule is not None:
+    if command.reschedule is not None:  # Only protocol 1, which predates placements, leaves this field unset.
         instance = copy_with(instance, {"placement": _build_placement(state, command, instance)})
     return (*evictions, *creation_events(state, instance))
 
@@ -112,19 +113,19 @@ def _build_placement(state: State, command: PlaceInstance, instance: Instance) -
     )
 
 
-def _raise_min_context(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
+def _min_context_events(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
     """Return the event, if one is needed, that raises an instance's minimum context length to what a user asked for.
 
-    When exo has to place an instance again, it may shorten a default context, but never below this minimum.
+    If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
     """
     placement = instance.placement
-    if placement is None or not placement.default_context_tokens:
-        return ()  # The instance does not have a default context, so exo never shortens its context.
-    user_requested_tokens = 0 if command.is_default_context else (command.context_tokens or 0)
-    if user_requested_tokens <= placement.min_context_tokens:
+    if placement is None or placement.default_context_tokens is None:
+        return ()  # exo did not choose the context length, so the context is never shortened.
+    requested_tokens = None if command.is_default_context else command.context_tokens  # None unless the user gave one.
+    if requested_tokens is None or requested_tokens <= placement.min_context_tokens:
         return ()
-    updated = copy_with(placement, {"min_context_tokens": user_requested_tokens})
-    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)  # This overwrites the placement.
+    updated = copy_with(placement, {"min_context_tokens": requested_tokens})
+    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)  # This event stores a placement.
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
@@ -160,15 +161,16 @@ def replacement_command(instance: Instance) -> PlaceInstance:
 def plan_with_evictions(
     state: State, command: PlaceInstance, busy: Collection[str] = ()
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
-    """Return the instances to evict and the resulting plan or rejection.
+    """Return the instances to evict and the resulting plan, or a rejection if the model does not fit.
 
-    If the command allows eviction, a minimal set of idle instances is chosen, least recently used first.
+    If the command allows eviction, a minimal set of idle instances is chosen, least recently used first. If that is not
+    enough, the rejection names the instances in use that would also have to be evicted.
     """
-    evicted, outcome = choose_plan_with_evictions(state, command, busy)
-    plan = require_fit(outcome, command)
-    if isinstance(plan, Rejection) and command.evict:
-        return (), add_blocking_instances(plan, find_blocking_instances(state, command, busy))
-    return evicted, plan
+    evicted, best_effort = choose_plan_with_evictions(state, command, busy)  # This plan may still be short of memory.
+    plan_or_rejection = require_fit(best_effort, command)  # This rejects such a plan, unless the command has `--force`.
+    if isinstance(plan_or_rejection, Rejection) and command.evict:
+        return (), add_blocking_instances(plan_or_rejection, find_blocking_instances(state, command, busy))
+    return evicted, plan_or_rejection
 
 
 def decide_keep_alive(state: State, command: SetKeepAlive) -> Decision:

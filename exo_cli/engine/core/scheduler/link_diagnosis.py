@@ -34,7 +34,11 @@ _RECONNECT_SECONDS = 0.5
 _MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 4.0, 600.0
 # The longest backoff between thorough probes, by the strength of the suspicion.
 _LOSS_BACKOFF_SECONDS, _DELAY_BACKOFF_SECONDS, _JITTER_BACKOFF_SECONDS = 8.0, 20.0, _MAX_BACKOFF_SECONDS
+_SHORT_INTERVAL_SECONDS, _LONG_INTERVAL_SECONDS = _MIN_BACKOFF_SECONDS, _DELAY_BACKOFF_SECONDS  # for a slow path
 _CLEAN_PROBES_TO_SHRINK_BACKOFF = 3
+_FAULTS_NEEDING_THOROUGH_PROBE = frozenset({ConditionKind.LINK_LOSSY, ConditionKind.LINK_SLOW})
+_LONG_AGO, _NOT_YET = -inf, inf  # times before and after all others
+_DUE_NOW, _PROBE_IN_FLIGHT = -inf, inf  # special values of `_next_probe_at`
 _ETHERNET_BYTES = 1500
 _N_PORTS, _HEARTBEAT_PORT_OFFSET = 3, 1
 
@@ -160,22 +164,22 @@ class PathDiagnosis:
         self.is_testable = True
         self.is_connectable = True
         self.is_settled = False
-        self._next_probe_at = -inf  # This is +inf while a probe is in flight.
-        self._last_thorough_at = -inf
+        self._next_probe_at = _DUE_NOW
+        self._last_thorough_at = _LONG_AGO
         self._is_thorough_due = False
         self._port_offset = _HEARTBEAT_PORT_OFFSET
         self._min_rtt_seconds = inf
         self._symptom_kind: ConditionKind | None = None
-        self._symptom_since = 0.0
-        self._first_contact_at = inf  # The time of the peer's first sign of life after `_symptom_since`.
+        self._symptom_since = _LONG_AGO
+        self._first_contact_during_symptom_at = _NOT_YET
         self._confirmations = 0  # The number of consecutive samples that showed the symptom.
         self._refutations = 0  # The number of consecutive samples that were free of the fault.
-        self._n_clean_probes = 0  # The number of recent routine probes without loss or delay.
+        self._n_clean_probes = 0  # The routine probes without loss or delay since the last delay or thorough probe.
         self._backoff_seconds = 0.0  # The wait between thorough probes of a healthy path.
 
     @property
     def _is_probe_in_flight(self) -> bool:
-        return self._next_probe_at == inf
+        return self._next_probe_at == _PROBE_IN_FLIGHT
 
     def take_due(self, contact_at: float, now: float) -> PathProbe | None:
         """Return the probe to send now, if any. No further probe is due until `record` receives this probe's result.
@@ -186,20 +190,19 @@ class PathDiagnosis:
         if now < self._next_probe_at:
             return None
         handshakes = THOROUGH_HANDSHAKES if self._is_thorough_due else 1
-        self._next_probe_at = inf
+        self._next_probe_at = _PROBE_IN_FLIGHT
         self._is_thorough_due = False
         return PathProbe(self.address, port_offset=self._port_offset, handshakes=handshakes, contact_at=contact_at)
 
     def recheck(self) -> None:
-        """Mark the diagnosis as not settled, and make a probe due now unless one is in flight."""
+        """Mark the diagnosis as not settled. Unless a probe is in flight, set up a probe and make it due now."""
         self.is_settled = False
         if self._is_probe_in_flight:
             return
-        self._next_probe_at = -inf
-        if self.is_connectable:  # If the last probe could not connect, keep testing the port that failed instead.
+        self._next_probe_at = _DUE_NOW
+        if self.is_connectable:  # No failed port needs a retry, so return to the port at which the rotation starts.
             self._port_offset = _HEARTBEAT_PORT_OFFSET
-        is_lossy_or_slow = self.fault is not None and not self.fault.is_fatal
-        if is_lossy_or_slow:  # Only a thorough probe measures loss and speed.
+        if self.fault is not None and self.fault.kind in _FAULTS_NEEDING_THOROUGH_PROBE:
             self._is_thorough_due = True
 
     def suspect(self, now: float, max_backoff_seconds: float = _LOSS_BACKOFF_SECONDS) -> None:
@@ -254,7 +257,7 @@ class PathDiagnosis:
             return  # Loss just under the threshold neither confirms nor resets the symptom.
         self._count_symptom(probe, symptom.kind if symptom else None, now)
         if symptom is not None and self._confirmations >= _CONFIRMATIONS:
-            self._begin_fault(probe, symptom)
+            self._apply_confirmed_symptom(probe, symptom)
 
     def _end_fault_if_refuted(self, sample: PathSample) -> None:
         if self.fault is None:
@@ -270,24 +273,21 @@ class PathDiagnosis:
             self._symptom_kind = kind
             self._symptom_since = now
             self._confirmations = 0
-            self._first_contact_at = inf
+            self._first_contact_during_symptom_at = _NOT_YET
         self._confirmations += 1
         if probe.contact_at > self._symptom_since:
-            self._first_contact_at = min(self._first_contact_at, probe.contact_at)
+            self._first_contact_during_symptom_at = min(self._first_contact_during_symptom_at, probe.contact_at)
 
-    def _begin_fault(self, probe: PathProbe, symptom: LinkFault) -> None:
-        """Make a confirmed symptom the path's fault, unless the path already has a fault of that kind.
-
-        If connections fail and the peer may be dead, clear the fault instead, because the path may not be to blame.
-        """
+    def _apply_confirmed_symptom(self, probe: PathProbe, symptom: LinkFault) -> None:
+        """Make a confirmed symptom the path's fault, or clear the fault if a dead peer may explain the symptom."""
         if self.fault and self.fault.kind is symptom.kind:
             return
-        # Compare the peer's latest sign of life with its first sign of life after the symptom began.
-        has_peer_kept_running = probe.contact_at >= self._first_contact_at + _CONTACT_SPAN_SECONDS
-        may_be_dead = symptom.kind is ConditionKind.LINK_REFUSED and not has_peer_kept_running
-        self.fault = None if may_be_dead else symptom
-        self._refutations = 0
-        self._backoff_seconds = 0.0
+        # The peer counts as alive if its contacts have continued for _CONTACT_SPAN_SECONDS during the symptom.
+        is_peer_alive = probe.contact_at >= self._first_contact_during_symptom_at + _CONTACT_SPAN_SECONDS
+        may_be_dead_peer = symptom.kind is ConditionKind.LINK_REFUSED and not is_peer_alive
+        self.fault = None if may_be_dead_peer else symptom
+        self._refutations = 0  # Earlier signs of recovery were about the previous fault.
+        self._backoff_seconds = 0.0  # The next sign of loss or delay will trigger a thorough probe at once.
 
     def _schedule_follow_up(self, probe: PathProbe, sample: PathSample, now: float) -> None:
         """Adjust the next probe to the path's condition: an unconfirmed symptom, a known fault, or good health."""
@@ -320,20 +320,23 @@ class PathDiagnosis:
         self._is_thorough_due = is_first_failure
 
     def _watch_healthy_path(self, sample: PathSample, delay_seconds: float, now: float) -> None:
-        """Ask for a thorough probe after loss or delay, and adapt the backoff between thorough probes."""
+        """Ask for a thorough probe after loss or delay, and adapt the backoff between thorough probes.
+
+        `suspect` does nothing until the backoff has passed. A stronger sign of trouble puts a lower cap on that wait.
+        """
         if sample.is_thorough:  # The suspicion that prompted this probe was a false alarm.
             self._grow_backoff(sample)
             self._n_clean_probes = 0
-        elif sample.lost:
+        elif sample.lost:  # The thorough probe, once it is sent, resets `_n_clean_probes`.
             self.suspect(now, max_backoff_seconds=_LOSS_BACKOFF_SECONDS)
         elif delay_seconds > _DELAY_SECONDS:
             self._n_clean_probes = 0
             may_be_retransmit = delay_seconds > _RETRANSMIT_SECONDS  # A shorter delay counts as mere jitter.
-            max_backoff_seconds = _DELAY_BACKOFF_SECONDS if may_be_retransmit else _JITTER_BACKOFF_SECONDS
-            self.suspect(now, max_backoff_seconds)
+            cap_seconds = _DELAY_BACKOFF_SECONDS if may_be_retransmit else _JITTER_BACKOFF_SECONDS
+            self.suspect(now, max_backoff_seconds=cap_seconds)
         else:
             self._n_clean_probes += 1
-            if self._n_clean_probes >= _CLEAN_PROBES_TO_SHRINK_BACKOFF:
+            if self._n_clean_probes >= _CLEAN_PROBES_TO_SHRINK_BACKOFF:  # Each further clean probe halves the backoff.
                 self._backoff_seconds /= 2
 
     def _grow_backoff(self, sample: PathSample) -> None:
@@ -347,15 +350,14 @@ class PathDiagnosis:
         """Schedule the next probe of a faulty path. `saw_loss_or_delay` describes the latest sample."""
         may_have_recovered = self._refutations > 0  # The latest sample was free of the fault.
         self.is_settled = not may_have_recovered
-        is_lossy_or_slow = not fault.is_fatal  # Only a thorough probe can measure these two faults.
-        if may_have_recovered:
-            self._is_thorough_due = is_lossy_or_slow
-            self._next_probe_at = now
-        elif fault.kind is ConditionKind.LINK_SLOW:
-            # A thorough probe takes much of a slow link's bandwidth, so send such probes only at intervals.
-            interval_seconds = _DELAY_BACKOFF_SECONDS if saw_loss_or_delay else _MIN_BACKOFF_SECONDS
-            self._is_thorough_due = now >= self._last_thorough_at + interval_seconds
-            self._next_probe_at = now if self._is_thorough_due else now + FAULT_CHECK_SECONDS
-        else:
-            self._is_thorough_due = is_lossy_or_slow
-            self._next_probe_at = now + FAULT_CHECK_SECONDS
+        if fault.kind is ConditionKind.LINK_SLOW and not may_have_recovered:
+            self._schedule_slow_path_check(now, seems_still_slow=saw_loss_or_delay)
+            return
+        self._is_thorough_due = fault.kind in _FAULTS_NEEDING_THOROUGH_PROBE
+        self._next_probe_at = now if may_have_recovered else now + FAULT_CHECK_SECONDS
+
+    def _schedule_slow_path_check(self, now: float, *, seems_still_slow: bool) -> None:
+        """Schedule a slow path's next probe. Thorough probes use much of its bandwidth, so they are spaced out."""
+        interval_seconds = _LONG_INTERVAL_SECONDS if seems_still_slow else _SHORT_INTERVAL_SECONDS
+        self._is_thorough_due = now >= self._last_thorough_at + interval_seconds
+        self._next_probe_at = now if self._is_thorough_due else now + FAULT_CHECK_SECONDS

@@ -2,6 +2,7 @@
 
 Whether a link works is the verdict of `LinkHealth`, which also yields the node's link conditions. An edge is a
 link's entry in the cluster state. It leads from a source node to one address of a sink node, the peer.
+A test is one attempt to measure a link. A link's rate is its speed in bytes per second.
 """
 
 from collections.abc import Iterator, Mapping
@@ -24,6 +25,8 @@ _MATERIAL_RATIO = 1.5
 _RTT_NOISE_SECONDS = 0.0002
 _RATE_CHANGE_SECONDS = 10.0
 _MIN_REMEASURE_SECONDS, _MAX_REMEASURE_SECONDS = 15.0, 2000.0
+_DUE_NOW, _TEST_RUNNING = float("-inf"), float("inf")  # special values of `next_test_at`
+_NEVER = _ALREADY_RETESTED = float("inf")
 _IMPAIRMENTS: Mapping[ConditionKind, Impairment] = {
     ConditionKind.LINK_MTU: "mtu",
     ConditionKind.LINK_LOSSY: "lossy",
@@ -63,7 +66,7 @@ class TrackedLink:
     address: str
     edge: Edge | None = None
     needs_measurement: bool = True
-    next_test_at: float = float("-inf")
+    next_test_at: float = _DUE_NOW
     has_failed: bool = False
     blocked_tests: int = 0
     backoff_seconds: float = MIN_BACKOFF_SECONDS
@@ -71,7 +74,7 @@ class TrackedLink:
     saturated_rate: int | None = None
     former_rate: int = 0
     rate_changed_at: float = float("-inf")
-    remeasure_at: float = float("inf")
+    remeasure_at: float = _NEVER
     remeasure_seconds: float = _MIN_REMEASURE_SECONDS
 
 
@@ -109,7 +112,7 @@ class LinkTracker:
         unmeasured = (link for link in self._links.values() if link.needs_measurement and link.fault is None)
         due = [link for link in unmeasured if link.next_test_at <= now]
         for link in due:
-            link.next_test_at = float("inf")  # This marks the test as running.
+            link.next_test_at = _TEST_RUNNING
         return due
 
     def _sync_links(self, state: State) -> None:
@@ -131,9 +134,8 @@ class LinkTracker:
             if had_fault and link.fault is None:
                 link.needs_measurement = True
                 link.backoff_seconds = MIN_BACKOFF_SECONDS
-                is_test_running = link.next_test_at == float("inf")
-                if not is_test_running:
-                    link.next_test_at = float("-inf")
+                if link.next_test_at != _TEST_RUNNING:
+                    link.next_test_at = _DUE_NOW
 
     def record_traffic(self, host: str, traffic: Traffic, now: float) -> None:
         """Update the speed of the healthy links to a host from the latest interval of real traffic."""
@@ -142,7 +144,10 @@ class LinkTracker:
                 _update_rate_from_traffic(link, traffic, now)
 
     def _retest_stalled_rings(self, state: State, now: float) -> None:
-        """Remeasure the links to the next rank, once per attempt, if a ring does not connect: a firewall may be new."""
+        """Retest the links to the next rank if a local runner is slow to connect, as it would be behind a new firewall.
+
+        An instance's ranks connect to each other in a ring. Each start (attempt) of a runner causes at most one retest.
+        """
         previous_since = self._connecting_since
         self._connecting_since = {}  # Rebuilding it forgets the runners that are no longer connecting.
         for instance in state.instances.values():
@@ -150,15 +155,14 @@ class LinkTracker:
             runner = state.runners.get(shard.runner_id) if shard else None
             if shard is None or runner is None or runner.status.type != "RunnerConnecting":
                 continue
-            attempt = (shard.runner_id, runner.attempt)
             next_node_id = instance.node_ids[(shard.rank + 1) % shard.world_size]
-            since = previous_since.get(attempt, now)
-            self._connecting_since[attempt] = since
-            if now - since >= STALLED_RING_SECONDS:
-                self._connecting_since[attempt] = float("inf")  # This attempt never counts as stalled again.
+            since = previous_since.get((shard.runner_id, runner.attempt), now)
+            should_retest = since != _ALREADY_RETESTED and now - since >= STALLED_RING_SECONDS
+            self._connecting_since[shard.runner_id, runner.attempt] = _ALREADY_RETESTED if should_retest else since
+            if should_retest:
                 for link in self._links.values():
-                    leads_to_next_rank = link.sink == next_node_id
-                    link.needs_measurement |= leads_to_next_rank
+                    if link.sink == next_node_id:
+                        link.needs_measurement = True
 
     def _list_targets(self, state: State) -> Iterator[tuple[str, int, str]]:
         """Yield the (sink, its incarnation, address) of each link to measure."""
@@ -219,39 +223,39 @@ def _record_measurement(link: TrackedLink, measurement: Measurement, blank_edge:
 
 
 def _update_rate_from_traffic(link: TrackedLink, traffic: Traffic, now: float) -> None:
-    """Update a link's speed from an interval of real traffic, unless the change is small or the speed just changed.
-
-    While the speed is well below its earlier peak, also schedule tests that detect when the link has recovered.
-    """
+    """Update a link's rate from one interval of real traffic. After a drop, have the link remeasured periodically."""
     previous_saturated_rate = link.saturated_rate
     link.saturated_rate = traffic.bytes_per_second if traffic.is_saturated else None
     if link.edge is None or link.edge.bytes_per_second is None:
         return
-    edge_rate = link.edge.bytes_per_second
-    _schedule_recovery_test(link, edge_rate, traffic, now)
-
-    # Any traffic can raise the speed, but it takes two saturated intervals in a row to lower it.
-    if traffic.is_saturated and previous_saturated_rate:
-        new_rate = max(traffic.bytes_per_second, previous_saturated_rate)
-    else:
-        new_rate = max(traffic.bytes_per_second, edge_rate)
-    is_material = max(new_rate, edge_rate) > min(new_rate, edge_rate) * _MATERIAL_RATIO
-    if is_material and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:
+    old_rate = link.edge.bytes_per_second
+    _remeasure_until_recovered(link, old_rate, traffic, now)
+    new_rate = _estimate_rate(traffic, old_rate, previous_saturated_rate)
+    is_large_change = max(new_rate, old_rate) > min(new_rate, old_rate) * _MATERIAL_RATIO
+    if is_large_change and now - link.rate_changed_at >= _RATE_CHANGE_SECONDS:  # The time limit prevents flapping.
         link.edge = link.edge.model_copy(update={"bytes_per_second": new_rate})
         link.rate_changed_at = now
-        link.former_rate = max(link.former_rate, edge_rate)  # This is the peak that the recovery tests compare with.
-        link.remeasure_at = now + link.remeasure_seconds  # This is the time of the next recovery test.
+        # In case the rate dropped, store the peak rate to recover to, and start the timer for the next remeasurement.
+        link.former_rate = max(link.former_rate, old_rate)
+        link.remeasure_at = now + link.remeasure_seconds
 
 
-def _schedule_recovery_test(link: TrackedLink, rate: int, traffic: Traffic, now: float) -> None:
-    """While a link's `rate` is well below its former one, have the link measured at doubling intervals."""
-    has_recovered = rate * _MATERIAL_RATIO >= link.former_rate
+def _estimate_rate(traffic: Traffic, old_rate: int, previous_saturated_rate: int | None) -> int:
+    """Return a link's new rate. Any traffic can raise it, but only two saturated intervals in a row can lower it."""
+    if traffic.is_saturated and previous_saturated_rate:
+        return max(traffic.bytes_per_second, previous_saturated_rate)
+    return max(traffic.bytes_per_second, old_rate)
+
+
+def _remeasure_until_recovered(link: TrackedLink, rate: int, traffic: Traffic, now: float) -> None:
+    """Have a link remeasured at doubling intervals, until its `rate` recovers or the interval grows too long."""
+    is_near_former_rate = rate * _MATERIAL_RATIO >= link.former_rate  # `former_rate` is the peak before the drop.
     should_give_up = link.remeasure_seconds > _MAX_REMEASURE_SECONDS
-    if has_recovered or should_give_up:
+    if is_near_former_rate or should_give_up:  # Forget the peak, and stop remeasuring.
         link.former_rate = 0
-        link.remeasure_at = float("inf")
+        link.remeasure_at = _NEVER
         link.remeasure_seconds = _MIN_REMEASURE_SECONDS
-    elif traffic.is_saturated:  # This traffic already shows the link's speed, so postpone the test.
+    elif traffic.is_saturated:  # This traffic already shows the link's rate, so postpone the remeasurement.
         link.remeasure_at = now + link.remeasure_seconds
     elif now >= link.remeasure_at:
         link.needs_measurement = True
@@ -278,26 +282,19 @@ def decide_link_report(state: State, report: ReportLinks) -> tuple[Event, ...]:
 
 
 def _merge_edge(state: State, logged: Edge | None, reported: Edge, *, is_sink_preferred: bool) -> Edge:
-    """Return the edge to log: the reported edge, with the logged measurements if the report has none.
-
-    The edge is marked as preferred if the network interface at either end is preferred.
-    """
-    edge = reported
-    bytes_per_second = reported.bytes_per_second
-    report_has_measurements = reported.rtt_seconds is not None
-    if logged and not report_has_measurements:
-        edge = logged
-        # Even without measurements, the report of a slow link has a speed, which comes from the link's diagnosis.
-        bytes_per_second = reported.bytes_per_second or logged.bytes_per_second
-    source_endpoints = state.nodes[edge.source].facts.endpoints
-    is_source_preferred = any(entry.is_preferred for entry in source_endpoints if entry.interface == edge.interface)
+    """Return the edge to log: the latest measurement of the link, updated with the health that was just reported."""
+    is_report_measured = reported.rtt_seconds is not None
+    measured = reported if is_report_measured or logged is None else logged
+    source_endpoints = state.nodes[measured.source].facts.endpoints
+    is_source_preferred = any(entry.is_preferred for entry in source_endpoints if entry.interface == measured.interface)
     updates = {
         "is_broken": reported.is_broken,
         "impairment": reported.impairment,
-        "bytes_per_second": bytes_per_second,
+        # A health check that finds a link slow also estimates its rate. That estimate overrides an older measurement.
+        "bytes_per_second": reported.bytes_per_second or measured.bytes_per_second,
         "is_preferred": is_sink_preferred or is_source_preferred,
     }
-    return edge.model_copy(update=updates)
+    return measured.model_copy(update=updates)
 
 
 def stale_edge_events(state: State, report: ReportNode) -> list[Event]:
