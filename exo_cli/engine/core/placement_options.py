@@ -251,18 +251,20 @@ def options_of(scope: type) -> Mapping[str, Option]:
         for key, annotation in get_annotations(base).items():
             for metadata in getattr(annotation, "__metadata__", ()):
                 if isinstance(metadata, Option):
-                    options[key] = _complete_option(annotation.__origin__, metadata)
+                    options[key] = _fill_type_and_choices(metadata, annotation.__origin__)
     ordered_keys = (*_HINT_ORDER, *options)  # A repeated key keeps its first position.
     return {key: options[key] for key in ordered_keys if key in options}
 
 
-def _complete_option(annotation: Any, option: Option) -> Option:
+def _fill_type_and_choices(option: Option, annotation: Any) -> Option:
+    """Return a copy of `option` with the `value_type`, and any `choices`, that its field's type annotation implies."""
     if get_origin(annotation) in {Union, UnionType}:
         annotation = get_args(annotation)[0]  # The `T` of `T | None`.
     if get_origin(annotation) is Literal:
         choices = get_args(annotation)
         return replace(option, value_type=type(choices[0]), choices=choices)
-    return replace(option, value_type=get_origin(annotation) or annotation)
+    container_type = get_origin(annotation)  # `tuple` for `tuple[str, ...]`, and None for a plain type such as `int`.
+    return replace(option, value_type=container_type or annotation)
 
 
 def option_values(source: EngineOptions, scope: type) -> dict[str, Any]:

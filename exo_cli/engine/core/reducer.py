@@ -90,19 +90,18 @@ FAILURES_MAX = 5
 
 
 def clear_terminal_failure(state: State, runner_id: str) -> None:
-    """After a runner has shut down, clear its failure if that failure keeps its instance from restarting.
+    """Clear the terminal or held failure of a runner that has shut down, so that its instance can restart.
 
-    Despite the name, this clears both kinds of blocking failure: terminal (never retried) and held (awaiting the
-    master's decision). The shutdown of such a runner is deliberate, for example by `exo runners restart`.
+    A runner with such a failure is only shut down deliberately, for example by `exo runners restart`.
     """
     instance = state.instance_of_runner(runner_id)
     if instance is None:
         return
-    failures = state.failures.get(instance.instance_id)
-    if failures is not None and failures.blocks_restart and failures.runner_id == runner_id:
+    failure_record = state.failures.get(instance.instance_id)
+    if failure_record is not None and failure_record.blocks_restart and failure_record.runner_id == runner_id:
         del state.failures[instance.instance_id]
-        if failures.terminal:  # Retrying had stopped for good, so give the placement all its retries back.
-            _forget_failed_plans(state, instance)
+        if failure_record.terminal:  # The cluster had given up on the instance, so start over with a full retry budget.
+            _reset_placement_retries(state, instance)
 
 
 def record_runner_failure(
@@ -114,10 +113,11 @@ def record_runner_failure(
     is terminal if a retry would repeat it, or after `FAILURES_MAX` failures in a row, not counting network errors.
     """
     instance_id = instance.instance_id
-    if _has_served_stably(state.runners.get(runner_id), at):
-        _forget_failed_plans(state, instance)
+    if _has_served_stably(state.runners.get(runner_id), at):  # After a stable run, older failures no longer count.
+        _reset_placement_retries(state, instance)
 
-    # When one rank crashes, its siblings (the instance's other ranks) fail too. Usually only the first report is kept.
+    # When one rank crashes, its siblings (the instance's other ranks) fail too. Ignore such a duplicate report,
+    # unless it shows that a plain restart would not help.
     previous = state.failures.get(instance_id)
     sibling_failures = _list_sibling_failures(state, instance, runner_id)
     if _is_already_reported(status, sibling_failures) and not _supersedes_sibling_failure(status, previous):
@@ -135,7 +135,7 @@ def record_runner_failure(
         runner_id=runner_id,
         phase=status.phase,
         terminal=not is_held and (bool(status.is_permanent) or is_out_of_retries),
-        network_count=network_count or None,
+        network_count=network_count or None,  # The state stores zero as None.
         cause=status.cause,
         path=status.path,
         is_held=is_held,
@@ -160,18 +160,23 @@ def _explains_failure(earlier: RunnerFailed, later: RunnerFailed) -> bool:
 def _count_failures(
     status: RunnerFailed, previous: Failures | None, sibling_failures: list[RunnerFailed], at: datetime | None
 ) -> tuple[int, int]:
-    """Return an instance's number of consecutive failures including `status`, and how many were network errors."""
-    count, network_count = _count_earlier_failures(previous, at)
-    if _is_already_reported(status, sibling_failures):
-        # Ranks that fail together count once. `count` is 0 only if it was reset after the other rank's report.
-        return max(count, 1), network_count
-    if status.is_network_error:
-        return count + 1, network_count + 1
+    """Return an instance's number of consecutive failures including `status`, and how many were network errors.
+
+    Ranks that fail together count as one failure. That failure is a network error only if none of the ranks crashed.
+    """
+    n_failures, n_network_errors = _count_earlier_failures(previous, at)
     has_sibling_lost_connection = any(sibling_failure.is_network_error for sibling_failure in sibling_failures)
-    if has_sibling_lost_connection and network_count:
-        # This crash broke the sibling's connection. Reclassify the failure that was counted as a network error.
-        return count, network_count - 1
-    return count + 1, network_count
+    if _is_already_reported(status, sibling_failures):  # Another rank's report has already counted this failure.
+        n_failures = max(n_failures, 1)  # The total includes `status`, so it cannot be 0.
+    elif status.is_network_error:
+        n_failures += 1
+        n_network_errors += 1
+    elif has_sibling_lost_connection and n_network_errors:
+        # `status` is a crash that another rank noticed first, so it has been wrongly counted as a network error.
+        n_network_errors -= 1
+    else:  # `status` is a new crash.
+        n_failures += 1
+    return n_failures, n_network_errors
 
 
 def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> tuple[int, int]:
@@ -182,19 +187,19 @@ def _count_earlier_failures(previous: Failures | None, at: datetime | None) -> t
 
 
 def _supersedes_sibling_failure(status: RunnerFailed, previous: Failures | None) -> bool:
-    """Return whether a rank's failure should replace `previous`, the record of another rank that failed with it."""
-    # `previous` is None if that record has been cleared since.
+    """Return whether to record a rank's failure although another rank that failed with it has already reported.
+
+    `previous` is the instance's current failure record, if the instance has one.
+    """
     if previous is not None and previous.terminal:
         return False  # The instance will not be restarted anyway.
     if previous is not None and previous.is_held and status.cause is None:
-        return False  # The master has yet to decide how to recover, and needs the cause in `previous` for that.
-    # Two kinds of failure must not be lost, because they call for more than a plain restart.
-    would_fail_again = bool(status.is_permanent)
-    is_out_of_memory = status.cause in MEMORY_CAUSES
-    return would_fail_again or is_out_of_memory
+        return False  # The master needs a cause to choose a recovery. `previous` has a cause, and `status` has none.
+    # A plain restart would not help if the error recurs on every try (`is_permanent`), or if memory ran out.
+    return bool(status.is_permanent) or status.cause in MEMORY_CAUSES
 
 
-def _forget_failed_plans(state: State, instance: Instance) -> None:
+def _reset_placement_retries(state: State, instance: Instance) -> None:
     """Clear a placement's failed plans, so that it may use their nodes again and regains all its retries."""
     if instance.placement is not None and instance.failed_plans:
         placement = copy_with(instance.placement, {"failed_plans": ()})
@@ -288,30 +293,23 @@ def fold_event(state: State, event: Event, index: int, at: datetime | None) -> N
 
 
 def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: int, at: datetime | None) -> None:
-    """Store a runner's status, or remove the runner once it has shut down, and update its instance's failures.
-
-    This is the hot path, so the instance is looked up only if there are failures to update.
-    """
+    """Store a runner's status, or remove the runner once it has shut down, and update its instance's failures."""
     runner_id = event.runner_id
     status = event.runner_status
-    # To save memory, swap a status that carries no data for a shared instance of its type. Among the types that have a
-    # shared instance, the only data is an optional `fallbacks` field, which lists the runner's degraded modes.
-    if not vars(status).get("fallbacks"):
-        status = _INTERNED_STATUSES.get(type(status), status)
-
-    # Update the instance's failures. A shutdown also removes the runner, which nothing else does.
     if type(status) is RunnerShutdown:
         state.runners.pop(runner_id, None)
         if state.failures:
             clear_terminal_failure(state, runner_id)  # Lets the instance restart if this runner's failure blocked it.
         return
-    if type(status) is RunnerFailed:
-        if (instance := state.instance_of_runner(runner_id)) is not None:
-            record_runner_failure(state, instance, runner_id, status, index, at)
-    elif state.failures and (instance := state.instance_of_runner(runner_id)) is not None:
-        track_recovery(state, instance, status, at)
+    if state.failures or type(status) is RunnerFailed:  # This is the hot path, so skip the call in a healthy cluster.
+        _update_failures(state, runner_id, status, index, at)
 
-    # Store the status. While the runner's process (`attempt`) stays the same, keep what that process reported earlier.
+    # To save memory, intern the statuses that carry no data. A serving runner's `fallbacks` (degraded modes) are data.
+    status_fields = vars(status)
+    if not status_fields.get("fallbacks"):
+        status = _INTERNED_STATUSES.get(type(status), status)
+
+    # While the runner's process (`attempt`) stays the same, keep what that process reported earlier.
     previous = state.runners.get(runner_id)
     since_index, since = index, at
     ring_endpoint = device_bytes = None
@@ -326,6 +324,16 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     elif type(status) is RunnerFailed:
         device_bytes = None  # The process has exited, which frees its GPU memory.
     state.runners[runner_id] = Runner(status, event.attempt, since_index, since, ring_endpoint, device_bytes)
+
+
+def _update_failures(state: State, runner_id: str, status: RunnerStatus, index: int, at: datetime | None) -> None:
+    """Record a runner's failure, or let any other status count toward the recovery of the runner's instance."""
+    if (instance := state.instance_of_runner(runner_id)) is None:
+        return
+    if type(status) is RunnerFailed:
+        record_runner_failure(state, instance, runner_id, status, index, at)
+    else:
+        track_recovery(state, instance, status, at)
 
 
 def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
@@ -473,14 +481,14 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
 
 
 def _clear_failures_after_request(state: State, instance: Instance, migration: Migration | None) -> None:
-    """Clear an instance's failed plans and failures if a completed request shows that the instance works again."""
+    """Reset an instance's retries and failures if a completed request shows that the instance works again."""
     failures = state.failures.get(instance.instance_id)
     was_resumed_after_failure = migration is not None and migration.cause == "runner_failed"
-    # A crash has a `cause`. A network error has none, and neither has a failure in a log from before causes existed.
-    may_have_crashed = failures is None or bool(failures.cause)
-    if was_resumed_after_failure and may_have_crashed:
+    # A network error is recorded without a diagnosed cause. (In old logs, so is every other failure.)
+    was_network_error = failures is not None and failures.cause is None
+    if was_resumed_after_failure and not was_network_error:
         return  # Even a runner that keeps crashing completes requests, because they are resumed after each crash.
-    _forget_failed_plans(state, instance)
+    _reset_placement_retries(state, instance)
     if failures is None or failures.terminal:
         return
     if instance.placement is None:
@@ -613,17 +621,16 @@ _CHANGE_BY_EVENT: Final[Mapping[type, str]] = {
 def _record_outcome(state: State, command_id: str, record: Record) -> None:
     """Store a command's outcome, so that a retry gets the same answer.
 
-    If a command produces several records, the first one with a subject determines the outcome, and the last its index.
+    The outcome's `subject` is the ID of the instance or placement that the command acted on, if there is one.
     """
     previous = state.outcomes.pop(command_id, None)  # Reinserting makes it the newest entry.
-    subject: str | None
     if previous is not None and previous.subject is not None:
-        subject = previous.subject
-        changed = previous.changed
+        # An earlier record of the same command has already named the subject, so only the index advances.
+        outcome = Outcome(index=record.index, subject=previous.subject, changed=previous.changed)
     else:
-        subject = _find_subject(record.event)
-        changed = _CHANGE_BY_EVENT.get(type(record.event), "changed")
-    state.outcomes[command_id] = Outcome(index=record.index, subject=subject, changed=changed)
+        kind_of_change = _CHANGE_BY_EVENT.get(type(record.event), "changed")  # For example "created" or "deleted".
+        outcome = Outcome(index=record.index, subject=_find_subject(record.event), changed=kind_of_change)
+    state.outcomes[command_id] = outcome
     _evict_oldest(state.outcomes, MAX_OUTCOMES)
 
 

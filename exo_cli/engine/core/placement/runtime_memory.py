@@ -70,7 +70,7 @@ class RuntimeMemory:
         uses_fast_kernels = on_cpu and fast_kernels and card.layout is not None
         self._kv_element_bytes = FLOAT16_BYTES if uses_fast_kernels else self._element_bytes
         # A model family that is not in `ARCHITECTURES` may have its own attention code, which bypasses the kernels.
-        self._has_fused_cpu_attention = uses_fast_kernels and card.family in ARCHITECTURES
+        self._uses_fast_cpu_attention = uses_fast_kernels and card.family in ARCHITECTURES
 
         self.chunk_tokens = self._choose_chunk_tokens()
         self._retained_bytes_per_token = sum(
@@ -80,7 +80,7 @@ class RuntimeMemory:
         self.workspace_bytes = self._size_workspace(card)
 
     def _choose_chunk_tokens(self) -> int:
-        if not self._has_fused_cpu_attention:
+        if not self._uses_fast_cpu_attention:
             return MIN_CHUNK_TOKENS if self._on_cpu else MAX_CHUNK_TOKENS
         has_experts = any(spec.inactive_bytes for spec in self.layout.specs)
         return MOE_CPU_CHUNK_TOKENS if has_experts else DENSE_CPU_CHUNK_TOKENS
@@ -169,31 +169,33 @@ class RuntimeMemory:
         return 0 if self._on_cpu else math.ceil(4 * spec.scan_size * self.tensor_slice.recurrent)
 
     def _attention_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
-        """Return the temporary memory of a layer's attention over one chunk: its scores and its mask."""
+        """Return the temporary memory of a layer's attention over one chunk: mask, scores and any MLA buffers."""
         if (attention := spec.attention) is None:
             return 0
         if attention.window:
             kv_len = min(kv_len, attention.window + chunk_tokens)
         n_heads = math.ceil(attention.n_heads * self.tensor_slice.attention)
-        is_latent = bool(attention.expanded_size)  # Multi-head latent attention (MLA).
+        is_mla = bool(attention.expanded_size)  # Multi-head latent attention, which caches compressed keys and values.
         mask_bytes = chunk_tokens * kv_len  # The mask has one boolean per query and key.
-        if self._has_fused_cpu_attention:
-            # No scores are stored. With MLA, each head's query and result have as many elements as a cached latent.
-            n_latent_elements = chunk_tokens * n_heads * attention.kv_size if is_latent else 0
+        if self._uses_fast_cpu_attention:  # exo's own CPU kernels store no scores.
+            # With MLA, each head's query and result are buffered at the size of one cache entry.
+            n_latent_elements = chunk_tokens * n_heads * attention.kv_size if is_mla else 0
             n_mask_copies = 3  # The mask is built in three steps, each of which allocates an array.
             return _LATENT_BYTES_PER_ELEMENT * n_latent_elements + n_mask_copies * mask_bytes
 
-        gpu_score_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
-        score_copies = _CPU_SCORE_COPIES if self._on_cpu else gpu_score_copies
-        if is_latent:  # The scores of the rotary dimensions are computed separately.
+        # Otherwise MLX's kernels run. They store the scores, unless the layer has a fused kernel on the GPU.
+        score_copies = _CPU_SCORE_COPIES
+        if not self._on_cpu:
+            score_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
+        if is_mla:  # The scores of the rotary dimensions are computed separately.
             score_copies += 1
         n_scores = score_copies * n_heads * chunk_tokens * kv_len
-        n_expanded = n_heads * kv_len * attention.expanded_size  # the keys and values rebuilt from a latent cache
+        n_expanded = n_heads * kv_len * attention.expanded_size  # The keys and values that MLA rebuilds from its cache.
         return self._element_bytes * (n_scores + n_expanded) + mask_bytes
 
     def _quantization_bytes(self, spec: LayerSpec, chunk_tokens: int, kv_len: int) -> int:
         """Return the temporary memory to quantize a chunk's keys and values, and to dequantize the layer's cache."""
-        if self._has_fused_cpu_attention:  # The fast kernels work on the quantized cache directly.
+        if self._uses_fast_cpu_attention:  # The fast kernels work on the quantized cache directly.
             return 0
         if not (self._kv_bits and spec.attention and spec.attention.kv_group_size):  # The cache is not quantized.
             return 0

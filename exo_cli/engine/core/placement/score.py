@@ -5,6 +5,9 @@ docs/concepts/placement.md.
 
 A format is one published version of a model's weights, such as a GGUF file. A stored format is already downloaded.
 A split is a plan on several nodes. `is_auto` means `--strategy auto`, with which the user asks for the fastest plan.
+
+A plan is "observed" if real requests have been timed on its hardware. A plan's `unobserved_seconds` is its predicted
+time per token without any such timings, and its `expected_seconds` is the prediction after correction by the timings.
 """
 
 from collections.abc import Callable, Sequence
@@ -107,41 +110,40 @@ def _measure_change(candidate: Candidate) -> tuple[float, bool]:
 
 
 def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
-    """Return a function that gives a candidate's seconds per token, so that tried and untried plans compare fairly.
+    """Return a function that estimates a candidate's seconds per token, for comparison with the other candidates.
 
-    A tried plan has a speed that was observed in real requests. An untried plan has only a prediction, which may be
-    optimistic. So an untried plan is assumed to miss its prediction by as much as the tried plan that missed least.
+    Predictions can be optimistic, which would favor the plans that are not observed. So if every observed plan ran at
+    least 1.5 times slower than predicted, for example, then the other plans are assumed to run 1.5 times slower too.
     """
     plans = (candidate.plan for candidate in candidates)
-    # Testing `has_observations` first is only a shortcut, because `speed_source` takes longer to compute.
-    tried_plans = [plan for plan in plans if plan.problem.speed.has_observations and plan.speed_source == "observed"]
-    if not tried_plans:
+    plans_with_timings = (plan for plan in plans if plan.problem.speed.has_observations)  # A cheap first filter.
+    observed_plans = [plan for plan in plans_with_timings if plan.speed_source == "observed"]
+    if not observed_plans:
         return lambda candidate: candidate.plan.expected_seconds
-    # `expected_seconds` takes the observations into account, and `unobserved_seconds` is the bare prediction.
-    slowdowns = [plan.expected_seconds / plan.unobserved_seconds for plan in tried_plans]
-    # Only a slowdown of up to `MAX_SHARED_ERROR` times is assumed to apply to other hardware too.
-    assumed_slowdown = min(*slowdowns, MAX_SHARED_ERROR)
+    smallest_slowdown = min(plan.expected_seconds / plan.unobserved_seconds for plan in observed_plans)
+    # Cap the slowdown, because a very large one is probably specific to the hardware on which it was observed.
+    assumed_slowdown = min(smallest_slowdown, MAX_SHARED_ERROR)
 
-    def token_seconds(candidate: Candidate) -> float:
+    def estimate_seconds(candidate: Candidate) -> float:
         plan = candidate.plan
         if plan.speed_source == "observed":
             return plan.expected_seconds
-        # `expected_seconds` can be the larger time if one of the plan's processors was observed to be slow.
-        return max(plan.expected_seconds, assumed_slowdown * plan.unobserved_seconds)
+        slowed_seconds = assumed_slowdown * plan.unobserved_seconds
+        return max(plan.expected_seconds, slowed_seconds)  # The adjustment must never make a plan look faster.
 
-    return token_seconds
+    return estimate_seconds
 
 
 def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep only the plans that rely on GPUs, if one of them beats every CPU-bound plan that uses fewer nodes."""
-    on_gpus = [candidate for candidate in candidates if candidate.plan.relies_on_gpus]
-    on_cpus = [candidate for candidate in candidates if not candidate.plan.relies_on_gpus]
-    token_seconds = _create_time_key(candidates)
-
-    for on_gpu in on_gpus:
-        smaller_rivals = (on_cpu for on_cpu in on_cpus if len(on_cpu.plan.shards) < len(on_gpu.plan.shards))
-        if all(token_seconds(on_gpu) < token_seconds(rival) for rival in smaller_rivals):
-            return on_gpus
+    """Drop the plans that run mostly on CPUs, provided that some GPU plan justifies the nodes that it uses."""
+    gpu_candidates = [candidate for candidate in candidates if candidate.plan.relies_on_gpus]
+    cpu_candidates = [candidate for candidate in candidates if not candidate.plan.relies_on_gpus]
+    estimate_seconds = _create_time_key(candidates)
+    for candidate in gpu_candidates:
+        # GPU plans are preferred in general. But a GPU plan that needs more nodes than a CPU plan must also be faster.
+        rivals_on_fewer_nodes = (cpu for cpu in cpu_candidates if len(cpu.plan.shards) < len(candidate.plan.shards))
+        if all(estimate_seconds(candidate) < estimate_seconds(rival) for rival in rivals_on_fewer_nodes):
+            return gpu_candidates
     return list(candidates)
 
 
@@ -195,12 +197,13 @@ def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
 
 
 def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Find the fewest nodes on which some plan is about as fast as the fastest, and drop the plans on fewer nodes."""
+    """Drop the plans that use too few nodes to be about as fast as the fastest plan."""
     is_auto = candidates[0].plan.problem.is_auto
-    # With `--strategy auto`, speed alone justifies more nodes. Otherwise they must also put more weights on GPUs.
+    # Without `--strategy auto`, a faster plan justifies extra nodes only if that plan also puts more weights on GPUs.
     justified_candidates = candidates if is_auto else _drop_needless_splits(candidates)
-    n_needed = min(len(candidate.plan.shards) for candidate in _select_fast(justified_candidates))
-    return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_needed]
+    n_nodes_needed = min(len(candidate.plan.shards) for candidate in _select_fast(justified_candidates))
+    # Plans that use more nodes than needed can stay, because the next criterion drops them.
+    return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes_needed]
 
 
 def _drop_needless_splits(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -229,17 +232,16 @@ def _download_sort_key(candidate: Candidate) -> tuple[bool, float]:
 
 
 def _has_unwanted_conversion(candidate: Candidate) -> bool:
-    """Return whether a plan makes MLX convert a GGUF file when it would be better to run the file on llama.cpp.
-
-    A lossy conversion is always unwanted. A lossless conversion is unwanted only on a single node. On several nodes it
-    pays off, because MLX overlaps the pipeline stages and each rank reads only its own weights.
-    """
+    """Return whether a plan makes MLX convert a GGUF file when it would be better to run the file on llama.cpp."""
     plan = candidate.plan
     is_gguf_on_mlx = plan.problem.command.engine == "mlx" and plan.problem.card.source == "gguf"
     if not is_gguf_on_mlx:
         return False
-    is_single_node = len(plan.shards) == 1
-    return candidate.is_lossy or (is_single_node and not reads_gguf_natively(plan))
+    if candidate.is_lossy:  # MLX would requantize some weights, or ignore the image encoder.
+        return True
+    if len(plan.shards) > 1:
+        return False  # In a split, converting pays off: MLX overlaps the stages, and each rank reads only its weights.
+    return not reads_gguf_natively(plan)  # If MLX's kernels can read the GGUF weights directly, nothing is converted.
 
 
 def reads_gguf_natively(plan: Plan) -> bool:

@@ -4,7 +4,8 @@ Among a few connected nodes, every set is tried. Among more, sets grow along sev
 has the largest first, so a fit is found if there is one. A group is a set of nodes that can all work together.
 
 The proposer builds one engine's plans. A layout fixes the nodes of a plan and the layers of each node. A split is a
-plan on several nodes, and it is "sliced" if it is tensor-parallel.
+plan on several nodes, and it is "sliced" if it is tensor-parallel. A memory pool is a host's RAM or one of its GPUs.
+Nodes that run on the same host share that host's pools.
 """
 
 import math
@@ -50,19 +51,25 @@ class Search:
     def check(self) -> Rejection | None:
         """Return why no plan is possible however much memory the nodes have, or None if some plan is possible."""
         problem = self.problem
-        if not self._supported_node_counts:
-            # Report why the engine refuses two nodes, because its reason for refusing one node is uninformative.
-            n_nodes = max(self._min_nodes, min(2, self._max_nodes))  # 2, clamped to the requested range.
-            if reason := self.proposer.check_node_count(n_nodes):
-                return reject_infeasible(reason, "exo node list")
+        if reason := self._check_engine_support():
+            return reject_infeasible(reason, "exo node list")
         if problem.command.layers:
             return self._check_explicit_layers(problem.command.layers)
-        if len(problem.node_ids) < self._min_nodes:  # This also catches an empty range of node counts.
+        if len(problem.node_ids) < self._min_nodes:
             return reject_too_few_nodes(problem.state, problem.command, self._min_nodes, len(problem.node_ids))
         can_run_on_one_node = 1 in self._supported_node_counts
         if can_run_on_one_node or self._connected_groups:
             return None
-        return self._reject_nodes(problem.node_ids, f"no {self._supported_node_counts[0]} nodes can reach each other")
+        n_needed = self._supported_node_counts[0]  # With no supported count, an earlier check would have failed.
+        return self._reject_nodes(problem.node_ids, f"no {n_needed} nodes can reach each other")
+
+    def _check_engine_support(self) -> str | None:
+        """Return the engine's reason if it supports none of the requested node counts, or else None."""
+        if self._supported_node_counts:
+            return None
+        # Ask about two nodes if possible. The reason for one node may only be that the strategy needs at least two.
+        n_nodes = 2 if self._min_nodes <= 2 <= self._max_nodes else self._min_nodes
+        return self.proposer.check_node_count(n_nodes)
 
     def _reject_nodes(self, node_ids: NodeSet, reason: str) -> Rejection:
         return self.proposer.reject_nodes(node_ids) or reject_unreachable(self.problem.state, node_ids, reason)
@@ -105,13 +112,16 @@ class Search:
     def _fixed_layouts(self) -> list[Layout]:
         """The fixed layouts to try: the one that `--layers` gives, or else those of the instances being replaced."""
         problem = self.problem
-        counts = self.problem.command.layers
-        if counts and problem.is_sliced(len(counts)):  # With tensor parallelism, the counts are shares of each layer.
-            return [Layout(problem.command.nodes, [range(problem.card.n_layers)] * len(counts), counts)]
-        if counts:
-            return [Layout(problem.command.nodes, to_ranges(counts))]
+        command = problem.command
+        if command.layers:
+            is_tensor_parallel = problem.is_sliced(n_nodes=len(command.layers))
+            if is_tensor_parallel:  # Every rank has all layers, so `--layers` gives shares instead of layer counts.
+                all_layers = range(problem.card.n_layers)
+                return [Layout(command.nodes, layers=[all_layers] * len(command.layers), shares=command.layers)]
+            return [Layout(command.nodes, layers=to_ranges(command.layers))]
         layouts = list[Layout]()
-        for shards in problem.scope.former:
+        shards_per_replaced_instance = problem.scope.former
+        for shards in shards_per_replaced_instance:
             for layout in self._adapt_replaced_layout(shards):
                 if len(layout.node_ids) in self._supported_node_counts and self._is_connected(layout.node_ids):
                     layouts.append(layout)
@@ -240,16 +250,16 @@ class Search:
         return orders
 
     def _move_shared_memory_nodes_last(self, node_ids: Sequence[str]) -> NodeSet:
-        """Move to the end each node whose RAM and GPUs earlier nodes of its host use too, as it may add no memory."""
+        """Move a node to the end if earlier nodes already use all of its memory pools, since it may add no memory."""
         problem = self.problem
         used_pools = set[tuple[str, str]]()
-        deferred = set[str]()
+        redundant_ids = set[str]()
         for node_id in node_ids:
             pools = {(problem.ledger.host_id(node_id), pool) for pool in problem.pools[node_id]}
             if pools <= used_pools:
-                deferred.add(node_id)
+                redundant_ids.add(node_id)
             used_pools |= pools
-        return tuple(sorted(node_ids, key=deferred.__contains__))
+        return tuple(sorted(node_ids, key=lambda node_id: node_id in redundant_ids))  # Stable, with False before True.
 
     def _drawback_sort_key(self, node_id: str) -> tuple[bool, int, Sharing]:
         problem = self.problem

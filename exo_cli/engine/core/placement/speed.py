@@ -60,7 +60,8 @@ _CPU_PREFILL_GAIN, _SHARED_GPU_PREFILL_GAIN, _DISCRETE_GPU_PREFILL_GAIN = 5, 10,
 _MIN_PREFILL_SECONDS, _SHORT_CONTEXT_TOKENS = 1e-6, 256
 
 # Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
-COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_COPY = 1 / 3, 8, 4
+COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_PASSAGE = 1 / 3, 8, 4
+_MAX_WINDOWS_IN_FLIGHT = 4
 _MODEL_ACCEPTANCE = 0.75
 DENSE_POSITION_COST, _MOE_POSITION_COST = 0.15, 0.55
 """What each further position adds to the compute time of a step. Each one reads its own experts."""
@@ -244,14 +245,17 @@ class SpeedModel:
         return None
 
     def _find_calibration(self, ranks: Sequence[Rank], *, for_prefill: bool = False) -> _Calibration | None:
-        """Return how much slower than predicted these ranks ran real requests, or None if too few were timed."""
+        """Return the slowdown of real requests on these ranks and the speed model to apply it to, if it is known."""
         observed = self._find_observed(ranks)
         if observed is None:
             return None
-        # Until prefill has been timed, the decode slowdown stands in for the prefill slowdown.
-        slowdown = observed.prefill.value if for_prefill and observed.prefill.value else observed.decode.value
-        # `with_basis` returns a copy of this model that has no observations, so the copy finds no calibration.
-        return _Calibration(slowdown, uncalibrated_model=self.with_basis(observed.basis)) if slowdown else None
+        slowdown = observed.decode.value  # This also stands in for prefill, until prefill has been timed.
+        if for_prefill and observed.prefill.value:
+            slowdown = observed.prefill.value
+        if not slowdown:  # Too few requests have been timed.
+            return None
+        # `observed.basis` has the processor rates against which the requests were timed, so predict with those rates.
+        return _Calibration(slowdown, uncalibrated_model=self.with_basis(observed.basis))
 
     @property
     def has_observations(self) -> bool:
@@ -333,32 +337,34 @@ class SpeedModel:
 
     def _beats_cpu(self, node_id: str, device: Device) -> bool:
         """Return whether an integrated GPU would serve a typical request faster than the node's CPU."""
-        is_weak_gpu = device.is_basic  # Its product family is usually slower than a CPU.
+        is_usually_faster = not device.is_basic  # A "basic" GPU is of a product family that tends to lose to a CPU.
         if self.gpu_rate(node_id, device).source != "observed":
-            return not is_weak_gpu  # The GPU has not been timed in real requests, so go by its family.
-        on_cpu = _WholeModel(node_id, range(self._card.n_layers))
-        reservation = DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)  # Only its ID is read.
-        on_gpu = on_cpu._replace(devices=[reservation])
-        cpu_seconds = self._request_seconds([on_cpu])
+            return is_usually_faster  # The GPU has not been timed in real requests, so go by its family.
+        cpu_seconds = self._request_seconds(node_id, gpu=None)
         is_cpu_time_predicted = self.cpu_rate(node_id).source != "observed"
-        if is_cpu_time_predicted and not is_weak_gpu:
-            # The GPU's time is real, but the CPU's time is a prediction, which may be too low by up to this factor.
+        if is_cpu_time_predicted and is_usually_faster:
+            # Give such a GPU the benefit of the doubt, because the CPU's predicted time may be too low by this factor.
             cpu_seconds *= MAX_SHARED_ERROR
-        return self._request_seconds([on_gpu]) < cpu_seconds
+        return self._request_seconds(node_id, gpu=device) < cpu_seconds
 
-    def _request_seconds(self, ranks: Sequence[Rank]) -> float:
+    def _request_seconds(self, node_id: str, gpu: Device | None) -> float:
+        """Return the time of a typical request with the whole model on `gpu`, or on the node's CPU if `gpu` is None."""
+        # The reservation only tells the speed model which GPU to use. Its sizes are ignored.
+        devices = [] if gpu is None else [DeviceReservation(device_id=gpu.device_id, memory_bytes=0, n_layers=0)]
+        ranks = [_WholeModel(node_id, range(self._card.n_layers), devices)]
         return TYPICAL_PROMPT_TOKENS * self.prefill_seconds(ranks) + TYPICAL_OUTPUT_TOKENS * self.step_seconds(ranks)
 
     def list_distinct_speeds(self, node_ids: Sequence[str]) -> list[float] | None:
-        """Return each node's best rate in bytes per second if some nodes are clearly faster than others, else None."""
+        """Return each node's speed in bytes per second, or None unless some node is known to be clearly faster."""
         rates = [self.best_rate(node_id) for node_id in node_ids]
-        speeds = [rate.bytes_per_second for rate in rates]
+        n_observed = sum(rate.source == "observed" for rate in rates)
+        if 0 < n_observed < len(rates):  # Only some nodes were observed. Ignore that, to judge all nodes alike.
+            without_observations = self.with_basis(None)  # A copy of this speed model that ignores real requests.
+            rates = [without_observations.best_rate(node_id) for node_id in node_ids]
         sources = {rate.source for rate in rates}
-        if len(sources) > 1:  # An observed rate, a measured rate and an estimated rate cannot be compared.
-            if "observed" in sources:  # Without observations, the rates may be all measured or all estimated.
-                model_without_observations = self.with_basis(None)
-                return model_without_observations.list_distinct_speeds(node_ids)
-            return None
+        if len(sources) > 1:
+            return None  # A measured rate cannot be compared with an estimated rate.
+        speeds = [rate.bytes_per_second for rate in rates]
         min_significant_ratio = _MIN_ESTIMATED_RATIO if "estimated" in sources else MIN_SPEED_RATIO
         return speeds if max(speeds) >= min_significant_ratio * min(speeds) else None
 
@@ -397,28 +403,34 @@ class SpeedModel:
     # Ranks
 
     def _count_reads(self, rank: Rank, *, has_head: bool) -> _Reads:
-        """Divide the weights that one token reads on a rank between its GPUs and its CPU."""
+        """Divide the weights that one token reads on a rank between its GPUs and CPU. `has_head` adds the LM head."""
         layers = rank.layers
         prefix_sums = self._active_bytes_prefix_sums
         total_bytes = prefix_sums[layers.stop] - prefix_sums[layers.start] + (self._head_bytes if has_head else 0.0)
-        if rank.offload is None:  # The whole shard is on one processor.
-            if rank.devices or self._runs_on_gpu(rank.node_id):
-                return _Reads(gpu_bytes=total_bytes, cpu_bytes=0, n_gpu_layers=len(layers))
-            return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
-        if not rank.devices:  # The plan offloads nothing.
-            return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
+        if rank.offload is not None:  # Only llama.cpp has an offload plan, which can put some layers on GPUs.
+            return self._count_offloaded_reads(rank, rank.offload, total_bytes)
+        if rank.devices or self._runs_on_gpu(rank.node_id):
+            return _Reads(gpu_bytes=total_bytes, cpu_bytes=0, n_gpu_layers=len(layers))
+        return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
 
-        # The GPUs hold the last layers. Their `n_layers` count the output head as one more.
-        n_gpu_heads = int(rank.offload.has_gpu_head)
-        n_gpu_layers = sum(device.n_layers for device in rank.devices) - n_gpu_heads
-        first_gpu_layer = layers.stop - n_gpu_layers
-        gpu_bytes = prefix_sums[layers.stop] - prefix_sums[first_gpu_layer] + n_gpu_heads * self._head_bytes
-        # The CPU reads the experts that stay in RAM, except for hits in the GPU's expert cache.
-        gpu_bytes -= sum(self._active_expert_bytes[layer] for layer in rank.offload.cpu_expert_layers)
-        if rank.offload.expert_cache_bytes and (layout := self._card.gguf_layout):
-            # At worst, all experts are equally likely to be used.
-            cached_fraction = rank.offload.expert_cache_bytes / sum(layer.expert_bytes for layer in layout.layers)
-            gpu_bytes += cached_fraction * sum(self._active_expert_bytes)
+    def _count_offloaded_reads(self, rank: Rank, offload: OffloadPlan, total_bytes: float) -> _Reads:
+        """Divide the `total_bytes` that one token reads on a llama.cpp rank. Its GPUs, if any, hold its last layers."""
+        if not rank.devices:
+            return _Reads(gpu_bytes=0, cpu_bytes=total_bytes, n_gpu_layers=0)
+        n_gpu_layers = sum(device.n_layers for device in rank.devices)
+        if offload.has_gpu_head:
+            n_gpu_layers -= 1  # `device.n_layers` counts the LM head as a layer.
+        head_bytes = self._head_bytes if offload.has_gpu_head else 0.0
+        prefix_sums = self._active_bytes_prefix_sums
+        layer_bytes = prefix_sums[rank.layers.stop] - prefix_sums[rank.layers.stop - n_gpu_layers]
+        # Some GPU layers leave their experts in RAM. The CPU reads those experts, except for hits in the GPU's cache.
+        ram_expert_bytes = sum(self._active_expert_bytes[layer] for layer in offload.cpu_expert_layers)
+        cache_hit_bytes = 0.0
+        if offload.expert_cache_bytes and (layout := self._card.gguf_layout):
+            # Only a rank that has the whole model has this cache. Assume that all experts are used equally often.
+            hit_rate = offload.expert_cache_bytes / sum(layer.expert_bytes for layer in layout.layers)
+            cache_hit_bytes = hit_rate * sum(self._active_expert_bytes)
+        gpu_bytes = layer_bytes + head_bytes - ram_expert_bytes + cache_hit_bytes
         return _Reads(gpu_bytes, total_bytes - gpu_bytes, n_gpu_layers)
 
     def _list_devices(self, rank: Rank) -> list[Device]:
@@ -613,28 +625,26 @@ class SpeedModel:
         if draft == "none" or self._command.engine != "mlx":
             return new_token_seconds
 
-        lookup_seconds = self._lookup_token_seconds(ranks)
+        lookup_seconds = self._estimate_prompt_lookup_seconds(ranks)
         if draft != "lookup":  # There is a draft model, so each step of new text also verifies one draft token.
             drafted_seconds = self.step_seconds(ranks, n_positions=2) / (1 + _MODEL_ACCEPTANCE)
             new_token_seconds = min(new_token_seconds, drafted_seconds)
         copied_token_seconds = min(new_token_seconds, lookup_seconds)
         return (1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds
 
-    def _lookup_token_seconds(self, ranks: Sequence[Rank]) -> float:
+    def _estimate_prompt_lookup_seconds(self, ranks: Sequence[Rank]) -> float:
         """Return the time per token while prompt-lookup speculation copies a passage from the prompt."""
-        # Each forward pass verifies one window of draft tokens. A typical passage takes `_WINDOWS_PER_COPY` windows.
+        # A window is the `_WINDOW_POSITIONS` draft tokens that one forward pass verifies.
         first_window_seconds = self.step_seconds(ranks, _WINDOW_POSITIONS)
         next_window_seconds = first_window_seconds
-        if not self._is_tensor_parallel(ranks):  # Windows overlap in a pipeline, at the pace of its slowest stage.
-            # Rank 0 also has the output head and the fixed cost of a step, which `step_seconds` includes.
-            first_stage = self.step_seconds(ranks[:1], _WINDOW_POSITIONS)
+        if not self._is_tensor_parallel(ranks):
+            # Windows overlap in a pipeline. Both the slowest stage and the cap on windows in flight limit the pace.
+            first_stage = self.step_seconds(ranks[:1], _WINDOW_POSITIONS)  # With the LM head and a step's fixed cost.
             later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
-            # At most `_WINDOWS_PER_COPY` windows are in flight during one round trip, which also limits the pace.
-            min_interval = first_window_seconds / _WINDOWS_PER_COPY
-            next_window_seconds = max(first_stage, *later_stages, min_interval)
-        copy_seconds = first_window_seconds + (_WINDOWS_PER_COPY - 1) * next_window_seconds
-        tokens_per_copy = (_WINDOWS_PER_COPY - 0.5) * _WINDOW_POSITIONS  # The last window is half used.
-        return copy_seconds / tokens_per_copy
+            next_window_seconds = max(first_stage, *later_stages, first_window_seconds / _MAX_WINDOWS_IN_FLIGHT)
+        passage_seconds = first_window_seconds + (_WINDOWS_PER_PASSAGE - 1) * next_window_seconds
+        passage_tokens = (_WINDOWS_PER_PASSAGE - 0.5) * _WINDOW_POSITIONS  # The last window is half used.
+        return passage_seconds / passage_tokens
 
     def _is_tensor_parallel(self, ranks: Sequence[Rank]) -> bool:
         return len(ranks) > 1 and len(ranks[0].layers) == self._card.n_layers

@@ -1,7 +1,7 @@
 """JSON views of the measured topology. Scripts depend on their keys.
 
 An edge is the probed connection from a source node to one address of a sink node. A node has an endpoint for each of
-its addresses, and advertises one of those addresses to the whole cluster.
+its addresses, and advertises one of those addresses to the whole cluster. The JSON calls an edge a link.
 """
 
 from collections.abc import Iterator
@@ -90,17 +90,18 @@ def _working_edge(state: State, endpoint: Endpoint, *, sender: str, receiver: st
 
 
 def link_problem_items(state: State) -> Iterator[rpc.BrokenLink]:
-    """Describe each link that has a fault. `fallback` is the address that requests use, if any works."""
-    if all(edge.carries_ring and not edge.impairment for edge in state.edges.values()):
-        return  # fast path: every edge is healthy
+    """Describe each link that has a fault, with the address that requests between its nodes use (`fallback`)."""
+    if not any(edge.is_broken or edge.blocked_port is not None or edge.impairment for edge in state.edges.values()):
+        return  # Avoid building the list of links in a healthy cluster.
     links = link_items(state)
     selected_addresses = {(link["source"], link["sink"]): link["address"] for link in links if link["selected"]}
     for link in links:
         problem = _describe_problem(state, link)
         if problem is None:
             continue
+        # This is None if no address works. It can be the faulty link's own address, if that link still works.
         fallback = selected_addresses.get((link["source"], link["sink"]))
-        if fallback not in {None, link["address"]}:
+        if fallback is not None and fallback != link["address"]:
             problem += f", using {fallback}"
         yield {"id": link["source"], "what": problem, "fallback": fallback}
 

@@ -122,12 +122,15 @@ class DownloadCoordinator:
         return all(self._node_id < node_id for node_id in rivals)
 
     def _filter_overlapping_peers(self, node_ids: set[str], missing_files: Collection[str]) -> set[str]:
-        """Return the peers that may download any of `missing_files`. An empty collection matches every peer."""
+        """Return the peers that may download any of `missing_files`."""
+        if not missing_files:  # The caller lists no files if it does not know which it needs, so any peer may overlap.
+            return set(node_ids)
         overlapping = set[str]()
         for node_id in node_ids:
             inventory = self._inventories.get(node_id)
-            needed_files = None if inventory is None else inventory.needed_files
-            if not missing_files or needed_files is None or not needed_files.isdisjoint(missing_files):
+            peer_files = None if inventory is None else inventory.needed_files
+            # If it is unknown which files a peer needs (None), the peer may download any file.
+            if peer_files is None or peer_files.intersection(missing_files):
                 overlapping.add(node_id)
         return overlapping
 

@@ -42,7 +42,7 @@ MAX_STOPPED_RUNNERS = 10_000
 class LogFold:
     """Applies log lines in order and collects findings and incidents.
 
-    The first header supplies the initial state. Hashes in later headers and closing lines are verified against the
+    The first header supplies the initial state. Hashes in later headers and in footers are verified against the
     computed state. After a gap, verification pauses until a header supplies a complete state.
     """
 
@@ -76,7 +76,7 @@ class LogFold:
         # The helpers that process each event.
         self.on_signal: SignalSink = self.incidents.observe  # Receives each change in availability.
         self._observers: list[EventObserver] = []
-        self._check = check
+        self._checks_invariants = check
         self._checker: InvariantChecker | None = None  # Created on first use.
         self._translator = UpstreamTranslator()
 
@@ -103,6 +103,8 @@ class LogFold:
             return
         if type(line) is Record:
             self._apply_record(line)
+            if line.index == self._stop_index:
+                self.is_done = True
         elif isinstance(line, SegmentHeader):
             self._handle_header(line)
         elif isinstance(line, SegmentFooter):
@@ -162,7 +164,7 @@ class LogFold:
 
     def result(self) -> FoldResult:
         """Finish the checks and return the result."""
-        if self._check:
+        if self._checks_invariants:
             checker = self._checker or self._start_checker()
             checker.finish(self.state)
             check_deadlocks(self.findings, self.state, self.last_at, timed=self.timed)
@@ -189,7 +191,10 @@ class LogFold:
         return finding.to_dict()
 
     def _apply_record(self, record: Record) -> None:
-        """Apply a record, unless it is past the stop index or time."""
+        """Apply a record to the state, and show it to the incident tracker, the observers and the invariant checker.
+
+        Report a record that is out of order. If the record lies beyond the stop index or time, just set `is_done`.
+        """
         state = self.state
         index = record.index
         is_out_of_order = index != state.index + 1 or record.term < state.term
@@ -205,29 +210,26 @@ class LogFold:
             self.first_index = index
         if not self.timed:  # An exported upstream log, whose timestamps are placeholders.
             self._apply_untimed_event(record.event, index, self._current_line_bytes)
-            self.is_done = index == self._stop_index
             return
 
         # Tell the incident tracker and the observers, while the state is still the one before the record.
         self.last_at = record.at
-        extract = SIGNAL_EXTRACTORS.get(type(record.event))
-        signal = extract(state, record.event) if extract else None
+        extract_signal = SIGNAL_EXTRACTORS.get(type(record.event))  # A signal is a change in availability.
+        signal = extract_signal(state, record.event) if extract_signal else None
         if signal:
             self.on_signal(signal, index, record.at)
         if self._observers:
             indexed_event = IndexedEvent(index, record.event, record.at, record.term, record.by, record.cause)
             self._notify_observers(indexed_event, self._current_line_bytes)
 
-        if self._check:
+        if self._checks_invariants:
             checker = self._checker or self._start_checker()
-            touched = checker.before_apply(state, record.event, index, record.at)
+            affected_entities = checker.before_apply(state, record.event, index, record.at)
             apply(state, record)
-            checker.after_apply(state, touched, record.event, index, record.at)
+            checker.after_apply(state, affected_entities, record.event, index, record.at)
         else:
             apply(state, record)
-        self.events += 1
-        if index == self._stop_index:
-            self.is_done = True
+        self.events += 1  # The number of events applied.
 
     def _apply_untimed_event(self, event: Event, index: int, size: int) -> None:
         """Apply an event that has no timestamp or author."""
@@ -237,13 +239,13 @@ class LogFold:
             self.on_signal(signal, index, None)
         if self._observers:
             self._notify_observers(IndexedEvent(index, event), size)
-        if not self._check:
+        if not self._checks_invariants:
             fold_event(self.state, event, index, None)
         else:
             checker = self._checker or self._start_checker()
-            touched = checker.before_apply(self.state, event, index, None)
+            affected_entities = checker.before_apply(self.state, event, index, None)
             fold_event(self.state, event, index, None)
-            checker.after_apply(self.state, touched, event, index, None)
+            checker.after_apply(self.state, affected_entities, event, index, None)
         self.state.index = index
         self.events += 1
 
@@ -304,13 +306,14 @@ class LogFold:
             self._checker.install_snapshot(state)
 
     def _handle_footer(self, footer: SegmentFooter) -> None:
-        """Verify the state against a segment's footer, or report a gap if the footer is for another index."""
-        if footer.index != self.state.index:
+        """Verify the state against a segment's footer (its closing line), which names the last record written."""
+        if footer.index != self.state.index:  # The last record read is a different one, so report a gap.
+            index_after_gap = footer.index + 1  # The footer stands where the next record would be.
             description = f"a closing line for record {footer.index} appears"
-            self.findings.add(make_gap_finding(footer.index + 1, self.state.index, description))
+            self.findings.add(make_gap_finding(index_after_gap, self.state.index, description))
             self._is_gap_free = False
         elif self._is_gap_free:
-            self._verify_state_hash(footer.state_hash, footer.index, None)
+            self._verify_state_hash(footer.state_hash, footer.index, version=None)  # A footer names no exo version.
 
     def _verify_state_hash(self, recorded: str, index: int, version: str | None) -> None:
         """Compare the state's hash with the recorded one. Report only the first mismatch, which causes later ones."""

@@ -445,8 +445,9 @@ def _describe_final_runner_state(state: State, runner_id: str, *, had_earlier_sh
     if runner is None:
         return "it is not in the state" + (", but its instance is" if instance is not None else "")
     status = f"it has been {runner.status.type} since record {runner.since_index}"
-    # A runner that shut down earlier is in the state only if it came back. Then no second shutdown followed.
-    shutdown_note = "no RunnerShutdown followed" if had_earlier_shutdown else "no RunnerShutdown was logged"
+    shutdown_note = "no RunnerShutdown was logged"
+    if had_earlier_shutdown:  # The log does have a shutdown, but the runner reported its current status after that.
+        shutdown_note = "no RunnerShutdown followed"
     if instance is None:
         return f"{status}, its instance is gone, and {shutdown_note}"
     shard = instance.shard_for_runner(runner_id)

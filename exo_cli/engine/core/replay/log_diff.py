@@ -110,14 +110,21 @@ class LogSummary:
 
 @dataclass(slots=True)
 class LogDiff:
-    """A comparison of several logs, built from the rows of `align_by_index`."""
+    """A comparison of several logs, built from the rows of `align_by_index`.
+
+    A log is "current" unless its node has replaced it with another node's snapshot. A log diverges at its first record
+    that differs from the authoritative record. `first_difference` describes the earliest divergence of a current log.
+    """
 
     logs: Sequence[LogSummary]
     first_difference: RecordDifference | None = None
     last_common_index: int = -1
 
     def observe(self, row: AlignedRecords) -> ComparableRecord | None:
-        """Compare the records at one index and return the authoritative one, or None if all are abandoned."""
+        """Compare the logs' records at one index, note which logs diverge there, and return the authoritative record.
+
+        That record must come from a current log that has not diverged. Return None if no such log has this index.
+        """
         for log_number, record in row.items():
             self.logs[log_number].add_record(record)
         candidates = [record for log_number, record in row.items() if self._is_current_and_undiverged(log_number)]
@@ -127,8 +134,8 @@ class LogDiff:
         for log_number, record in row.items():
             has_diverged_before = self.logs[log_number].divergence_index is not None
             if not has_diverged_before and record.content != authoritative.content:
-                self._record_divergence(log_number, record, authoritative, row)
-        if self.first_difference is None:  # The current logs still agree.
+                self._record_divergence(log_number, record, authoritative, row)  # This may set `first_difference`.
+        if self.first_difference is None:  # No current log has diverged so far.
             self.last_common_index = authoritative.index
         return authoritative
 
@@ -138,11 +145,7 @@ class LogDiff:
     def _record_divergence(
         self, log_number: int, record: ComparableRecord, authoritative: ComparableRecord, row: AlignedRecords
     ) -> None:
-        """Mark a log as diverged at `record`. `row` maps each log's number to that log's record at the same index.
-
-        A log is "current" unless its node has replaced it with another node's snapshot. The first current log to
-        diverge also sets `first_difference`.
-        """
+        """Mark a log as diverged at `record`. `row` has each log's record at the same index, by log number."""
         log = self.logs[log_number]
         log.divergence_index = record.index
         # Two records in one term mean that the term had two masters. Otherwise, another term's record won this index.
@@ -222,16 +225,15 @@ class UnreportedFailures:
 
     def iter_findings(self, state: State) -> Iterable[Finding]:
         """Yield one finding for each failure that the authoritative log lacks, with a remedy for the final `state`."""
-        keys_to_skip = self._reported  # At first, these are the failures that the authoritative log contains.
         for failure in self.failures:
-            key = (failure.id, failure.attempt)
-            if key in keys_to_skip:
+            failure_key = (failure.id, failure.attempt)
+            if failure_key in self._reported:  # Either by the authoritative log, or by an earlier finding.
                 continue
-            keys_to_skip.add(key)  # The journals may list the same failure again.
-            finding_key = (UNREPORTED, failure.id)  # The finding's kind and subject.
-            diagnostic = Diagnostic(self._explain_failure(failure, key), _suggest_remedy(failure, state))
+            self._reported.add(failure_key)  # The journals may list the same failure again.
+            kind_and_id = (UNREPORTED, failure.id)
+            diagnostic = Diagnostic(self._explain_failure(failure, failure_key), _suggest_remedy(failure, state))
             # The finding begins at the node's last log index before the failure, and cites that record as its evidence.
-            yield Finding.from_diagnostic(finding_key, diagnostic, index=failure.index, events=[failure.index])
+            yield Finding.from_diagnostic(kind_and_id, diagnostic, index=failure.index, events=[failure.index])
 
     def _explain_failure(self, failure: JournalFailure, key: tuple[str, int | None]) -> str:
         attempt = "" if failure.attempt is None else f" (attempt {failure.attempt})"

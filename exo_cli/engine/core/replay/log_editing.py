@@ -1,7 +1,7 @@
 """Edit, shrink and bisect an in-memory event log.
 
 Each experiment replays the events from the log's base state. Edits change everything after them, so recorded state
-hashes and command outcomes are ignored.
+hashes and command outcomes are ignored. Throughout, `placed` means events with their log indexes, not model placement.
 """
 
 import math
@@ -61,7 +61,7 @@ class InMemoryLog:
         return self.adopted.get(index) if state.index < index else None
 
     def check_invariants(self, placed: Sequence[IndexedEvent]) -> Findings:
-        """Replay the given events, which may be edited, from the base state and return the invariant violations.
+        """Replay the events in `placed`, such as an edited copy of this log's, and return the invariant violations.
 
         Where the node installed a snapshot, the log may skip events, so the replay continues from that snapshot.
         """
@@ -75,9 +75,9 @@ class InMemoryLog:
             # An inserted event repeats an existing index, so shift later events to keep the indexes increasing.
             index = max(state.index + 1, entry.index)
             at = entry.at if self.timed else None
-            affected = checker.before_apply(state, entry.event, index, at)
+            affected_entities = checker.before_apply(state, entry.event, index=index, at=at)
             fold_event(state, entry.event, index, at)
-            checker.after_apply(state, affected, entry.event, index, at)
+            checker.after_apply(state, affected_entities, entry.event, index=index, at=at)
             state.index = index
         checker.finish(state)
         last_at = placed[-1].at if placed and self.timed else None
@@ -129,7 +129,7 @@ def get_finding_signature(finding: Finding) -> tuple[Key, str]:
 
 
 def minimize_events(log: InMemoryLog, finding: Finding) -> list[IndexedEvent]:
-    """Return a 1-minimal list of events that reproduces a finding with the same explanation.
+    """Return a 1-minimal list of events that reproduces a finding's signature (its kind, ID and explanation).
 
     Narrow the log to related events first, so the search cost is independent of its length, then apply delta debugging
     (Zeller and Hildebrandt 2002).
@@ -142,31 +142,33 @@ def minimize_events(log: InMemoryLog, finding: Finding) -> list[IndexedEvent]:
     def reproduces(entries: Sequence[IndexedEvent]) -> bool:
         return signature in map(get_finding_signature, log.check_invariants(entries).sorted_by_index())
 
-    for candidates in chain(_iter_candidate_subsets(log, finding.id), [log.placed]):
-        if reproduces(candidates):
-            return _delta_debug(candidates, reproduces)
+    all_events = log.placed
+    for events in chain(_iter_candidate_subsets(log, finding.id), [all_events]):
+        if reproduces(events):
+            return _delta_debug(events, reproduces)
     raise KeyError(signature)
 
 
-def _iter_candidate_subsets(log: InMemoryLog, subject_id: str) -> Iterator[list[IndexedEvent]]:
-    """Yield three growing subsets of the log's events around the entity `subject_id`.
+def _iter_candidate_subsets(log: InMemoryLog, target_id: str) -> Iterator[list[IndexedEvent]]:
+    """Yield three growing subsets of the log's events around the entity `target_id`.
 
-    The first has the events that relate to the entity. The second adds the events whose subject (first related ID) is
-    its instance or node. The third has every event that relates to any of these entities.
+    Each event mentions some entities, and is mainly about the first. The target's neighborhood is the target itself,
+    plus the instances and nodes that any event mentions together with the target.
     """
     state = log.base.copy()
-    related_ids = {subject_id, *subject_id.split("/", 1)}  # A download's ID is NODE/MODEL.
-    ids_by_entry: list[tuple[IndexedEvent, list[str]]] = []
-    for entry in log.placed:
+    neighborhood = {target_id, *target_id.split("/", 1)}  # A download's ID is NODE/MODEL.
+    mentions: list[tuple[IndexedEvent, list[str]]] = []  # Each event, with the IDs of the entities that it mentions.
+    for entry in log.placed:  # All of the log's events.
         entities = list(iter_related_entities(state, entry.event))
         ids = [entity_id for _, entity_id in entities]
-        ids_by_entry.append((entry, ids))
-        if subject_id in ids:
-            related_ids.update(entity_id for entity_type, entity_id in entities if entity_type in {"instance", "node"})
+        mentions.append((entry, ids))
+        if target_id in ids:
+            neighborhood.update(entity_id for entity_type, entity_id in entities if entity_type in {"instance", "node"})
         fold_event(state, entry.event, entry.index, entry.at)
-    yield [entry for entry, ids in ids_by_entry if subject_id in ids]
-    yield [entry for entry, ids in ids_by_entry if subject_id in ids or (ids and ids[0] in related_ids)]
-    yield [entry for entry, ids in ids_by_entry if not related_ids.isdisjoint(ids)]
+    yield [entry for entry, ids in mentions if target_id in ids]
+    # Add the events that are mainly about the neighborhood, and finally all events that mention the neighborhood.
+    yield [entry for entry, ids in mentions if target_id in ids or (ids and ids[0] in neighborhood)]
+    yield [entry for entry, ids in mentions if neighborhood.intersection(ids)]
 
 
 def _delta_debug(

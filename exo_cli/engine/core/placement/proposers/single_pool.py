@@ -3,7 +3,7 @@
 A pipeline gives each rank a range of layers. In a tensor split, the ranks are "sliced": each holds a part of every
 layer, in proportion to its integer share. Shares can be uneven only if the model's card has `tensor_units`, which says
 how finely a layer divides. A member is a node that is considered as a rank, and its `runner` has the settings that
-determine its memory cost. `is_first` means rank 0, which also holds the embeddings.
+determine its memory cost. `is_first` means rank 0, which also holds the embeddings. A pool is RAM or a GPU's memory.
 """
 
 from bisect import bisect_right
@@ -42,7 +42,7 @@ from exo_cli.engine.core.strategies import load_strategy
 
 _MAX_PERMUTED_NODES = 3
 """`--strategy auto` tries every rank order of a split that has at most this many nodes."""
-_MAX_ORDERS_FOR_CUTS = 120
+_MAX_PERMUTATIONS = 120
 _SMALLEST_SHARE = 1
 
 
@@ -110,7 +110,11 @@ class _Member(NamedTuple):
 
 
 class SinglePoolProposer:
-    """Implements `Proposer`. A slow CPU is one that lacks the fast CPU kernels."""
+    """Implements `Proposer`.
+
+    A slow CPU lacks exo's fast CPU kernels, and therefore needs more memory. All ranks of a split use the same cache
+    and prefill settings, so if one rank is a slow CPU, every rank must reserve the larger amount of memory.
+    """
 
     def __init__(self, problem: PlacementProblem) -> None:
         self._problem = problem
@@ -144,18 +148,18 @@ class SinglePoolProposer:
         return self._problem.command.engine == "mlx" and is_tensor_parallel
 
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
-        """Yield the subsets of connected nodes that can form a split, each also without its slow CPUs."""
+        """Yield the subsets of a group of connected nodes from which the ranks of a split can be drawn."""
         subsets = [group]
         if self._forbids_gpu_cpu_mix:
-            on_gpus = tuple(node_id for node_id in group if node_id not in self._cpu_ids)
-            on_cpus = tuple(node_id for node_id in group if node_id in self._cpu_ids)
-            subsets = [on_gpus, on_cpus]
+            gpu_node_ids = tuple(node_id for node_id in group if node_id not in self._cpu_ids)
+            cpu_node_ids = tuple(node_id for node_id in group if node_id in self._cpu_ids)
+            subsets = [gpu_node_ids, cpu_node_ids]
         if self._problem.command.transport == "rdma":
             links = rdma_links(self._facts)
             subsets = [mesh for subset in subsets for mesh in find_meshes(subset, links)]
         for subset in subsets:
             yield subset
-            # One node without the CPU kernels enlarges the caches of all others.
+            # Also offer the subset without its slow CPUs, because the remaining ranks may then need less memory.
             yield tuple(node_id for node_id in subset if node_id not in self._slow_cpu_ids)
 
     def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
@@ -198,16 +202,18 @@ class SinglePoolProposer:
         return []
 
     def _list_rank_orders(self, members: Sequence[_Member]) -> Iterator[Sequence[_Member]]:
-        """Yield a rank order for each choice of rank 0, starting with the nodes that can encode images."""
-        best_case = self._list_capacities(members, has_rank0=False)  # Without the extra memory that rank 0 needs.
-        if not can_hold_model(best_case, self._card.n_layers, self._problem.rules):
+        """Yield the rank orders that are worth trying, or nothing if the members cannot hold the model in any order."""
+        best_case_capacities = self._list_capacities(members, with_rank0_costs=False)
+        if not can_hold_model(best_case_capacities, self._card.n_layers, self._problem.rules):
             return
+        # Try each member as rank 0. Rank 0 encodes the images, so start with the nodes that support vision.
         vision_first = sorted(members, key=lambda member: member.node_id not in self._vision_ids)
         for rank0 in vision_first:
             others = [member for member in members if member is not rank0]
             yield [rank0, *others]
-        if self._problem.cuts is not None:  # The blocks between cuts differ in size, so the whole order matters.
-            yield from islice(permutations(members), _MAX_ORDERS_FOR_CUTS)
+        # Some models can be split only at certain layers (`cuts`). With such uneven stages, the whole order matters.
+        if self._problem.cuts is not None:
+            yield from islice(permutations(members), _MAX_PERMUTATIONS)
 
     def _divide(self, order: Sequence[_Member]) -> Iterator[Plan]:
         """Yield the plans for one rank order, if it can hold the model.
@@ -265,12 +271,13 @@ class SinglePoolProposer:
         tensor_shares = split_shares(problem, capacities)
         return self._build_plan(members, ranges, tensor_shares)
 
-    def _choose_node_count(self, members: Sequence[_Member], sizes: Sequence[int]) -> int:
-        """Return the largest of `sizes` for which enough members can hold a layer, or else the smallest."""
-        min_size = sizes[0]
-        capacities = [self._get_capacity(member, min_size, is_first=False) for member in members]
-        n_usable = sum(capacity.max_layers > 0 for capacity in capacities)
-        return max((size for size in sizes if size <= n_usable), default=min_size)
+    def _choose_node_count(self, members: Sequence[_Member], allowed_counts: Sequence[int]) -> int:
+        """Return the largest allowed node count for which enough members can hold a layer, or else the smallest."""
+        min_count = min(allowed_counts)
+        # Neither the node count nor rank 0 is chosen yet, so judge each member as a later rank of the smallest split.
+        capacities = [self._get_capacity(member, min_count, is_first=False) for member in members]
+        n_usable_members = sum(capacity.max_layers > 0 for capacity in capacities)
+        return max((count for count in allowed_counts if count <= n_usable_members), default=min_count)
 
     def build(self, layout: Layout, context_tokens: int) -> Plan:
         return self._build_plan(self._list_members(layout.node_ids, context_tokens), layout.layers, layout.shares)
@@ -290,7 +297,7 @@ class SinglePoolProposer:
     def _build_shard(
         self, member: _Member, layers: range, tensor_slice: TensorSlice, *, is_first: bool
     ) -> PlannedShard:
-        """Build a member's shard with its memory. A CPU that upcasts weights to float32 does so only if they fit."""
+        """Build a member's shard: choose the precision of its weights, and reserve the memory that it then needs."""
         engine = self._problem.command.engine
         facts = self._facts[member.node_id]
 
@@ -298,10 +305,10 @@ class SinglePoolProposer:
             cost = self._get_cost(member.runner._replace(tensor_slice=tensor_slice, precision=precision))
             return cost.total_bytes(len(layers), is_first=is_first, start=layers.start)
 
-        # None leaves the precision to the runner. "stored" forbids the runner to upcast the weights.
-        precision: Precision | None = None
-        node_prefers_float32 = facts.widens
-        if member.runner.on_cpu and engine == "mlx" and node_prefers_float32:
+        # `facts.widens` means that the node's CPU backend upcasts weights to float32 when memory allows.
+        prefers_float32_weights = member.runner.on_cpu and engine == "mlx" and facts.widens
+        precision: Precision | None = None  # By default, the plan does not dictate a precision.
+        if prefers_float32_weights:  # If float32 weights do not fit, the node must keep the weights' stored dtype.
             precision = "float32" if count_bytes("float32") <= member.usable_bytes else "stored"
         memory_bytes = count_bytes(precision)
         devices = list[DeviceReservation]()
@@ -314,18 +321,20 @@ class SinglePoolProposer:
     # Costs and capacities
 
     def _list_members(self, node_ids: NodeSet, context_tokens: int) -> list[_Member]:
-        """Describe each node as a rank among `node_ids`: how its runner computes, and the memory that it may use."""
-        # Rank 0 sizes the caches and chunks of its whole group, so one node without the kernels decides.
-        fast_kernels = self._slow_cpu_ids.isdisjoint(node_ids)
+        """Return a member for each node, with the settings and memory that the node has in a split over `node_ids`."""
+        has_no_slow_cpu = self._slow_cpu_ids.isdisjoint(node_ids)
         budgets = self._problem.share_memory(node_ids)
         members = list[_Member]()
         for node_id in node_ids:
-            gguf_kernels = fast_kernels and self._facts[node_id].gguf_kernels
-            on_cpu = node_id in self._cpu_ids
-            has_vision = node_id in self._vision_ids
-            runner = _Runner(context_tokens, on_cpu, fast_kernels, gguf_kernels, has_vision)
+            runner = _Runner(
+                context_tokens,
+                on_cpu=node_id in self._cpu_ids,
+                fast_kernels=has_no_slow_cpu,
+                gguf_kernels=has_no_slow_cpu and self._facts[node_id].gguf_kernels,
+                has_vision=node_id in self._vision_ids,
+            )
             usable_bytes = min(budgets[node_id][pool] for pool in self._problem.pools[node_id])
-            members.append(_Member(node_id, runner, usable_bytes, self._card.n_layers))
+            members.append(_Member(node_id, runner, usable_bytes, max_layers=self._card.n_layers))
         return members
 
     def _limit_to_disk(self, member: _Member, n_nodes: int) -> _Member:
@@ -334,16 +343,16 @@ class SinglePoolProposer:
         is_short = n_layers < self._card.n_layers
         return member._replace(max_layers=0 if is_short and self._problem.is_sliced(n_nodes) else n_layers)
 
-    def _list_capacities(self, order: Sequence[_Member], *, has_rank0: bool = True) -> list[RankCapacity]:
-        """Return what each member can hold. Unless `has_rank0` is false, the first also has rank 0's extra costs."""
+    def _list_capacities(self, order: Sequence[_Member], *, with_rank0_costs: bool = True) -> list[RankCapacity]:
+        """Return what each member can hold. `with_rank0_costs` charges the first member for rank 0's extra memory."""
         n_nodes = len(order)
+        is_tensor_split = self._problem.is_sliced(n_nodes)
         allows_uneven_shares = self._card.tensor_units is not None
-        is_even_tensor_split = self._problem.is_sliced(n_nodes) and not allows_uneven_shares
-        # Only an even tensor split depends on the exact node count. `_get_capacity` caches its results, so pass 2 for
-        # every other split to get more cache hits.
-        equivalent_n_nodes = n_nodes if is_even_tensor_split else min(2, n_nodes)
+        capacity_depends_on_node_count = is_tensor_split and not allows_uneven_shares
+        # If the exact count does not matter, treat 3 or more nodes as 2, so that `_get_capacity` hits its cache.
+        equivalent_n_nodes = n_nodes if capacity_depends_on_node_count else min(n_nodes, 2)
         return [
-            self._get_capacity(member, equivalent_n_nodes, is_first=has_rank0 and rank == 0)
+            self._get_capacity(member, equivalent_n_nodes, is_first=with_rank0_costs and rank == 0)
             for rank, member in enumerate(order)
         ]
 

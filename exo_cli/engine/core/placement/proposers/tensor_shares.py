@@ -28,20 +28,22 @@ def split_shares(problem: PlacementProblem, ranks: Sequence[RankCapacity]) -> tu
         return ()
     if (units := problem.card.tensor_units) is None:  # The model can only be divided equally.
         return (1,) * len(ranks)
-    n_parts = units.total_share  # Each layer is divided into this many equal parts.
-    max_fractions = [rank.max_share for rank in ranks]  # The fraction of a layer that each rank's memory can hold.
-    max_parts = [int(n_parts * fraction) for fraction in max_fractions]
-    fits = min(max_parts) >= 1 and sum(max_parts) >= n_parts
-    if not fits:
+    total_share = units.total_share
+    # `RankCapacity.max_share` is a fraction. A rank with room for 1/4 of each layer may get a share of 16 out of 64.
+    max_fractions = [rank.max_share for rank in ranks]
+    share_limits = [int(total_share * fraction) for fraction in max_fractions]
+    model_fits = min(share_limits) >= 1 and sum(share_limits) >= total_share
+    if not model_fits:
         spare_bytes = [max(1, rank.spare_bytes) for rank in ranks]
-        return _to_lowest_terms(_divide(n_parts, weights=spare_bytes, limits=[n_parts] * len(ranks)))
+        return _to_lowest_terms(_divide(total_share, weights=spare_bytes, limits=[total_share] * len(ranks)))
 
     node_ids = [rank.node_id for rank in ranks]
-    speed_weights = _weigh_by_speed(problem, node_ids, min_weight=1 / n_parts)
-    shares = _divide_by_speed(n_parts, speed_weights, max_parts)
-    # A GPU's kernels are slower for some slice widths, so coarser shares may be faster.
+    speed_weights = _weigh_by_speed(problem, node_ids, min_weight=1 / total_share)
+    shares = _divide_by_speed(total_share, speed_weights, share_limits)
+    # GPU kernels pay a time penalty if a slice's width is not a multiple of, say, 64. Adjust the shares to avoid that.
     penalties = [list_penalties(problem.card, problem.state.nodes[node_id].facts.backends) for node_id in node_ids]
-    return _to_lowest_terms(align_shares(problem.card, shares, speed_weights, max_fractions, penalties))
+    aligned_shares = align_shares(problem.card, shares, speeds=speed_weights, limits=max_fractions, penalties=penalties)
+    return _to_lowest_terms(aligned_shares)
 
 
 def _weigh_by_speed(problem: PlacementProblem, node_ids: Sequence[str], min_weight: float) -> list[float]:
@@ -79,12 +81,13 @@ def _to_lowest_terms(shares: Sequence[int]) -> tuple[int, ...]:
 
 
 def _estimate_fixed_work(card: ModelCard, *, on_cpu: bool) -> float:
-    """Return the work per token that every rank does whatever its share, relative to the work that is divided."""
+    """Return the ratio of the bytes per token that every rank reads in full to the bytes that the ranks divide."""
     if card.layout is None:
         return 0.0
     specs = card.layout.layers
     replicated_bytes = sum(spec.replicated_bytes for spec in specs)
     divided_bytes = sum(spec.active_bytes for spec in specs) - replicated_bytes
-    overhead_weights = card.n_layers * _CPU_LAYER_OVERHEAD_WEIGHTS if on_cpu else 0
-    overhead_bytes = overhead_weights * bits_per_weight(card) / 8
+    # A CPU also spends time on each layer's norms and all-reduces. Count the weights that it could read in that time.
+    n_equivalent_weights = card.n_layers * _CPU_LAYER_OVERHEAD_WEIGHTS if on_cpu else 0
+    overhead_bytes = n_equivalent_weights * bits_per_weight(card) / 8
     return (replicated_bytes + overhead_bytes) / max(1, divided_bytes)

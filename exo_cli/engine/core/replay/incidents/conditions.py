@@ -13,6 +13,7 @@ from typing import Final
 from exo_cli.engine.core.health import LINK_KINDS, Condition, ConditionKind, Impact, diagnose_condition, impact_of
 from exo_cli.engine.core.replay.incidents.faults import (
     CONDITION_DETECTION_SECONDS,
+    HostInfo,
     Incident,
     InstanceInfo,
     Position,
@@ -79,10 +80,11 @@ def on_cleared(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """End the conditions that were cleared in the gap before a snapshot."""
-    keys = {Condition.model_validate_json(text).key for text in signal.conditions}
+    """End the faults whose conditions are no longer active in a snapshot, which may replace a stretch of the log."""
+    active_keys = {Condition.model_validate_json(condition_json).key for condition_json in signal.conditions}
     for fault in history.iter_uncleared("condition"):
-        if fault.signature not in keys:
+        assert fault.condition is not None
+        if fault.condition.key not in active_keys:
             _clear(history, fault, now)
 
 
@@ -128,17 +130,17 @@ def _continues_fault(history: FaultHistory, fault: Incident, condition: Conditio
     if fault.cleared is None:
         return True
     if impact_of(condition) is Impact.DISABLE:
-        return False  # This kind of condition keeps a node out of the cluster, so a rejoin proves that it had ended.
-    if not now.is_within(CORRELATION_SECONDS, fault.cleared):
+        return False  # A node cannot rejoin while it has such a condition, so the last occurrence really did end.
+    has_ended_recently = now.is_within(CORRELATION_SECONDS, start=fault.cleared)
+    hosts = (history.hosts.get(node_id) for node_id in _list_nodes(condition))
+    return has_ended_recently and any(_has_just_rejoined(host, fault, now) for host in hosts)
+
+
+def _has_just_rejoined(host: HostInfo | None, fault: Incident, now: Position) -> bool:
+    """Return whether a node joined the cluster after `fault` was detected, and at most `CORRELATION_SECONDS` ago."""
+    if host is None or host.joined is None:
         return False
-    for node_id in _list_nodes(condition):
-        host = history.hosts.get(node_id)
-        if host is None or host.joined is None:
-            continue
-        has_joined_since_fault = host.joined.index > fault.detected.index
-        if has_joined_since_fault and now.is_within(CORRELATION_SECONDS, host.joined):
-            return True
-    return False
+    return host.joined.index > fault.detected.index and now.is_within(CORRELATION_SECONDS, start=host.joined)
 
 
 def _find_onset(condition: Condition, master: str, now: Position) -> Position:

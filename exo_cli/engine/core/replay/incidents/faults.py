@@ -163,7 +163,7 @@ class Outage:
 
 @dataclass(slots=True)
 class Incident:
-    """A fault and its consequences.
+    """A fault (the root cause) and the further faults that it caused (`consequences`). `faults` lists all of them.
 
     Attributes:
         cause: With `remedy`, the fault's `Diagnostic`. Both name nodes by ID.
@@ -255,17 +255,18 @@ class Incident:
         return max(filter(None, ends), key=lambda end: end.index)
 
     def _list_required_ends(self) -> list[Position | None]:
-        """Return when each thing that keeps the incident open ended, with None for each that is still ongoing."""
-        if self.occurrences:  # This incident merges the repeats of a recurring fault, so it ends with the last repeat.
+        """Return the ends of the outages or faults that must be over before the incident is. None means ongoing."""
+        if self.occurrences:  # A recurring incident is over when all of its occurrences are.
             return [occurrence.end for occurrence in self.occurrences]
         outage_ends = [outage.end for outage in self.outages]
-        if self.condition:
-            # The root cause is a condition (a health problem, such as packet loss). The incident stays open until the
-            # models serve again and every health problem has cleared.
+        if self.condition:  # If the root cause is a condition, such as packet loss, all conditions must clear too.
             return outage_ends + [fault.cleared for fault in self.faults if fault.condition]
         if outage_ends:  # Any other incident is over once its outages are, even if the fault itself persists.
             return outage_ends
-        # No model went down, so the faults themselves decide. Health problems that were only consequences do not count.
+        return self._list_fault_ends()  # No model went down, so the faults themselves decide.
+
+    def _list_fault_ends(self) -> list[Position | None]:
+        """Return when the root cause and each of its consequences ended, leaving out conditions. None means ongoing."""
         faults = (fault for fault in self.faults if fault.condition is None)
         # A node's clean stop is over as soon as it starts.
         return [fault.start if fault.kind == "node_stopped" else fault.cleared for fault in faults]

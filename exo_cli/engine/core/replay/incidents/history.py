@@ -83,9 +83,10 @@ class FaultHistory:
         return [(incident, outage) for incident, outage in outages if outage.latest_instance_id == instance_id]
 
     def count_omitted(self, first_index: int) -> int:
-        """Return how many dropped incidents may lie at or after `first_index`.
+        """Return how many incidents may be missing from log index `first_index` onward: all omitted ones, or 0.
 
-        Ended incidents are dropped oldest first, so the answer is 0 if one from before that index is still kept.
+        A full history omits its oldest ended incident. So if the history still has an ended incident from before
+        `first_index`, all the omitted incidents are assumed to be from before `first_index` too.
         """
         has_older_incident = any(incident.end and incident.start.index < first_index for incident in self.incidents)
         return 0 if has_older_incident else self.n_omitted
@@ -99,20 +100,13 @@ class FaultHistory:
         return (incident for incident in self.incidents if incident.kind in kinds and incident.cleared is None)
 
     def open_outage(self, incident: Incident, instance_id: str, instance: InstanceInfo) -> None:
-        """Add an instance's outage to `incident`, and blame the incident for the instance's interrupted requests."""
+        """Add an instance's outage to `incident`, with the requests that were interrupted or moved to a replica."""
         outage = Outage(instance.model_id, instance.placement_id, [instance_id], instance.node_ids)
         incident.outages.append(outage)
         if instance.deleted is not None:
             self.apply_deletion(outage, instance)
-        # Skip the requests that failed more than `REQUEST_LEAD_SECONDS` before the incident began.
-        incident.add_requests(
-            task_id
-            for task_id, interrupted_at in instance.interrupted.items()
-            if incident.start.is_within(REQUEST_LEAD_SECONDS, start=interrupted_at)
-        )
-        # Requests that already moved to a replica have incidents of their own. Merge those into this incident.
+        _move_interrupted_requests(instance, incident)
         self._absorb_migrations(incident, instance)
-        instance.interrupted.clear()  # No later incident may be blamed for these requests.
         self.may_have_outages = True  # `list_open_outages` skips its search while this flag is false.
 
     def _absorb_migrations(self, incident: Incident, instance: InstanceInfo) -> None:
@@ -124,20 +118,32 @@ class FaultHistory:
                 self.incidents.remove(migration)
 
     def apply_deletion(self, outage: Outage, instance: InstanceInfo) -> None:
-        """Set the status of an outage whose instance was deleted, by whether its model will be rescheduled."""
+        """Update an outage whose instance was deleted, depending on whether the model will get another instance."""
         if instance.is_rescheduled:
             outage.status = "pending"
-            for replacement_id, replacement in self.instances.items():  # During a drain, one already exists.
+            # When a node is drained, the replacement is created first, so look for it among the live instances.
+            for replacement_id, replacement in self.instances.items():
                 if replacement.placement_id == instance.placement_id:
                     outage.move_to(replacement_id, replacement)
                     if replacement.is_serving:
                         outage.status = "recovered"
-                        outage.end = instance.deleted
+                        outage.end = instance.deleted  # The log position of the deletion.
         elif instance.delete_reason == DeleteReason.NODE_LOST:
-            outage.status = "unplaced"
+            outage.status = "unplaced"  # Nobody asked for this deletion, so the outage lasts until the model is back.
         else:
             outage.status = "deleted"
             outage.end = instance.deleted
+
+
+def _move_interrupted_requests(instance: InstanceInfo, incident: Incident) -> None:
+    """Empty `instance.interrupted`, and add to `incident` the requests that are recent enough to be its effects."""
+    task_ids = list[str]()
+    for task_id, interrupted_at in instance.interrupted.items():
+        seconds_before_incident = incident.start.seconds_since(interrupted_at) or 0.0  # 0 if the times are unknown.
+        if seconds_before_incident <= REQUEST_LEAD_SECONDS:
+            task_ids.append(task_id)
+    incident.add_requests(task_ids)
+    instance.interrupted.clear()
 
 
 def put_bounded(mapping: dict[str, _V], key: str, value: _V, limit: int) -> None:

@@ -4,7 +4,8 @@ Each `on_*` function handles the signal of that name at the log position `now`. 
 outage for each instance that it kept from serving. A placement is the desired model that successive instances serve.
 
 `incident.cleared` is when the fault itself ended. The incident stays open (`incident.end` is None) for as long as one
-of its outages lasts. `incident.cause` is a message, and `incident.root_cause` is a broad category, such as "disk".
+of its outages lasts. An incident's `cause` is a message, its `failure_cause` is an error code, and its `root_cause` is
+a broad category, such as "disk".
 """
 
 from collections.abc import Mapping
@@ -197,44 +198,42 @@ def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) ->
 
 
 def on_runner_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Record a runner's failure in a new or continued incident, and open an outage of the runner's instance."""
+    """Mark a failed runner's instance as down. If the failure is news, also record it in an incident with an outage."""
     if (instance := history.instances.get(signal.instance_id)) is None:
         return
-    on_instance_down(history, signal, now)
+    on_instance_down(history, signal, now)  # Notes when the instance stopped serving, and which requests it dropped.
     kind = _classify_failure(signal, instance)
     continued_incident = _find_runner_incident(history, signal, kind, now)
-    if _is_symptom_of_other_fault(history, signal, continued_incident):
+    if _is_symptom_of_other_fault(history, signal, continued_incident) or _is_duplicate(signal, continued_incident):
         return
-    incident = _count_failure_in_incident(history, signal, kind, continued_incident, now)
-    if incident is None:  # The failure was already reported, and this report adds nothing.
-        return
-    _record_failure(incident, signal, kind, now)
+    incident = _open_or_continue_incident(history, signal, kind, continued_incident, now)
+    _copy_failure_details(incident, signal, kind, now)
     incident.outages.clear()  # A runner's incident has exactly one outage, so the new outage replaces any earlier one.
     history.open_outage(incident, signal.instance_id, instance)
 
 
-def _count_failure_in_incident(
-    history: FaultHistory, failure: Signal, kind: IncidentKind, continued_incident: Incident | None, now: Position
-) -> Incident | None:
-    """Count a runner's failure in `continued_incident`, or in a new incident if that is None. Return the incident.
+def _is_duplicate(failure: Signal, continued_incident: Incident | None) -> bool:
+    """Return whether `continued_incident` already covers a runner's failure, so that the report adds nothing."""
+    was_already_reported = failure.is_repeat  # By another rank, or before a snapshot.
+    if continued_incident is None or not was_already_reported:
+        return False
+    # When one rank crashes, another rank may first report a lost connection. The report of the crash is then news.
+    reveals_crash = continued_incident.kind == "connection_lost" and not failure.is_network
+    return not reveals_crash
 
-    Return None if the failure was already reported and this report adds nothing.
-    """
+
+def _open_or_continue_incident(
+    history: FaultHistory, failure: Signal, kind: IncidentKind, continued_incident: Incident | None, now: Position
+) -> Incident:
+    """Return the incident that a runner's failure belongs to, which may be new, with the failure counted in it."""
     if continued_incident is None:
         incident = Incident(kind, root_cause="runner", start=now, node_id=failure.node_id, cause=failure.detail)
         incident.cleared = now  # The failure itself is over at once. The outage will keep the incident open.
         return history.add_incident(incident)
-    if not failure.is_repeat:  # `is_repeat` means that it was already reported, by another rank or before a snapshot.
-        continued_incident.count += 1
-        return continued_incident
-
-    # A repeat matters only if it reveals the crash behind a connection loss that another rank reported first.
-    reveals_crash = continued_incident.kind == "connection_lost" and not failure.is_network
-    if not reveals_crash:
-        return None
-    if continued_incident.count > 1:
-        return continued_incident  # An incident with several connection losses is never merged into an earlier crash.
-    return _merge_into_earlier_crash(history, continued_incident, failure, kind, now)
+    if failure.is_repeat:  # The caller drops duplicates, so this is a crash first reported as a lost connection.
+        return _merge_into_earlier_crash(history, connection_loss=continued_incident, crash=failure, now=now)
+    continued_incident.count += 1
+    return continued_incident
 
 
 def _is_symptom_of_other_fault(history: FaultHistory, failure: Signal, continued_incident: Incident | None) -> bool:
@@ -249,16 +248,22 @@ def _is_symptom_of_other_fault(history: FaultHistory, failure: Signal, continued
 
 
 def _merge_into_earlier_crash(
-    history: FaultHistory, connection_loss: Incident, crash: Signal, kind: IncidentKind, now: Position
+    history: FaultHistory, connection_loss: Incident, crash: Signal, now: Position
 ) -> Incident:
-    """If `crash` repeats an earlier incident, merge `connection_loss` into that. Return the incident that remains."""
-    earlier = _find_runner_incident(history, crash, kind, now, excluded=connection_loss)
-    if earlier is None:
+    """Return the incident for a `crash` that another rank first reported as the incident `connection_loss`.
+
+    If the instance crashed in the same way shortly before, `connection_loss` is merged into that earlier incident.
+    """
+    if connection_loss.count > 1:
+        return connection_loss  # It stands for several lost connections, and one crash explains only the last.
+    # `connection_loss` is still open, so the search would find it first unless it is excluded.
+    earlier_crash = _find_runner_incident(history, crash, "runner_crashed", now, excluded=connection_loss)
+    if earlier_crash is None:
         return connection_loss
-    earlier.absorb(connection_loss)
-    earlier.count += 1
+    earlier_crash.absorb(connection_loss)  # This takes over the interrupted requests, but not the count.
+    earlier_crash.count += 1
     history.incidents.remove(connection_loss)
-    return earlier
+    return earlier_crash
 
 
 def _classify_failure(signal: Signal, instance: InstanceInfo) -> IncidentKind:
@@ -272,7 +277,7 @@ def _classify_failure(signal: Signal, instance: InstanceInfo) -> IncidentKind:
     return "placement_failed"
 
 
-def _record_failure(incident: Incident, signal: Signal, kind: IncidentKind, now: Position) -> None:
+def _copy_failure_details(incident: Incident, signal: Signal, kind: IncidentKind, now: Position) -> None:
     """Overwrite an incident's details with those of its latest runner failure."""
     incident.kind = kind
     incident.node_id = signal.node_id
@@ -330,26 +335,31 @@ def _open_download_outages(history: FaultHistory, incident: Incident) -> None:
 
 
 def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Record any damaged files that a failed download was replacing, then open or update the failure's incident."""
-    on_files_damaged(history, signal, now)
-    is_new_failure = not signal.is_repeat  # A repeat is an old failure that a snapshot of the state lists again.
-    category = _ROOT_CAUSES.get(signal.failure_cause, "other")
-    # An incident is uncleared until its download completes, but it ends earlier if all its outages have ended.
-    for earlier in history.iter_uncleared("download_failed"):
-        if _is_same_download(earlier, signal) and earlier.end is None:  # It failed again. Keep the latest details.
-            earlier.cause = signal.detail  # The error message.
-            earlier.failure_cause = signal.failure_cause  # The error code, if there is one.
-            earlier.root_cause = category
-            if is_new_failure:
-                earlier.count += 1
-            return
-    incident = Incident("download_failed", category, start=now, node_id=signal.node_id, cause=signal.detail)
+    """Open an incident for a failed download, or update the open incident of the download's previous failure."""
+    if signal.files:  # The download was replacing damaged files, which get a separate incident.
+        on_files_damaged(history, signal, now)
+    is_new_failure = not signal.is_repeat  # A snapshot of the state also lists the failures from before the snapshot.
+    root_cause = _ROOT_CAUSES.get(signal.failure_cause, "other")
+    if (open_incident := _find_open_download_incident(history, signal)) is not None:
+        open_incident.cause = signal.detail
+        open_incident.failure_cause = signal.failure_cause
+        open_incident.root_cause = root_cause
+        if is_new_failure:
+            open_incident.count += 1
+        return
+    incident = Incident("download_failed", root_cause, start=now, node_id=signal.node_id, cause=signal.detail)
     incident.model_id = signal.model_id
     incident.failure_cause = signal.failure_cause
     incident.is_timeout = signal.is_timeout
     _open_download_outages(history, incident)
     if is_new_failure or incident.outages:  # An old failure matters only if it keeps an instance from serving.
         history.add_incident(incident)
+
+
+def _find_open_download_incident(history: FaultHistory, signal: Signal) -> Incident | None:
+    """Return the incident of an earlier failure of the signal's download, if that incident is still open."""
+    incidents = history.iter_uncleared("download_failed")
+    return next((each for each in incidents if _is_same_download(each, signal) and each.end is None), None)
 
 
 def on_download_completed(history: FaultHistory, signal: Signal, now: Position) -> None:

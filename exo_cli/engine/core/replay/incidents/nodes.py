@@ -1,7 +1,11 @@
 """Track the faults of nodes, of the links between them, and changes of master.
+
 Each `on_*` function handles a signal at the log position `now`. An `Incident` is one fault, which lasts from `start`
 until it is `cleared`. An instantaneous fault has both set to `now`. An incident's `root_cause` is a category, and its
 `cause` is a message. It has an outage for each model instance that it kept from serving.
+
+An absence is an incident that lasts until a node is back. A loss is an absence that began without a clean stop. The
+master deletes a lost node's instances just before it logs the loss, so `history.lost_instance_ids` saves their IDs.
 """
 
 from exo_cli.engine.core.diagnostics import NODE_LOST
@@ -14,6 +18,7 @@ from exo_cli.engine.core.replay.incidents.faults import (
     HostInfo,
     Incident,
     IncidentKind,
+    InstanceInfo,
     Position,
     RootCause,
 )
@@ -21,6 +26,7 @@ from exo_cli.engine.core.replay.incidents.history import CORRELATION_SECONDS, Fa
 from exo_cli.engine.core.replay.signals import Signal
 
 MAX_HOSTS = 1000
+_LEFT_FOR_GOOD_REASONS = frozenset({"left", "retired"})
 _LEFT_CLUSTER_MESSAGE = "it left the cluster"
 _LOSS_MESSAGES = {"silent": "its heartbeats stopped", "impaired": "the master removed it until it works again"}
 _IMPAIRED_REMEDY = Hint("exo status --check", "run this on {host}, whose node rejoins once it works")
@@ -32,41 +38,44 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
     old_host = history.hosts.get(node_id)
     has_restarted = old_host is not None and old_host.incarnation != signal.incarnation
     address_change = _describe_address_change(old_host, signal)
-    name = signal.detail
-    if name == node_id:  # A report that lacks the node's name has the ID instead, so keep any name that is known.
-        name = history.host_names.get(node_id, node_id)
+    reported_name = signal.detail  # If the report lacks the node's name, this is the node's ID.
+    name = reported_name if reported_name != node_id else history.host_names.get(node_id, node_id)
     put_bounded(history.host_names, node_id, name, MAX_HOSTS)
     put_bounded(history.hosts, node_id, _update_host(old_host, signal, now), MAX_HOSTS)
     confirm_recovery(history, node_id, now)
 
-    unexplained_losses = _end_absences(history, signal, name, now)
+    unexplained_losses = _end_absences(history, node_id, now)
+    _end_upstream_absences(history, signal, name, now)
     for loss in unexplained_losses:
         _explain_loss(loss, address_change, has_restarted=has_restarted)
-    is_loss_blamed_on_address = bool(unexplained_losses and address_change) and not has_restarted
 
-    was_believed_running = old_host is not None and old_host.is_expected
-    if was_believed_running and has_restarted:
+    if has_restarted and old_host is not None and old_host.is_expected:  # The master never noticed the node was down.
         _report_restart(history, node_id, now)
-    if address_change and not is_loss_blamed_on_address and not signal.is_client:
+    if signal.is_client:
+        return  # A client node runs no models, so its address does not matter.
+    is_address_change_reported = any(loss.root_cause == "address" for loss in unexplained_losses)
+    if address_change and not is_address_change_reported:
         incident = Incident("address_changed", root_cause="address", start=now, node_id=node_id, cause=address_change)
         incident.cleared = now
         history.add_incident(incident)
         _open_node_outages(history, incident)
 
 
-def _end_absences(history: FaultHistory, signal: Signal, node_name: str, now: Position) -> list[Incident]:
-    """Clear the incidents that list the signal's node as absent. Return those that are losses of unknown cause."""
-    is_upstream_log = now.at is None and not signal.addresses  # The upstream exo project logs no times or addresses.
-    unexplained_losses: list[Incident] = []
-    for incident in history.iter_uncleared(*ABSENCE_KINDS):
-        if incident.node_id == signal.node_id:
-            incident.cleared = now
-            was_removed_as_unhealthy = incident.reason == "impaired"
-            if incident.kind == "node_lost" and not was_removed_as_unhealthy:
-                unexplained_losses.append(incident)
-        elif is_upstream_log and history.host_names.get(incident.node_id) == node_name:
-            incident.cleared = now  # Upstream exo gives a node a new ID at each start, so only the name matches.
-    return unexplained_losses
+def _end_absences(history: FaultHistory, node_id: str, now: Position) -> list[Incident]:
+    """Clear the absences of a node that is back. Return the losses among them that have no explanation yet."""
+    absences = [absence for absence in history.iter_uncleared(*ABSENCE_KINDS) if absence.node_id == node_id]
+    for absence in absences:
+        absence.cleared = now
+    # An "impaired" node was removed by the master as unhealthy, which already explains that loss.
+    return [absence for absence in absences if absence.kind == "node_lost" and absence.reason != "impaired"]
+
+
+def _end_upstream_absences(history: FaultHistory, signal: Signal, node_name: str, now: Position) -> None:
+    """In a log of the upstream exo project, clear a node's absences by name, because its ID changes at each start."""
+    is_upstream_log = now.at is None and not signal.addresses  # Upstream exo logs no times or addresses.
+    for absence in history.iter_uncleared(*ABSENCE_KINDS):
+        if is_upstream_log and history.host_names.get(absence.node_id) == node_name:
+            absence.cleared = now
 
 
 def _explain_loss(loss: Incident, address_change: str | None, *, has_restarted: bool) -> None:
@@ -114,55 +123,53 @@ def _describe_address_change(old: HostInfo | None, signal: Signal) -> str | None
 
 
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """Open an incident for a node that is gone, with an outage for each instance on it.
-
-    The node may have timed out, been removed as unhealthy ("impaired"), been stopped, or left the cluster for good.
-    """
-    node_id = signal.node_id
-    reason = signal.detail
-    has_left = reason in {"left", "retired"}
-    members_before_loss = history.list_expected()  # The nodes that were expected to be running until now.
-    if has_left:
-        _retire(history, node_id, now)
-    if (host := history.hosts.get(node_id)) is not None:
-        if not host.is_member:  # An earlier signal has already reported that this node is gone.
-            # Forget the instances that were just deleted with this node, so that no later incident is blamed for them.
-            history.lost_instance_ids.clear()
-            return
+    """Open an incident for a node that is gone, with an outage for each instance on it."""
+    if signal.detail in _LEFT_FOR_GOOD_REASONS:
+        _clear_incidents_of_departed_node(history, signal.node_id, now)
+    host = history.hosts.get(signal.node_id)
+    if host is not None and not host.is_member:  # An earlier signal has already reported that this node is gone.
+        history.lost_instance_ids.clear()  # These are this node's instances, so no later incident may claim them.
+        return
+    incident = _build_gone_node_incident(history, signal, now)
+    if host is not None:
         host.is_member = False
-
-    if has_left:
-        incident = Incident("node_left", root_cause="stop", start=now, node_id=node_id, cause=_LEFT_CLUSTER_MESSAGE)
-        incident.cleared = now  # Nothing waits for the node to return.
-        incident.is_retired = True
-    elif reason == "stopped":
-        cause = "it was shut down cleanly"
-        incident = Incident("node_stopped", root_cause="stop", start=now, node_id=node_id, cause=cause)
-    else:
-        incident = _build_loss_incident(history, signal, now)
-        incident.member_ids = members_before_loss
-    remedy_template = _IMPAIRED_REMEDY if reason == "impaired" else NODE_LOST.remedy
-    incident.remedy = fill_hint(remedy_template, host=node_id)
     _open_node_outages(history, incident)
-    if not has_left or incident.outages:  # Leaving is an incident only if a model went down.
+    has_left_without_outage = incident.kind == "node_left" and not incident.outages
+    if not has_left_without_outage:
         history.add_incident(incident)
 
 
-def _build_loss_incident(history: FaultHistory, signal: Signal, now: Position) -> Incident:
-    """Return the incident of a node that was lost without a clean stop."""
-    reason_code = signal.detail  # For example "silent", which means that the node's heartbeats stopped.
-    message = _LOSS_MESSAGES.get(reason_code, reason_code)
-    incident = Incident("node_lost", root_cause="host", start=now, node_id=signal.node_id, cause=message)
-    incident.peer_id = signal.peer_id  # The master that noticed the loss.
-    incident.reason = reason_code
-    follows_election = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
-    if reason_code == "silent" and not follows_election:
-        # `latency_seconds` is how long the fault may have gone undetected. Its longer default allows for an election.
-        incident.latency_seconds = TIMEOUT_SECONDS
+def _build_gone_node_incident(history: FaultHistory, signal: Signal, now: Position) -> Incident:
+    """Return the incident of a node that left the cluster for good, was stopped, or was lost."""
+    node_id = signal.node_id
+    reason = signal.detail
+    if reason in _LEFT_FOR_GOOD_REASONS:
+        incident = Incident("node_left", root_cause="stop", start=now, node_id=node_id, cause=_LEFT_CLUSTER_MESSAGE)
+        incident.is_retired = True  # The node will not return, so the fault is over at once.
+        incident.cleared = now
+    elif reason == "stopped":
+        cause = "it was shut down cleanly"
+        incident = Incident("node_stopped", root_cause="stop", start=now, node_id=node_id, cause=cause)
+    else:  # The node's heartbeats stopped ("silent"), or the master removed the node as unhealthy ("impaired").
+        message = _LOSS_MESSAGES.get(reason, reason)
+        incident = Incident("node_lost", root_cause="host", start=now, node_id=node_id, cause=message, reason=reason)
+        incident.peer_id = signal.peer_id  # The master that noticed the loss.
+        incident.member_ids = history.list_expected()  # The nodes that were believed to be running until now.
+        incident.latency_seconds = _find_max_detection_delay(history, reason, now)
+    remedy_template = _IMPAIRED_REMEDY if reason == "impaired" else NODE_LOST.remedy
+    incident.remedy = fill_hint(remedy_template, host=node_id)
     return incident
 
 
-def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
+def _find_max_detection_delay(history: FaultHistory, reason: str, now: Position) -> float:
+    """Return how many seconds a node's loss may have gone undetected before it was logged at `now`."""
+    is_master_new = history.master_since is not None and now.is_within(DETECTION_SECONDS, start=history.master_since)
+    if reason == "silent" and not is_master_new:
+        return TIMEOUT_SECONDS  # An established master notices a silent node as soon as its heartbeats time out.
+    return DETECTION_SECONDS  # This general limit is longer, and leaves time to elect a new master first.
+
+
+def _clear_incidents_of_departed_node(history: FaultHistory, node_id: str, now: Position) -> None:
     """Clear every incident that involves a node that has left the cluster for good, or waits for it to rejoin.
 
     A recent stop of the node is reclassified as its departure, and is deleted if no model went down.
@@ -189,21 +196,19 @@ def _retire(history: FaultHistory, node_id: str, now: Position) -> None:
 def _open_node_outages(history: FaultHistory, incident: Incident) -> None:
     """Open an outage in `incident` for each instance that the node's fault took down.
 
-    An instance can go down before the node's fault is detected. If only lost connections were blamed so far, those
-    lost connections are symptoms of the node's fault, and `incident` is backdated to when the instance went down.
+    Ranks often lose their connections before the node's fault is detected. `incident` is then backdated to when the
+    instance went down, and absorbs the incidents of those lost connections.
     """
-    for instance_id in _claim_candidate_instances(history, incident):
-        instance = history.instances.get(instance_id) or history.deleted_instances.get(instance_id)
-        if instance is None or incident.node_id not in instance.node_ids:
-            continue
-        down_since = instance.down_since
+    instances = _find_instances_on_node(history, incident)
+    history.lost_instance_ids.clear()  # Only one incident may be blamed for these instances.
+    for instance_id, instance in instances.items():
         earlier_incidents = [earlier for earlier, _outage in history.list_open_outages(instance_id)]
-        has_other_cause = any(earlier.kind != "connection_lost" for earlier in earlier_incidents)
-        if down_since is not None and not has_other_cause:
-            _backdate(history, incident, down_since, symptoms=earlier_incidents)
-        elif incident.kind == "address_changed":
-            continue  # The instance is still up, or is down for another reason, so the new address is not to blame.
-        history.open_outage(incident, instance_id, instance)
+        only_connections_failed = all(earlier.kind == "connection_lost" for earlier in earlier_incidents)
+        if instance.down_since is not None and only_connections_failed:
+            _backdate(history, incident, instance.down_since, symptoms=earlier_incidents)
+            history.open_outage(incident, instance_id, instance)
+        elif incident.kind != "address_changed":  # Unlike other node faults, a new address need not stop an instance.
+            history.open_outage(incident, instance_id, instance)
 
 
 def _backdate(history: FaultHistory, incident: Incident, down_since: Position, symptoms: list[Incident]) -> None:
@@ -217,20 +222,18 @@ def _backdate(history: FaultHistory, incident: Incident, down_since: Position, s
             history.incidents.remove(symptom)
 
 
-def _claim_candidate_instances(history: FaultHistory, incident: Incident) -> list[str]:
-    """Return the IDs of the instances that a node's incident might affect. The caller checks which use the node.
-
-    The master deletes a lost node's instances just before it logs the loss, and `lost_instance_ids` collects them.
-    That list is emptied here, so that only one incident is blamed for them.
-    """
+def _find_instances_on_node(history: FaultHistory, incident: Incident) -> dict[str, InstanceInfo]:
+    """Return by ID the instances that use an incident's node, including those that were just deleted with the node."""
     instance_ids = [*history.instances, *history.lost_instance_ids]
-    history.lost_instance_ids.clear()
-    is_node_missing = incident.kind in ABSENCE_KINDS
-    for _, outage in history.list_open_outages():
-        awaits_rescheduling = outage.status == "pending"
-        if awaits_rescheduling and is_node_missing:  # The model is already down, but may need this node to come back.
-            instance_ids.append(outage.latest_instance_id)
-    return list(dict.fromkeys(instance_ids))
+    open_outages = history.list_open_outages()
+    if incident.kind in ABSENCE_KINDS:  # A model that awaits rescheduling may need the absent node to come back.
+        instance_ids += [outage.latest_instance_id for _, outage in open_outages if outage.status == "pending"]
+    instances = dict[str, InstanceInfo]()
+    for instance_id in instance_ids:
+        instance = history.instances.get(instance_id) or history.deleted_instances.get(instance_id)
+        if instance is not None and incident.node_id in instance.node_ids:
+            instances[instance_id] = instance
+    return instances
 
 
 def on_node_refused(history: FaultHistory, signal: Signal, now: Position) -> None:
@@ -258,11 +261,15 @@ def on_link_fault(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def on_link_restored(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """End the faults of a link that works again, and their outages of instances that are still serving."""
+    """Clear the faults of a link that works again, and end the outages of the instances that never noticed them.
+
+    A link fault opens an outage for each instance that uses the link, but an idle instance may not fail at all.
+    """
+    link_address = signal.addresses[0]  # A link signal has one address, at which the link reaches `signal.node_id`.
     for incident in history.iter_uncleared("link_lost", "port_blocked"):
-        if (incident.node_id, incident.address) == (signal.node_id, signal.addresses[0]):
+        if incident.node_id == signal.node_id and incident.address == link_address:
             incident.cleared = now
-            for outage in incident.outages:  # an idle ring may have outlasted the fault
+            for outage in incident.outages:
                 instance = history.instances.get(outage.latest_instance_id)
                 if outage.end is None and instance and instance.is_serving:
                     outage.status = "recovered"
