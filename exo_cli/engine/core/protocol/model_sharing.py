@@ -16,7 +16,6 @@ FetchStatus = Literal["nothing", "waiting", "fetching"]
 """How a node is obtaining its missing files: not at all, by waiting for peers, or from the hub."""
 
 PEER_STALL_SECONDS = 20.0
-_OFFLINE_WAIT_SECONDS = PEER_STALL_SECONDS / 4
 _MAX_ATTEMPTS = 2
 
 
@@ -115,7 +114,7 @@ class DownloadCoordinator:
             return False
         if self._is_offline:
             # Peers are this node's only source, so give them some time to start a download before giving up.
-            return now - self._last_peer_activity >= _OFFLINE_WAIT_SECONDS
+            return now - self._last_peer_activity >= PEER_STALL_SECONDS / 4
         # A peer that has asked this node for the model is waiting for the model too.
         waiting = self._requesters | self._active_peers("waiting", now)
         rivals = self._filter_overlapping_peers(waiting, missing_files)
