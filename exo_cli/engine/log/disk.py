@@ -40,7 +40,7 @@ from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.system.home.paths import PidLock
 
 _NEW_SEGMENT_TMP = "new.tmp"
-_RESTART_TMP = "restart.tmp"
+_RESET_TMP = "restart.tmp"
 _REPAIRED_SUFFIX = ".repaired"
 
 
@@ -168,11 +168,11 @@ class DiskLog:
                 until it is reopened, which completes the move.
         """
         assert self._writer is not None, "the log is closed"
-        self._stage_segment(_RESTART_TMP, header)
+        self._stage_segment(_RESET_TMP, header)
         try:
             self._discard_repair()
             self._archive_segments(f"{self.last_term}-{self.last_index}")
-            self._activate_segment(_RESTART_TMP, header)
+            self._activate_segment(_RESET_TMP, header)
         except OSError:
             self._writer.is_broken = True
             raise
@@ -257,7 +257,7 @@ class DiskLog:
         (self.directory / _NEW_SEGMENT_TMP).unlink(missing_ok=True)
         clean_up_compression(self.directory)
         self._resume_repair()
-        self._resume_restart()
+        self._resume_reset()
         self._find_readable_segments()
         while self._segments:
             if self._load_newest_segment(visit):
@@ -323,13 +323,13 @@ class DiskLog:
             self._complete_repair(header, "interrupted")
         self._discard_repair()
 
-    def _resume_restart(self) -> None:
-        """Complete a reset that a crash interrupted after its new segment was staged, and discard any other."""
-        if (header := self._read_staged_header(_RESTART_TMP)) is not None:
+    def _resume_reset(self) -> None:
+        """Complete a log reset that a crash interrupted, or cancel the reset if its new segment is incomplete."""
+        if (header := self._read_staged_header(_RESET_TMP)) is not None:
             self.warnings.append(f"completed an interrupted reset of the log in {self.directory}")
-            self._archive_segments("interrupted")
-            self._activate_segment(_RESTART_TMP, header)
-        (self.directory / _RESTART_TMP).unlink(missing_ok=True)
+            self._archive_segments(suffix="interrupted")  # The old segments move to `abandoned/<time>-interrupted/`.
+            self._activate_segment(_RESET_TMP, header)
+        (self.directory / _RESET_TMP).unlink(missing_ok=True)
 
     def _archive_segments(self, suffix: str, first_name: str = "") -> None:
         """Move the segments from `first_name` onward to a new directory under `abandoned/`."""

@@ -203,7 +203,9 @@ class _SegmentScanner:
         self.peeked_batch: list[bytes] | None = None  # Lines that were read ahead to detect the end of the input.
         self.line_number = 0
         self.offset = 0
-        self.last_line: SegmentLine | None = None  # The latest valid line, or None until the header has been read.
+        self.expects_header = True
+        self.last_valid_line: SegmentLine | None = None
+        self.resume_position: ScanPosition | None = None
 
     def seek(self, start: ScanPosition) -> None:
         """Advance to `start`, discarding input if the stream is not seekable."""
@@ -214,46 +216,44 @@ class _SegmentScanner:
                 break
             position += len(chunk)
         self.offset = start.offset
-        self.line_number = start.number
-        # A stand-in for the preceding line, so that the scan expects no header and errors name the right record.
-        self.last_line = SegmentFooter(index=start.record, term=0, state_hash="")
+        self.line_number = start.number  # The number of the line before `start`.
+        self.expects_header = False
+        self.resume_position = start  # Error messages count records from here.
 
     def scan(self) -> Iterator[ScanItem]:
         """Yield the remaining lines of the segment.
 
-        A `TornTail` follows if the segment is empty, or if it is the newest and lacks its final newline.
+        If the segment is empty, or is the newest and lacks only its final newline, yield a `TornTail` of zero bytes.
         """
         batch = self._next_batch()
-        if not batch and self.last_line is None:  # The segment is empty.
+        if not batch and self.expects_header:  # The segment is empty.
             yield TornTail(self.path, self.offset, bytes=0)
             return
         if self.is_file and self.is_export:  # The user may have named a file that is not a log. Errors will say so.
             self.starts_like_log = any(map(_has_line_prefix, batch))
 
+        handle_error = self._retry_without_whitespace if self.is_export else self._handle_bad_line
         new_tuple = tuple.__new__  # faster than the NamedTuple's constructor
-        lacks_final_newline = False
+        lacks_only_newline = False
         while batch:
             batch_last_line_number = self.line_number + len(batch)
-            lines = decode_lines(batch)
-            for raw, line in zip(batch, lines, strict=True):
+            lines_or_errors = decode_lines(batch)
+            for raw, line_or_error in zip(batch, lines_or_errors, strict=True):
                 self.line_number += 1
                 size = len(raw)
-                if isinstance(line, BadLineError):
+                if isinstance(line_or_error, BadLineError):
                     is_last = self.line_number == batch_last_line_number and not self._peek_batch()
-                    if self.is_export:
-                        yield from self._retry_without_whitespace(raw, line, is_last=is_last)
-                    else:
-                        yield from self._handle_bad_line(raw, line, is_last=is_last)
-                elif self.last_line is None:  # This line should be the header.
-                    yield from self._accept_line(raw, line, is_last=False)
+                    yield from handle_error(raw, line_or_error, is_last=is_last)
+                elif self.expects_header:  # `is_last` serves to detect a torn line, and this line is intact.
+                    yield from self._accept_line(raw, line_or_error, is_last=False)
                 else:
-                    self.last_line = line
-                    yield new_tuple(ScannedLine, (line, self.line_number, self.offset, self.path, size))
+                    self.last_valid_line = line_or_error
+                    yield new_tuple(ScannedLine, (line_or_error, self.line_number, self.offset, self.path, size))
                 self.offset += size
-            # Only a valid line counts here. A bad line without a newline was already handled above.
-            lacks_final_newline = batch[-1][-1] != _NEWLINE and not isinstance(lines[-1], BadLineError)
+            ends_with_valid_line = not isinstance(lines_or_errors[-1], BadLineError)
+            lacks_only_newline = ends_with_valid_line and not batch[-1].endswith(b"\n")
             batch = self._next_batch()
-        if self.newest and lacks_final_newline:
+        if self.newest and lacks_only_newline:
             yield TornTail(self.path, self.offset, bytes=0)
 
     def _peek_batch(self) -> list[bytes]:
@@ -304,12 +304,13 @@ class _SegmentScanner:
 
     def _accept_line(self, raw: bytes, line: SegmentLine, *, is_last: bool) -> Iterator[ScanItem]:
         """Yield a decoded line. Unless `skip_bad` is set, a first line that is not a header counts as a bad line."""
-        lacks_header = self.last_line is None and not isinstance(line, SegmentHeader)
+        lacks_header = self.expects_header and not isinstance(line, SegmentHeader)
         if lacks_header and not self.skip_bad:
             error = BadLineError("segment does not start with a header")
             yield from self._handle_bad_line(raw, error, is_last=is_last)
             return
-        self.last_line = line
+        self.expects_header = False
+        self.last_valid_line = line
         yield ScannedLine(line, self.line_number, self.offset, self.path, len(raw))
 
     def _handle_bad_line(self, raw: bytes, error: BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
@@ -341,7 +342,7 @@ class _SegmentScanner:
             )
         if self.skip_bad:
             return SkippedLine(self.path, self.line_number, self.offset, str(error), unknown=False)
-        if not self.starts_like_log and self.last_line is None:  # No valid line has been seen either.
+        if not self.starts_like_log and self.expects_header:  # No valid line has been seen either.
             raise BadDataError(f"{self.path} is not an event log", "exo replay --help")
         raise self._bad_data_error(f"is corrupt: {error}", f"exo replay --skip-bad {quote_path(self.path)}") from None
 
@@ -350,15 +351,16 @@ class _SegmentScanner:
         unpadded = raw.rstrip(b"\0")
         n_zeros = len(raw) - len(unpadded)
         if n_zeros and (recovered := self._recover_line(unpadded)):  # Only the zeros after the line are torn.
-            self.last_line = recovered
+            self.expects_header = False
+            self.last_valid_line = recovered
             return [
                 ScannedLine(recovered, self.line_number, self.offset, self.path, len(unpadded)),
                 TornTail(self.path, self.offset + len(unpadded), n_zeros),
             ]
-        return [TornTail(self.path, self.offset, len(raw))] if self._is_torn(raw, unpadded) else []
+        return [TornTail(self.path, self.offset, len(raw))] if self._is_torn(raw) else []
 
     def _has_long_invalid_prefix(self) -> bool:
-        return self.last_line is None and (self.line_number > _MAX_SKIPPED_LINES or self.offset > _MAX_SKIPPED_BYTES)
+        return self.expects_header and (self.line_number > _MAX_SKIPPED_LINES or self.offset > _MAX_SKIPPED_BYTES)
 
     def _recover_line(self, unpadded: bytes) -> SegmentLine | None:
         """Decode a last line that a crash cut off just before its newline.
@@ -370,38 +372,38 @@ class _SegmentScanner:
             line = decode_line(unpadded)
         except BadLineError:
             return None
-        lacks_header = self.last_line is None and not isinstance(line, SegmentHeader)
+        lacks_header = self.expects_header and not isinstance(line, SegmentHeader)
         return None if lacks_header else line
 
-    def _is_torn(self, raw: bytes, unpadded: bytes) -> bool:
-        """Return whether a bad last line is an interrupted write. `unpadded` is `raw` without trailing zeros.
+    def _is_torn(self, raw: bytes) -> bool:
+        """Return whether `raw`, the segment's invalid last line, is an interrupted write rather than corruption.
 
         Torn, cut short:       {"index":7,"te
         Torn, with a hole:     {"index":7,<zeros>,"crc":"0123abcd"}<newline>
         Corrupt, so not torn:  {"index":7,<wrong bytes>,"crc":"0123abcd"}<newline>
         """
         # A torn line starts like a valid one, as far as it was written. Unwritten blocks read as zeros.
-        prefixes = _LINE_PREFIXES if self.last_line else (_HEADER_PREFIX,)
-        written, _, _ = unpadded.partition(b"\0")
-        expected_starts = tuple(prefix[: len(written)] for prefix in prefixes)
-        if not written.startswith(expected_starts):
+        prefixes = (_HEADER_PREFIX,) if self.expects_header else _LINE_PREFIXES
+        before_zeros, _, _ = raw.partition(b"\0")
+        expected_starts = tuple(prefix[: len(before_zeros)] for prefix in prefixes)
+        if not before_zeros.startswith(expected_starts):
             return False
-        crc_match = _CRC_SUFFIX.search(unpadded)
+        crc_match = _CRC_SUFFIX.search(raw)
         if not raw.endswith(b"\n"):  # An unterminated line is torn if it stops before its CRC.
             return crc_match is None
-        # A terminated line is torn if a block inside it is unwritten, and only the newline follows any CRC.
-        has_data_after_crc = crc_match is not None and raw[crc_match.end() :] != b"\n"
-        return _ZERO_RUN in raw and not has_data_after_crc
+        has_hole = _ZERO_RUN in raw
+        has_data_after_crc = crc_match is not None and raw[crc_match.end() :] != b"\n"  # The CRC should end the line.
+        return has_hole and not has_data_after_crc
 
     def _bad_data_error(self, problem: str, *hints: str) -> BadDataError:
         """Build an error that locates the current line, and names the record that should follow the last good one."""
         details: dict[str, object] = {"path": self.path, "line": self.line_number, "byte": self.offset}
-        match self.last_line:
+        match self.last_valid_line or self.resume_position:
             case None:
                 subject = "the header"
-            case SegmentHeader(base_index=index) | Record(index=index) | SegmentFooter(index=index):
-                subject = f"record {index + 1}"
-                details["record"] = index + 1
+            case SegmentHeader(base_index=n) | Record(index=n) | SegmentFooter(index=n) | ScanPosition(record=n):
+                subject = f"record {n + 1}"
+                details["record"] = n + 1
         location = f"{self.path}: {subject} (line {self.line_number}, byte {self.offset})"
         return BadDataError(f"{location} {problem}", *hints, details=details)
 

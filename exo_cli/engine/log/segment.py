@@ -43,8 +43,8 @@ class Segment:
     def read(self, first_index: int, last_index: int, limit_bytes: int) -> tuple[list[Record], int]:
         """Return this segment's records in [first_index, last_index] and their size in bytes.
 
-        Reading stops after the record that reaches `limit_bytes`. Raises BadDataError if the file was corrupted after
-        the log was opened.
+        `first_index` must not precede the segment's first record. Reading stops after the record that reaches
+        `limit_bytes`. Raises BadDataError if the file was corrupted after the log was opened.
         """
         offsets = self._load_offsets()
         # Start at the last indexed record at or before `first_index`, and skip ahead from there.

@@ -165,9 +165,11 @@ class _JsonArrayReader:
             if not self.fill_buffer():
                 return ""
 
+    def unread_char(self) -> None:
+        self._cursor -= 1
+
     def read_value(self) -> Any:
         """Parse the next JSON value. Raises EOFError if it is truncated."""
-        self._cursor -= 1  # next_char() consumed the first character
         while True:
             try:
                 return self._decode_buffered_value()
@@ -197,14 +199,15 @@ def _read_json_events(stream: io.BufferedReader, name: str) -> Iterator[RawUpstr
     reader.next_char()  # the opening bracket, which `detect_format` has seen
     char = reader.next_char()
     while char != "]":
-        start = reader.position - 1  # `char` is already consumed.
+        start = reader.position - 1  # The position of the last character that was read.
         if not char:  # The log ends between events.
-            yield TornTail(name, start, reader.buffered_chars)
+            yield TornTail(name, start, bytes=0)
             return
+        reader.unread_char()  # `char` is the first character of the event.
         try:
             value = reader.read_value()
-        except EOFError:  # The log ends within an event.
-            yield TornTail(name, start, reader.buffered_chars)
+        except EOFError:  # The log ends within an event, and the buffer holds that incomplete event.
+            yield TornTail(name, start, bytes=reader.buffered_chars)
             return
         yield _parse_event(value, name, start, reader.position - start)
         char = reader.next_char()

@@ -104,14 +104,13 @@ def _call_later(seconds: float, callback: Callable[[], None]) -> None:
 def close_socket(sock: pynng.Socket) -> None:
     """Close a socket safely. nng 1.11 can crash if it frees a dialer or listener that is just completing a connection.
 
-    Such endpoints are closed first, with a grace period before nng frees them. The period is shorter where the caller
-    has to wait for it.
+    TLS listeners and unconnected dialers are therefore closed first, and nng frees them only after a grace period.
+    This function blocks for that period, except that an unconnected REQ socket is closed in the background.
     """
     has_unconnected_dialer = len(sock.pipes) < len(sock.dialers)  # A dialer has a pipe once it is connected.
     dialers_at_risk = sock.dialers if has_unconnected_dialer else ()  # Any of the dialers may be the unconnected one.
     if dialers_at_risk and isinstance(sock, pynng.Req0):
-        # This case is routine while a peer is down, so do not block. A REQ socket has only one dialer, and
-        # `with_socket` closes `sock` itself in the background.
+        # This case is routine while a peer is down, so do not block. exo's REQ sockets have one dialer and no listener.
         close_endpoint(dialers_at_risk[0], GRACE_SECONDS, with_socket=True)
         return
     tls_listeners = [listener for listener in sock.listeners if listener.url.startswith("tls")]

@@ -30,8 +30,8 @@ _TLS_RECORD_HEADER = b"\x16\x03\x03" + _TLS_RECORD_BYTES.to_bytes(2)
 _SMALL_BYTES = 128
 _MAX_SEGMENT_BYTES = _TLS_RECORD_BYTES * 2 // 3  # leaves part of the TLS record for the packet train
 _HANDSHAKE_SPACING_SECONDS = 0.025
-_SYN_RETRANSMIT_SECONDS = 0.9  # kernels wait one second
-_CONNECT_SECONDS = 1.5
+_BEFORE_SYN_RETRY_SECONDS = 0.9  # Kernels retransmit a SYN after one second.
+_AFTER_SYN_RETRY_SECONDS = 1.5
 _ACK_SECONDS = 1.6  # allows three retransmissions
 _ACK_EXTRA_RTTS = 4  # extends that timeout on slow paths
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.002, 0.02
@@ -101,7 +101,7 @@ def _probe(stack: ExitStack, host: str, port: int, handshakes: int) -> PathSampl
 def _drop_retransmitted(handshake_times: list[float], *, is_thorough: bool) -> list[float]:
     """Drop the handshakes whose SYN was retransmitted, which take a second longer than the fast ones."""
     lower_quartile_seconds = sorted(handshake_times)[len(handshake_times) // 4] if is_thorough else 0.0
-    cutoff_seconds = lower_quartile_seconds + _SYN_RETRANSMIT_SECONDS / 2  # Half, since the times are lower bounds.
+    cutoff_seconds = lower_quartile_seconds + _BEFORE_SYN_RETRY_SECONDS / 2  # Half, since the times are lower bounds.
     return [seconds for seconds in handshake_times if seconds < cutoff_seconds]
 
 
@@ -162,8 +162,8 @@ class _Connector:
     def _update_pending(self, answered: Container[object], polled_at: float) -> None:
         """After a poll that began at `polled_at`, end the handshakes that were answered or have timed out."""
         for sock, handshake in list(self._pending.items()):
-            # Wait long enough for a retransmitted SYN only while there is no connection yet.
-            timeout_seconds = _SYN_RETRANSMIT_SECONDS if self.connection else _CONNECT_SECONDS
+            # Until one handshake succeeds, keep waiting past the point at which the kernel retries a lost SYN.
+            timeout_seconds = _BEFORE_SYN_RETRY_SECONDS if self.connection else _AFTER_SYN_RETRY_SECONDS
             if sock in answered:
                 self._stop_polling(sock)
                 self._record_reply(sock, handshake)

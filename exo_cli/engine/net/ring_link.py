@@ -26,9 +26,9 @@ from exo_cli.engine.net.nng_patches import BLOCKING_GRACE_SECONDS, close_endpoin
 class RingLink:
     """Blocking TLS connections from the previous rank of a ring and to the next one, which outlast a dropout.
 
-    Messages are numbered, kept until the receiver acknowledges them, and sent again on each new connection. A thread
-    sends the acknowledgments, which double as heartbeats, and redials when they stop, because TCP's own backoff would
-    nearly double the length of an outage. Call `send` and `receive` from one thread.
+    Messages are numbered from 0, kept until acknowledged, and sent again on each new connection (a *pipe* in nng).
+    A thread sends the acknowledgments, which double as heartbeats, and redials when they stop, because TCP's own
+    backoff would nearly double the length of an outage. Call `send` and `receive` from one thread.
     """
 
     _POLL_SECONDS, _IDLE_POLL_SECONDS = 0.2, 0.75
@@ -57,16 +57,15 @@ class RingLink:
         self._own_address = join_address(*own)
         self._next_address = join_address(*following)
         self._is_interrupted = is_interrupted
-        self._url = build_url(self._next_address, 0, outgoing_key)
+        self._url = build_url(self._next_address, port_offset=0, secret=outgoing_key)
         self._unacknowledged = deque[bytes]()
-        # Each count is also the sequence number of the next message at that stage.
-        self._acknowledged = self._sent = self._queued = self._received = 0
+        self._n_acknowledged = self._n_sent = self._n_queued = self._n_received = 0
         self._outgoing_pipes: list[int] = []
         self._newest_incoming_pipe: int | None = None
         self._last_ack_at = self._dialed_at = time.monotonic()
         self._send_lock = threading.Lock()
         self._closed = threading.Event()
-        self._incoming = pynng.Pair0(
+        self._incoming = pynng.Pair0(  # A `recv_max_size` of 0 means no limit.
             tls_config=server_tls, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout_ms
         )
         self._incoming.add_pre_pipe_connect_cb(self._on_incoming_pipe)
@@ -100,8 +99,8 @@ class RingLink:
         """Queue a message for the next rank, waiting while the connection is busy or down."""
         start = time.monotonic()
         with self._send_lock:
-            self._unacknowledged.append(self._queued.to_bytes(self._SEQUENCE_BYTES) + payload)
-            self._queued += 1
+            self._unacknowledged.append(self._n_queued.to_bytes(self._SEQUENCE_BYTES) + payload)
+            self._n_queued += 1
             while not self._flush(block=True):
                 self._raise_if_interrupted_or_timed_out(start)
 
@@ -113,9 +112,9 @@ class RingLink:
             with translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
                 message = memoryview(self._incoming.recv(block=should_block))
                 sequence = int.from_bytes(message[: self._SEQUENCE_BYTES])
-                if sequence != self._received:
+                if sequence != self._n_received:
                     continue  # A duplicate, or it overtook a lost message and will be sent again after it.
-                self._received += 1
+                self._n_received += 1
                 return message[self._SEQUENCE_BYTES :]
             if should_block:
                 self._raise_if_interrupted_or_timed_out(start)
@@ -143,17 +142,17 @@ class RingLink:
         pipe_ids = [pipe.id for pipe in self._outgoing.pipes]
         if pipe_ids != self._outgoing_pipes:  # The connection has changed, so send all unacknowledged messages again.
             self._outgoing_pipes = pipe_ids
-            self._sent = 0
-        oldest_sequence = self._queued - len(self._unacknowledged)  # The sequence number of `_unacknowledged[0]`.
-        while oldest_sequence < self._acknowledged and self._unacknowledged:
+            self._n_sent = 0
+        oldest_sequence = self._n_queued - len(self._unacknowledged)  # The sequence number of `_unacknowledged[0]`.
+        while oldest_sequence < self._n_acknowledged and self._unacknowledged:
             self._unacknowledged.popleft()
             oldest_sequence += 1
-        self._sent = max(self._sent, oldest_sequence)  # Do not send again what was acknowledged.
+        self._n_sent = max(self._n_sent, oldest_sequence)  # Do not send again what was acknowledged.
         with translate_to_os_errors(), contextlib.suppress(pynng.Timeout, pynng.TryAgain):
-            while self._sent < self._queued:
-                self._outgoing.send(self._unacknowledged[self._sent - oldest_sequence], block=block)
-                self._sent += 1
-        return self._sent == self._queued
+            while self._n_sent < self._n_queued:
+                self._outgoing.send(self._unacknowledged[self._n_sent - oldest_sequence], block=block)
+                self._n_sent += 1
+        return self._n_sent == self._n_queued
 
     def _on_incoming_pipe(self, pipe: pynng.Pipe) -> None:
         self._newest_incoming_pipe = pipe.id
@@ -170,10 +169,10 @@ class RingLink:
             # Each round wakes nng's threads a dozen times, so poll less often while the link is healthy and idle.
             # A healthy link has had an acknowledgment within half of the redial timeout.
             is_healthy = time.monotonic() - self._last_ack_at < self._REDIAL_SECONDS / 2
-            has_new_messages = self._received != n_received_before
+            has_new_messages = self._n_received != n_received_before
             is_idle = not self._unacknowledged and not has_new_messages
             poll_seconds = self._IDLE_POLL_SECONDS if is_healthy and is_idle else self._POLL_SECONDS
-            n_received_before = self._received
+            n_received_before = self._n_received
 
     def _flush_unless_sending(self) -> None:
         if self._send_lock.acquire(blocking=False):  # Otherwise `send` is flushing.
@@ -185,10 +184,10 @@ class RingLink:
     def _exchange_acknowledgments(self) -> None:
         """Tell the previous rank how many messages have arrived, and read the same count from the next rank."""
         with contextlib.suppress(pynng.TryAgain):
-            self._incoming.send(self._received.to_bytes(self._SEQUENCE_BYTES), block=False)
+            self._incoming.send(self._n_received.to_bytes(self._SEQUENCE_BYTES), block=False)
         with contextlib.suppress(pynng.TryAgain):
             while True:
-                self._acknowledged = int.from_bytes(self._outgoing.recv(block=False))
+                self._n_acknowledged = int.from_bytes(self._outgoing.recv(block=False))
                 self._last_ack_at = time.monotonic()
 
     def _replace_dead_connections(self) -> None:

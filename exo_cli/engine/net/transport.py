@@ -135,7 +135,7 @@ class PeerConnection:
         self._trio_token = trio.lowlevel.current_trio_token()
         self._connected_pipe_ids: set[int] = set()
         self._connect_waiters = trio.lowlevel.ParkingLot()
-        self._send_scopes: set[trio.CancelScope] = set()
+        self._scopes_to_cancel_on_disconnect: set[trio.CancelScope] = set()
         self._in_flight = 0
         self._unanswered_since = float("inf")  # The start of the first request after the last response.
         self._closed = False
@@ -174,7 +174,7 @@ class PeerConnection:
             self._connect_waiters.unpark_all()
         else:
             self._connected_pipe_ids.discard(pipe_id)
-            for scope in self._send_scopes:
+            for scope in self._scopes_to_cancel_on_disconnect:
                 scope.cancel()
 
     async def request(self, payload: bytes, timeout_seconds: float) -> bytes:
@@ -200,11 +200,11 @@ class PeerConnection:
     async def _try_send(self, context: ReqRepContext, payload: bytes) -> bool:
         """Send a request. Return False if the connection dropped before nng accepted it, so retrying is safe."""
         with trio.CancelScope() as scope:
-            self._send_scopes.add(scope)
+            self._scopes_to_cancel_on_disconnect.add(scope)
             try:
                 await context.send(payload)
             finally:
-                self._send_scopes.discard(scope)
+                self._scopes_to_cancel_on_disconnect.discard(scope)
         return not scope.cancelled_caught
 
     async def _wait_connected(self, deadline: float) -> None:
@@ -247,7 +247,11 @@ _SEND_TIMEOUT_SECONDS = 30.0  # limits how long a stalled requester can occupy a
 
 
 class NngTransport:
-    """A `Transport` over nng, created with `listen`. One task may call `receive`; any number may call `request`."""
+    """A `Transport` over nng, created with `listen`. One task may call `receive`; any number may call `request`.
+
+    Requests reuse one `PeerConnection` for each address and port. A *draining* connection has been replaced. It takes
+    no new requests, and is closed when its last request ends.
+    """
 
     def __init__(
         self,
@@ -267,7 +271,7 @@ class NngTransport:
         self._secret = secret
         self._closed = False
         self._peers: dict[tuple[str, int], PeerConnection] = {}  # By address and port offset.
-        self._draining_peers: set[PeerConnection] = set()  # Replaced, but open until their last request ends.
+        self._draining_peers: set[PeerConnection] = set()
         self._rejections = Counter[str]()
         self._reaper = HandshakeReaper(range(port, port + PORTS_PER_NODE))
         with contextlib.ExitStack() as stack:
@@ -421,11 +425,11 @@ class NngTransport:
         except trio.TooSlowError:
             # The connection may be half-open, which TCP takes minutes to notice. Later requests get a new one.
             is_already_replaced = self._peers.get(key) is not peer
-            if peer.is_stalled and not is_already_replaced:
+            if peer.is_stalled and not is_already_replaced:  # A stalled peer has answered no request for seconds.
                 self._draining_peers.add(self._peers.pop(key))
             raise
         finally:
-            self._close_if_idle(key)
+            self._remove_if_down_and_unused(key)
             self._close_if_drained(peer)
         if response == FAILED_RESPONSE:
             raise trio.BrokenResourceError(f"{address} failed to handle the request")
@@ -434,7 +438,7 @@ class NngTransport:
     def _get_connection(self, key: tuple[str, int]) -> PeerConnection:
         """Return the connection for an (address, port offset), dialing if there is none or it is down and unused."""
         self._check_open()
-        self._close_if_idle(key)
+        self._remove_if_down_and_unused(key)
         if key not in self._peers:
             try:
                 self._peers[key] = PeerConnection(*key, self._limits, self._secret)
@@ -442,7 +446,7 @@ class NngTransport:
                 raise trio.BrokenResourceError(str(error)) from error
         return self._peers[key]
 
-    def _close_if_idle(self, key: tuple[str, int]) -> None:
+    def _remove_if_down_and_unused(self, key: tuple[str, int]) -> None:
         peer = self._peers.get(key)
         if peer is not None and peer.is_idle:
             self._peers.pop(key).close()
@@ -480,15 +484,17 @@ class NngTransport:
         return await self._reader.receive()
 
     def reconnect(self) -> None:
-        """Redial all subscriptions, and drop all request connections so that the next requests dial again."""
+        """Redial all subscriptions, and make later requests use new connections.
+
+        Requests that were already sent fail. A request that is still waiting to be sent keeps its old connection.
+        """
         self._check_open()
         for subscriber in self._subscribers.values():
             subscriber.reconnect()
         for peer in (*self._peers.values(), *self._draining_peers):
-            peer.disconnect()  # This fails the requests that were already sent.
-        # Set the connections in use aside, for `request` to close when they have drained. Close the others now.
+            peer.disconnect()  # Unlike `close`, this leaves the socket open, and the socket redials.
         for key, peer in tuple(self._peers.items()):
-            if peer.is_in_use:
+            if peer.is_in_use:  # `request` closes this connection later. The unused connections are closed below.
                 del self._peers[key]
                 self._draining_peers.add(peer)
         while self._peers:

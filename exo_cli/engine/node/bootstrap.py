@@ -250,8 +250,11 @@ def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
 
 
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
-    """Return the runner's argv. Delete the on-disk prefix cache if it is disabled, as it holds conversations."""
+    """Return the argv for runners, and as a side effect delete the on-disk prefix cache if that cache is disabled.
+
+    The cache is deleted because it holds the user's conversations. A solo node is temporary, so it deletes nothing.
+    """
     prefix_cache_dir = paths.cache / "prefixes"
-    if not options.prefix_cache_bytes and not options.solo:  # A solo node is temporary, and leaves the cache alone.
+    if not options.prefix_cache_bytes and not options.solo:
         shutil.rmtree(prefix_cache_dir, ignore_errors=True)
     return (*RUNNER_ARGV, *options.runner_argv(prefix_cache_dir))

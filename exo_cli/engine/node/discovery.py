@@ -34,6 +34,7 @@ from exo_cli.engine.system.random_ids import random_id
 MIN_BEACON_SECONDS, MAX_BEACON_SECONDS = 1.0, 60.0
 PEER_EXPIRY_SECONDS = 5 * MAX_BEACON_SECONDS
 MAX_DISCOVERED_PEERS = 64
+_NO_BOOT_ID = ""
 _LOG = logging.getLogger(__name__)
 
 
@@ -171,15 +172,10 @@ class MulticastDiscovery:
 
     def _record_peer(self, address: str, boot_id: str, sent_at: float) -> None:
         """Record a peer's authentic beacon, and reply soon if the peer is new or has restarted."""
-        event_loop = self._event_loop
-        skew = sent_at - event_loop.now().at.timestamp()
-        is_fresh = abs(skew) <= MAX_CLOCK_SKEW_SECONDS
-        if not is_fresh and address not in self._peers:
-            if len(self._peers) >= MAX_DISCOVERED_PEERS:  # The beacon may be a replay, so it must not evict a peer.
-                event_loop.diagnostics.count_dropped("beacon_old")
-                return
-            _LOG.warning("the clock of the node at %s differs from this one by %+.1f hours", address, skew / 3600)
-        known_boot_id = self._peers[address].boot_id if address in self._peers else ""
+        skew_seconds = sent_at - self._event_loop.now().at.timestamp()
+        if address not in self._peers and not self._admit_new_peer(address, skew_seconds):
+            return
+        known_boot_id = self._peers[address].boot_id if address in self._peers else _NO_BOOT_ID
         is_new_or_restarted = known_boot_id != boot_id
         if is_new_or_restarted:
             self._peers.pop(address, None)  # Reinserting it makes it the last to be evicted.
@@ -190,6 +186,17 @@ class MulticastDiscovery:
         if len(self._peers) > MAX_DISCOVERED_PEERS:
             oldest_address = next(iter(self._peers))
             del self._peers[oldest_address]
+
+    def _admit_new_peer(self, address: str, skew_seconds: float) -> bool:
+        """Return whether to record a new peer, whose beacon's timestamp is `skew_seconds` ahead of the local clock."""
+        if abs(skew_seconds) <= MAX_CLOCK_SKEW_SECONDS:
+            return True
+        # Either a clock is wrong, or the beacon is a replay. A replay must not evict a real peer from a full table.
+        if len(self._peers) >= MAX_DISCOVERED_PEERS:
+            self._event_loop.diagnostics.count_dropped("beacon_old")
+            return False
+        _LOG.warning("the clock of the node at %s differs from this one by %+.1f hours", address, skew_seconds / 3600)
+        return True
 
     async def _report_peers(self) -> None:
         """Report new peers to the replica immediately, and expired ones periodically."""
@@ -418,17 +425,17 @@ class Discovery:
         return (*self.known_peers.addresses, *self._options.peers, *self._multicast.peer_addresses, *logged)
 
     def isolation_problem(self) -> str:
-        """Return why this node appears to be cut off from its cluster, or "" if it does not.
+        """Return a phrase such as "is offline: ..." if this node appears to be cut off from its cluster, or else "".
 
-        A node that is cut off becomes its own master, so its state looks healthy. It cannot tell whether the lost
-        peers are down or continue without it, and assumes the latter if they are the majority.
+        A node that is cut off becomes its own master, so its state looks healthy. The missing peers may just be down,
+        so the node blames itself only if its own address is unusable, or if most of the cluster is missing.
         """
-        lost_names = sorted(self.known_peers.missed_names.values())
-        if lost_names and (warning := self._address_warning):
-            return f"is offline: {warning}"
+        missing_peers = sorted(self.known_peers.missed_names.values())
+        if missing_peers and (problem := self._address_problem):
+            return f"is offline: {problem}"
         n_remaining = sum(not node.facts.is_client for node in self._replica.state.nodes.values())
-        if len(lost_names) > n_remaining:
-            return f"is cut off from most of its cluster: cannot reach {', '.join(lost_names)}"
+        if len(missing_peers) > n_remaining:
+            return f"is cut off from most of its cluster: cannot reach {', '.join(missing_peers)}"
         return ""
 
     async def _monitor_isolation(self) -> None:
@@ -448,7 +455,7 @@ class Discovery:
     async def _diagnose_isolation(self) -> str:
         diagnoses = await self._probe_addresses()
         hint = REJOIN_HINT if any(line.endswith(SECRET_MISMATCH) for line in diagnoses) else NETWORK_HINT
-        return self._address_warning or "; ".join(["no peers found", *diagnoses, self._format_beacon_status(), hint])
+        return self._address_problem or "; ".join(["no peers found", *diagnoses, self._format_beacon_status(), hint])
 
     @property
     def _is_isolated(self) -> bool:
@@ -457,20 +464,21 @@ class Discovery:
         return not any(replica.membership.is_alive(node_id, now) for node_id in replica.state.nodes)
 
     @property
-    def _address_warning(self) -> str:
-        """A warning if the node's address is gone or its interface is down; otherwise empty."""
+    def _address_problem(self) -> str:
+        """A warning if the node's address is gone, on a down interface, or unintentionally loopback; else empty."""
         host, _port = split_address(self._replica.address)
         if self._options.advertise:  # An address that the user chose need not be a local one.
             return ""
-        if is_loopback_address(self._replica.address):  # This is normal with only local peers, or if --listen chose it.
-            has_remote_peers = not all(map(is_loopback_address, self.known_peers.addresses))
-            return "this machine has no network address" if has_remote_peers and not self._options.listen else ""
+        if is_loopback_address(self._replica.address):
+            all_peers_are_local = all(map(is_loopback_address, self.known_peers.addresses))
+            is_loopback_intended = all_peers_are_local or bool(self._options.listen)
+            return "" if is_loopback_intended else "this machine has no network address"
         if not is_local_ip(host):
             is_listen_host = (self._options.listen or "").startswith((host, f"[{host}]"))  # IPv6 is in brackets.
             remedy = "; restart the node without --listen to follow address changes" if is_listen_host else ""
             return f"this machine no longer has the address {host}{remedy}"
-        can_list_interfaces = bool(list_interfaces())  # Some containers forbid it.
-        is_down = can_list_interfaces and not list_interfaces([host])  # It lists only those that are up.
+        can_list_interfaces = bool(list_interfaces())  # In some containers, the list is always empty.
+        is_down = can_list_interfaces and not list_interfaces(selectors=[host])  # A down interface is not listed.
         return f"the network interface of {host} is down" if is_down else ""
 
     async def _probe_addresses(self) -> list[str]:
@@ -518,5 +526,5 @@ class Discovery:
         }
         warning = None
         if self._is_isolated:
-            warning = self._address_warning or self._isolation_report
+            warning = self._address_problem or self._isolation_report
         return {"isolation_warning": warning, "beacon": beacon}

@@ -161,18 +161,15 @@ class DownloadManager:
             await self._enqueue(DownloadChanged(tracker.pending_progress()))
 
     async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
-        """Verify and fetch a shard's files, and report the outcome. Return their path, or None after a failure."""
+        """Verify and fetch a shard's files, and report the outcome. Return their path, or None if unavailable."""
         try:
-            tracker.damaged_files = await self._find_damaged_files(instance)
+            tracker.damaged_files = await self._detect_and_discard_damage(instance)
             await self._load_existing_progress(instance, tracker)
-            if await self.find(instance) is None:
+            if not await self._has_all_files(instance):
                 await self._fetch(instance, tracker)
                 tracker.layers = await trio.to_thread.run_sync(self._store.local_layers, instance.model_card)
             if self._is_split(instance):
-                layers = tracker.layers
-                tracker.layers = None  # If the comparison raises, the failure must report no usable layers.
-                await self._store.compare_ranks(instance)
-                tracker.layers = layers
+                await self._verify_ranks_have_same_files(instance, tracker)
             path = await self.find(instance)
             self._completed[instance.model_card.model_id] = instance.model_card, self._shard_layers(instance)
             await self._enqueue(DownloadChanged(tracker.complete()))
@@ -187,14 +184,23 @@ class DownloadManager:
         await self._enqueue(DownloadChanged(failure))
         return None
 
-    async def _find_damaged_files(self, instance: Instance) -> tuple[str, ...]:
-        """Return up to `MAX_DAMAGED_FILES` files of a shard that were once complete, but are now missing or corrupt.
+    async def _verify_ranks_have_same_files(self, instance: Instance, tracker: "DownloadTracker") -> None:
+        """Raise ExoError if the other ranks have different files. On any error, `tracker` lists no usable layers."""
+        usable_layers = tracker.layers
+        tracker.layers = None
+        await self._store.compare_ranks(instance)
+        tracker.layers = usable_layers
 
-        A split model or a local (non-hub) model is hashed to find corrupt files, and corrupt downloads are deleted.
+    async def _detect_and_discard_damage(self, instance: Instance) -> tuple[str, ...]:
+        """Delete a shard's corrupt downloads, and return the names of up to `MAX_DAMAGED_FILES` damaged files.
+
+        A *damaged* file was once complete, but is now missing or corrupt. A model that is split across nodes is always
+        hashed. An unsplit model is hashed only if it is a local (non-hub) model whose files are not all found.
         """
         card = instance.model_card
         layers = self._shard_layers(instance)
-        if await self._has_all_files(instance) and not self._is_split(instance):
+        is_split = self._is_split(instance)
+        if await self._has_all_files(instance) and not is_split:
             return ()
         list_incomplete = partial(trio.to_thread.run_sync, self._store.list_incomplete_files, card, layers)
 
@@ -203,9 +209,9 @@ class DownloadManager:
         never_fetched = [] if has_download_finished else await list_incomplete()
 
         is_local_model = bool(card.digest)
-        if self._is_split(instance) or is_local_model:
-            await self._check_files(instance)  # This hashes the files and deletes corrupt downloads.
-        if await self._has_all_files(instance):
+        if is_split or is_local_model:
+            await self._hash_and_delete_corrupt_files(instance)
+        if await self._has_all_files(instance):  # Check again, because hashing may have deleted files.
             return ()
         damaged = [name for name in await list_incomplete() if name not in never_fetched]
         return tuple(damaged[:MAX_DAMAGED_FILES])
@@ -227,7 +233,7 @@ class DownloadManager:
         shard = instance.shard_on_node(self._node_id)
         return shard.partial_layers if shard else None
 
-    async def _check_files(self, instance: Instance) -> None:
+    async def _hash_and_delete_corrupt_files(self, instance: Instance) -> None:
         """Verify the shard's files on disk, reporting progress only if hashing takes a while."""
         tracker = DownloadTracker(self._node_id, instance.model_card.model_id)
         tracker.poll()  # Discard the initial, empty progress.

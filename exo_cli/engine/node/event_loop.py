@@ -356,7 +356,7 @@ class EventLoop:
             case Publish():
                 self.network.publish(message)
             case SendRequest():
-                self._nursery.start_soon(self._send_request, self._add_log_to_request(message))
+                self._nursery.start_soon(self._send_request, self._add_term_boundaries(message))
             case SendResponse():
                 assert isinstance(message.reply_to, ResponseFuture), "reply_to must be a future"
                 message.reply_to.set_result(self._add_log_to_response(message))
@@ -375,19 +375,19 @@ class EventLoop:
         """Send a request to the peer that advertises `address`. See `PeerNetwork.request`."""
         return await self.network.request(address, message, seconds, data=data)
 
-    def _add_log_to_request(self, request: SendRequest) -> SendRequest:
+    def _add_term_boundaries(self, request: SendRequest) -> SendRequest:
         """Add the local log's term boundaries to a `GetSnapshot` request; return any other request unchanged.
 
         The master uses the boundaries to find the last record that both logs share.
         """
         if not isinstance(request.message, GetSnapshot):
             return request
-        master_cluster_id = self.replica.cluster_id
-        log_cluster_id = self.replica.state.cluster_id
-        if log_cluster_id == master_cluster_id:  # While the node joins another cluster, the logs share no records.
-            with suppress(BadDataError, OSError):  # If the log is unreadable, request a plain snapshot.
-                return replace(request, message=build_snapshot_request(self.log))
-        return request
+        is_joining_another_cluster = self.replica.cluster_id != self.replica.state.cluster_id
+        if is_joining_another_cluster:  # The logs of different clusters share no records.
+            return request
+        with suppress(BadDataError, OSError):
+            return replace(request, message=build_snapshot_request(self.log))
+        return request  # The log is unreadable, so request a plain snapshot.
 
     def _add_log_to_response(self, effect: SendResponse) -> Message:
         """Return the response in `effect`, with records from the log added if it is a `Snapshot` or a `LogTail`.

@@ -18,7 +18,7 @@ from exo_cli.engine.core.placement.engines import engine_name, runs_on_cpu
 from exo_cli.engine.core.placement.ledger import spare_cache_bytes
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
-from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus
+from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerRunning, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
@@ -107,6 +107,13 @@ class _RunnerProcess:
                     return  # the runner's final report covers the exit
 
 
+def _can_rejoin_ring(instance: Instance, *, has_ring_key: bool) -> bool:
+    """Return whether a rank can join a new ring without reloading. Only MLX pipelines over TLS implement that."""
+    is_tensor_parallel = bool(instance.shares)  # `shares` lists each rank's slice of a layer, or is empty.
+    uses_tls = has_ring_key and instance.prefers_tls
+    return instance.engine == "mlx" and not is_tensor_parallel and uses_tls
+
+
 class ActionExecutor:
     """Executes planner actions and feeds their outcomes back to the replica.
 
@@ -115,6 +122,9 @@ class ActionExecutor:
     A *runner* is the process that serves one shard of an instance, and each start of a runner is a new *attempt*.
     `process.local` is the planner's `LocalRunner` record of the current attempt. The ranks of a split model connect to
     each other in a *ring*. A *spare* process has left its ring, but keeps its weights for the next attempt.
+
+    An instance's *components* are the downloads that it needs: the main model, any draft model and any adapter. Each
+    component is described by an `Instance` object too, such as `instance.draft_instance`.
     """
 
     def __init__(
@@ -291,21 +301,20 @@ class ActionExecutor:
                 process.enqueue(LimitThreads(threads=limit))
 
     async def _on_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
-        """Pass a runner's status to the replica. An idle rank of a split model first gets a ring port.
-
-        A status is dropped while the process is leaving its ring, or if a rank other than 0 reports that it is running.
-        """
-        runner = process.local
+        """Handle a runner's status. While the process is leaving its ring, only an exit is passed to the replica."""
         if isinstance(status, RunnerFailed | RunnerShutdown):
             await self._on_exit(process, status)
-            return
-        left_ring_event = process.disconnected  # This event exists only while the process is leaving its ring.
-        if left_ring_event is not None:
-            if isinstance(status, RunnerIdle):  # The process becomes idle once it has left.
-                left_ring_event.set()
-            return
-        if status.type == "RunnerRunning" and runner.shard.rank != 0:
-            return
+        elif process.disconnected is not None:  # `_leave_ring` is waiting for this event.
+            if isinstance(status, RunnerIdle):  # The process becomes idle once it has left the ring.
+                process.disconnected.set()
+        else:
+            await self._report_status(process, status)
+
+    async def _report_status(self, process: _RunnerProcess, status: RunnerStatus) -> None:
+        """Pass a status to the replica. An idle rank of a split model first gets a ring port, or fails without one."""
+        runner = process.local
+        if isinstance(status, RunnerRunning) and runner.shard.rank != 0:
+            return  # Only rank 0 logs this status, so that more ranks do not add log records to each request.
         if isinstance(status, RunnerIdle) and runner.shard.world_size > 1:
             endpoint = self._reserve_ring_endpoint(process)
             if endpoint is None:
@@ -408,10 +417,7 @@ class ActionExecutor:
         return self._processes.get(process.local.runner_id) is process
 
     def _connect_ring(self, instance_id: str, runner_id: str) -> None:
-        """Send a rank the endpoints and key of its ring, or fail it if an endpoint or an RDMA link is missing.
-
-        Also record whether the process could later join a new ring without reloading its weights.
-        """
+        """Send a rank the endpoints and key of its ring, or fail it if an endpoint or an RDMA link is missing."""
         instance = self._state().instances.get(instance_id)
         process = self._processes.get(runner_id)
         if instance is None or process is None:
@@ -433,10 +439,7 @@ class ActionExecutor:
         ring[rank] = f"{process.bind_host}:{own_port}"
 
         key = self._derive_ring_key(instance)
-        is_tensor_parallel = bool(instance.shares)
-        is_mlx_pipeline = instance.engine == "mlx" and not is_tensor_parallel
-        uses_tls = key is not None and instance.prefers_tls
-        process.can_rejoin = is_mlx_pipeline and uses_tls
+        process.can_rejoin = _can_rejoin_ring(instance, has_ring_key=key is not None)
         process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
 
     def _derive_ring_key(self, instance: Instance) -> str | None:
@@ -448,15 +451,14 @@ class ActionExecutor:
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
         """Make sure that a runner's model, draft and adapter are on disk, and tell it to load them."""
-        # Look up the process first: a restart may reuse the runner ID during the download.
         instance = self._state().instances.get(instance_id)
-        process = self._processes.get(runner_id)
+        process = self._processes.get(runner_id)  # Get this now, as a restart may reuse the ID during the download.
         if instance is None or process is None:
             return
         if instance.uses_rpc and process.local.shard.rank != 0:
             process.enqueue(Load(model_path=""))  # With llama.cpp's RPC, rank 0 sends the weights.
             return
-        components_by_load_field = {
+        components_by_load_field = {  # Each key is the field of the `Load` command that gets the downloaded path.
             "model_path": instance.weights_instance,
             "draft_path": instance.draft_instance if process.local.shard.rank == 0 else None,  # Only rank 0 drafts.
             "adapter_path": instance.adapter_instance,
@@ -484,21 +486,21 @@ class ActionExecutor:
             await self.shut_down(process.local.runner_id)
 
     def _start_download(self, instance_id: str, model_id: str) -> None:
-        """Start downloading one of an instance's models: its main model, draft or adapter."""
-        if (instance := self._state().instances.get(instance_id)) is None:
-            # The deletion was committed after planning. The planner waits for a final report on every download.
+        """Start downloading the component of an instance that has the model ID `model_id`."""
+        if (instance := self._state().instances.get(instance_id)) is None:  # The instance has just been deleted.
+            # Report that nothing is downloading. Otherwise the planner would keep waiting for this download.
             self._nursery.start_soon(self._downloads.report_pending, model_id)
             return
-        # Each component is itself an `Instance`, which stands for the files of one of these models.
         matching = (component for component in instance.components if component.model_card.model_id == model_id)
-        self._downloads.start(next(matching, instance), self._nursery)  # Without a match, download the main model.
+        # The planner takes `model_id` from the components, so the default of `instance` is only a safeguard.
+        self._downloads.start(next(matching, instance), self._nursery)
 
     def _find_process(self, instance_id: str) -> _RunnerProcess | None:
         """Return an instance's local process. It can outlive the instance in the state, while a node is lost."""
         return next((each for each in self._processes.values() if each.local.instance.instance_id == instance_id), None)
 
     def _forward_task(self, task: GenerationTask) -> None:
-        """Send a generation task to its local runner. Rank 0 also has the other ranks' nodes admit the task."""
+        """Send a generation task to its local runner. Rank 0 also notifies the other ranks' nodes of the task."""
         if (process := self._find_process(task.instance_id)) is None:
             return
         params = self._requests.params.get(task.task_id)
@@ -509,17 +511,17 @@ class ActionExecutor:
         if shard.rank == 0 and shard.world_size > 1:
             self._nursery.start_soon(self._notify_other_ranks, task, process.local)
 
-    async def _notify_other_ranks(self, task: GenerationTask, local: LocalRunner) -> None:
-        """Have the other ranks' nodes admit a task, and shut down rank 0's runner if that fails."""
+    async def _notify_other_ranks(self, task: GenerationTask, rank0: LocalRunner) -> None:
+        """Notify the other ranks' nodes of a task, and shut down the local runner `rank0` if that fails."""
 
-        def is_running() -> bool:
-            """Return whether this attempt of the runner is still current, and serving or idle."""
-            return self._local_runner(local.runner_id) is local and local.can_pause
+        def is_rank0_active() -> bool:
+            is_current_attempt = self._local_runner(rank0.runner_id) is rank0
+            return is_current_attempt and rank0.can_pause  # `can_pause` is true for a runner that is serving or idle.
 
-        are_notified = await self._requests.notify_worker_ranks(task, local.instance, is_running)
-        if not are_notified and is_running():
+        are_notified = await self._requests.notify_worker_ranks(task, rank0.instance, should_retry=is_rank0_active)
+        if not are_notified and is_rank0_active():
             # Rank 0 is blocked in a collective waiting for the other ranks, and only a shutdown releases it.
-            await self.shut_down(local.runner_id)
+            await self.shut_down(rank0.runner_id)
 
     def cancel_aborted_task(self, task: GenerationTask) -> None:
         """Cancel an aborted task on its rank 0 runner, if that is alive, so that its computed prefix is cached."""

@@ -18,16 +18,16 @@ def resolve_seed(params: ChatParams) -> int:
 
 
 def attach_tokens(outputs: Sequence[ParsedOutput], *tokens: GeneratedToken) -> list[ParsedOutput]:
-    """Return `outputs` with `tokens` stored in the `generated` field of the first output, for resuming the response.
+    """Return `outputs` with `tokens` stored in the first output's `generated` field, so that the response can resume.
 
-    The tokens must not arrive later than the output that they produced. So if `outputs` does not start with a text
-    delta, an empty delta is put in front to carry them. `TextDelta.tokens` is a separate field, a token count.
+    Only a `TextDelta` has that field. If `outputs` starts with anything else, an empty delta is put in front.
     """
     first = outputs[0] if outputs else None
-    if isinstance(first, TextDelta):
-        delta = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, generated=tokens)
-        return [delta, *outputs[1:]]
-    return [TextDelta(text="", tokens=0, generated=tokens), *outputs]
+    if not isinstance(first, TextDelta):
+        return [TextDelta(text="", tokens=0, generated=tokens), *outputs]  # The field `tokens` is only a count.
+    # Copy `first` by hand, because this runs for every token and `dataclasses.replace` is slower.
+    first_copy = TextDelta(first.text, first.tokens, first.kind, first.logprobs, first.prompt_usage, generated=tokens)
+    return [first_copy, *outputs[1:]]
 
 
 def merge_replayed(outputs: Iterable[ParsedOutput]) -> list[ParsedOutput]:

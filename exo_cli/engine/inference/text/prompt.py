@@ -75,34 +75,41 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
 
     params = _normalize_request(params)
-    assistant_prefill = _get_prefill(params)  # A final assistant message that the response continues, or "".
-    has_prefill = bool(assistant_prefill)
+    has_prefill = bool(_get_prefill(params))  # Whether the response continues a final assistant message.
     markers = formats.reasoning_markers
     render = partial(_render, formats)
 
-    # Every function that renders the chat template gets the escaped request. The parser needs the original `params`.
-    escaped = _escape_control_tokens(params, formats)
-    escaped = preserve_reasoning(escaped, formats.template)
-    text = render(inline_reasoning(escaped, markers, render), has_assistant_prefill=has_prefill)
+    escaped_params = _escape_control_tokens(params, formats)  # Only this copy of the request is safe to render.
+    # Keep past reasoning in the prompt: set the template's options for that, or else move it into message content.
+    escaped_params = preserve_reasoning(escaped_params, formats.template)
+    text = render(inline_reasoning(escaped_params, markers, render), has_assistant_prefill=has_prefill)
 
-    # Create the parser, in the state in which the prompt leaves the response.
-    prompt_end, answer_so_far = _find_parser_start(text, assistant_prefill, markers)
+    prompt_suffix, parser = _create_parser(task_id, params, escaped_params, formats, prompt=text)
+    if markers and params.reasoning_budget is not None and formats.supports_grammar:
+        parser.limit_reasoning(params.reasoning_budget, markers.end)
+    if params.think and not params.count_only:
+        build_warning = partial(explain_missing_reasoning, escaped_params, markers, render, has_prefill=has_prefill)
+        parser.expect_reasoning(build_warning)
+    return Prompt(text + prompt_suffix, continues_text=has_prefill), parser
+
+
+def _create_parser(
+    task_id: str, params: ChatParams, escaped_params: ChatParams, formats: ModelFormats, prompt: str
+) -> tuple[str, OutputParser]:
+    """Return any text to append to `prompt`, which was rendered from `escaped_params`, and the response's parser."""
+    markers = formats.reasoning_markers
+    last_marker, answer_so_far = _find_last_marker_and_answer(prompt, _get_prefill(params), markers)
+    # Tool call IDs derive from this ID. A resumed response is a new task, but has to repeat the same tool call IDs.
     request_id = params.checkpoint.request_id if params.checkpoint else task_id
-    markers_with_answer_tags = add_answer_wrapper(markers, formats.template, escaped, render)  # Such as `<answer>`.
-    prompt_suffix, parser = create_output_parser(
+    return create_output_parser(
         request_id,
         params,
-        prompt_end,
-        markers_with_answer_tags,
+        prompt_end=last_marker,
+        reasoning_markers=add_answer_wrapper(markers, formats.template, escaped_params, partial(_render, formats)),
         get_tool_format=partial(detect_tool_format, formats.template),
         supports_grammar=formats.supports_grammar,
         prefill=answer_so_far,
     )
-    if markers and params.reasoning_budget is not None and formats.supports_grammar:
-        parser.limit_reasoning(params.reasoning_budget, markers.end)
-    if params.think and not params.count_only:
-        parser.expect_reasoning(partial(explain_missing_reasoning, escaped, markers, render, has_prefill=has_prefill))
-    return Prompt(text + prompt_suffix, continues_text=has_prefill), parser
 
 
 def _escape_control_tokens(params: ChatParams, formats: ModelFormats) -> ChatParams:
@@ -124,12 +131,13 @@ def _normalize_request(params: ChatParams) -> ChatParams:
     return params
 
 
-def _find_parser_start(prompt: str, assistant_prefill: str, markers: ReasoningMarkers | None) -> tuple[str, str]:
-    """Return two texts for the output parser: the end of the prompt, and the answer that is already written.
+def _find_last_marker_and_answer(
+    prompt: str, assistant_prefill: str, markers: ReasoningMarkers | None
+) -> tuple[str, str]:
+    """Return the reasoning marker that the response comes after, and the part of the answer that is already written.
 
-    The parser checks the end of the prompt for a marker to tell whether it starts inside reasoning. An assistant
-    prefill hides that marker behind other text, so the marker itself is then returned as the end of the prompt.
     For example, the prefill "<think>Hm" gives ("<think>", ""), and "<think>Hm</think>Yes" gives ("</think>", "Yes").
+    Without a prefill or `markers`, the first result is the prompt's tail, which the output parser checks for a marker.
     """
     if not assistant_prefill or markers is None:
         return prompt[-MAX_MARKER_CHARACTERS:], assistant_prefill

@@ -23,11 +23,13 @@ _PRESERVING_VALUES = {
 
 
 def preserve_reasoning(params: ChatParams, template: ChatTemplate) -> ChatParams:
-    """Make the template keep all reasoning if the request offers tools, unless the request sets that variable itself.
+    """If the request offers tools, set the template variables that keep the reasoning of earlier turns in the prompt.
 
-    Otherwise each user message rewrites the turn before it, and an agent's long turn is prefilled again.
+    A template that drops old reasoning changes the prompt's prefix, so an agent's long turn would be prefilled again.
+    The request's own `template_kwargs` take precedence.
     """
-    variables = {name: value for name, value in _PRESERVING_VALUES.items() if name in template.tool_source}
+    jinja_source = template.tool_source
+    variables = {name: value for name, value in _PRESERVING_VALUES.items() if name in jinja_source}
     if not params.tools or not variables:
         return params
     return params.model_copy(update={"template_kwargs": variables | (params.template_kwargs or {})})
@@ -99,8 +101,9 @@ def _is_in_first_reasoning_block(word: str, turn: str, markers: ReasoningMarkers
 
 
 def _render_probe(params: ChatParams, render: Callable[[ChatParams], str], message: ChatMessage) -> str:
-    """Render the tool call `message` in a probe conversation. Return the text of its turn, or "" if that fails."""
+    """Return how the template renders `message`, an assistant message with a tool call, or "" if rendering fails."""
     result = ChatMessage(role="tool", content=_RESULT_SENTINEL, call_id=message.calls[0].id)
+    # Add a second call, so that the template treats `message` as an earlier assistant message and not as the latest.
     next_call = ChatMessage(role="assistant", content="", calls=message.calls)
     messages = (ChatMessage(role="user", content=_QUESTION_SENTINEL), message, result, next_call, result)
     with suppress(EngineError):

@@ -62,17 +62,16 @@ def _is_reasoning_off(
     `bare_request` shows the template's default behavior. It has one user question, and no system message or tools.
     """
 
-    def is_same_as_with_think_off(params: ChatParams) -> bool:
-        return render(params) == render(params.model_copy(update={"think": False}))
+    def render_with_think_off(params: ChatParams) -> str:
+        return render(params.model_copy(update={"think": False}))
 
-    # The prompt may end by opening or closing the reasoning. That proves nothing in formats that have a marker to
-    # start a further message within the response, because the model may still reason in that message.
     prompt = render(request).rstrip()
-    if prompt.endswith((markers.start, markers.end)) and not markers.message_start:
-        return prompt.endswith(markers.end)
-    template_has_think_option = not is_same_as_with_think_off(bare_request)
+    may_reason_in_later_message = bool(markers.message_start)  # Some formats split a response into several messages.
+    if prompt.endswith((markers.start, markers.end)) and not may_reason_in_later_message:
+        return prompt.endswith(markers.end)  # A final `</think>` rules out reasoning, and a final `<think>` starts it.
+    template_has_think_option = render(bare_request) != render_with_think_off(bare_request)
     if template_has_think_option:
-        return is_same_as_with_think_off(request)
+        return render(request) == render_with_think_off(request)
     # A template without that option may ask for reasoning in its default system prompt, which a request can replace.
     asks_for_reasoning_by_default = markers.start in render(bare_request)
     return asks_for_reasoning_by_default and markers.start not in prompt

@@ -1,6 +1,6 @@
 """Constrain decoding to a JSON schema or a choice of strings with llguidance, which is imported on first use.
-A tool call is constrained piece by piece, with one `Step` constraint for the tool's name and one for each argument.
 
+A tool call is constrained piece by piece, with one `Step` constraint for the tool's name and one for each argument.
 Output can end only where the value is complete and valid. Whitespace is bounded so that a model cannot emit it forever.
 Unsupported keywords and unsatisfiable schemas are rejected.
 """
@@ -268,7 +268,7 @@ class Grammar:
 
         The special token is allowed at every position where the grammar allows that text.
         """
-        self._spellings = spellings or {}
+        self._spelling_by_special_id = spellings or {}
         self._matcher = matcher
         self._output_tokens = output_tokens
         self._num_consumed = len(output_tokens)
@@ -298,7 +298,7 @@ class Grammar:
             raise _enforcement_error(self._matcher)
         mask = bytearray(mask_bytes)  # One byte per token, which is 0 if the token is disallowed.
         # Also allow a special token, such as `<think>`, if the grammar allows the ordinary tokens that spell its text.
-        for special_token, text_tokens in self._spellings.items():
+        for special_token, text_tokens in self._spelling_by_special_id.items():
             is_text_allowed = self._matcher.validate_tokens(text_tokens) == len(text_tokens)
             mask[special_token] |= is_text_allowed
         allowed = mx.array(cast("Any", memoryview(mask)))[: logits.shape[-1]]  # the stub omits buffers
@@ -306,16 +306,19 @@ class Grammar:
         return mx.where(mx.concatenate([allowed, padding])[None] > 0, logits, _NEG_INF)
 
     def _consume_new_tokens(self) -> None:
-        """Advance the matcher over the new output. A special token that was allowed only as text is fed as text."""
+        """Advance the matcher over the new output tokens. Raises EngineError if the matcher fails.
+
+        The model may quote a special token such as `<think>` in a string, where the grammar accepts only ordinary
+        tokens. The matcher then receives the ordinary tokens that spell the same text.
+        """
         tokens = list(self._output_tokens[self._num_consumed :])
-        if self._spellings.keys().isdisjoint(tokens):
+        if self._spelling_by_special_id.keys().isdisjoint(tokens):
             self._matcher.consume_tokens(tokens)
         else:
             for token in tokens:
-                if token in self._spellings and self._matcher.validate_tokens([token]) == 0:
-                    self._matcher.consume_tokens(self._spellings[token])  # The grammar rejects the token itself.
-                else:
-                    self._matcher.consume_tokens([token])
+                is_special = token in self._spelling_by_special_id
+                is_rejected_special = is_special and not self._matcher.validate_tokens([token])
+                self._matcher.consume_tokens(self._spelling_by_special_id[token] if is_rejected_special else [token])
         self._num_consumed = len(self._output_tokens)
         if self._matcher.is_error():
             raise _enforcement_error(self._matcher)
@@ -466,17 +469,17 @@ class TokenCheckerFactory:
     """Compiles the result of `to_llamacpp_grammar` for a vocabulary of which only the token bytes are known."""
 
     def __init__(self, pieces: Sequence[bytes], special_ids: Collection[int]) -> None:
-        """Build a tokenizer from each token's bytes, `pieces`, plus a synthetic EOS token at the end."""
+        """Build a tokenizer from `pieces`, the bytes of each token. llguidance requires an EOS, so one is appended."""
         from llguidance import LLTokenizer, TokenizerWrapper
 
-        tokens = [*pieces, _SPECIAL_TOKEN_PREFIX + b"<end of output>"]
-        for token in special_ids:
-            tokens[token] = _SPECIAL_TOKEN_PREFIX + tokens[token]
+        token_bytes = [*pieces, _SPECIAL_TOKEN_PREFIX + b"<end of output>"]
+        for token_id in special_ids:
+            token_bytes[token_id] = _SPECIAL_TOKEN_PREFIX + token_bytes[token_id]
         eos_token_id = len(pieces)
-        vocabulary = ByteLevelVocabulary(
-            tokens, [*sorted(special_ids), eos_token_id], eos_token_id, encode=lambda _: []
-        )
-        self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary), slices=[])
+        all_special_ids = [*sorted(special_ids), eos_token_id]
+        # `encode` is a stub, because a checker tokenizes text greedily from the token bytes.
+        vocabulary = ByteLevelVocabulary(token_bytes, all_special_ids, eos_token_id, encode=lambda _: [])
+        self._tokenizer = LLTokenizer(TokenizerWrapper(vocabulary), slices=[])  # Precompute no token masks.
 
     @convert_panics()
     def create(self, grammar: str) -> TokenChecker:

@@ -204,8 +204,8 @@ def _find_control_tokens(added: Collection[Any], special: Iterable[str], templat
     )
 
 
-def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_token_ids: set[int]) -> ModelTokenizer:
-    """Load a tokenizer with `tokenizers`, completed from tokenizer_config.json. Adds its EOS to `eos_token_ids`."""
+def _read_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any]) -> Any:
+    """Return tokenizer.json as a `tokenizers.Tokenizer`, with any tokens that only `tokenizer_config` lists added."""
     from tokenizers import AddedToken, Tokenizer
 
     try:
@@ -215,22 +215,22 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     # Settings left over from training would silently truncate prompts.
     tokenizer.no_truncation()
     tokenizer.no_padding()
-
-    def has_token(token: str) -> bool:
-        return tokenizer.token_to_id(token) is not None
-
-    for added_token in tokenizer_config.get("added_tokens_decoder", {}).values():  # Some may be missing from the file.
-        if not has_token(added_token["content"]):
+    for added_token in tokenizer_config.get("added_tokens_decoder", {}).values():
+        if tokenizer.token_to_id(added_token["content"]) is None:
             tokenizer.add_tokens([AddedToken(added_token["content"], special=added_token.get("special", False))])
+    return tokenizer
+
+
+def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_token_ids: set[int]) -> ModelTokenizer:
+    """Build a model's tokenizer without transformers. The tokenizer's EOS token is added to `eos_token_ids`."""
+    tokenizer = _read_tokenizer_json(folder, tokenizer_config)
     special_tokens = _read_special_tokens(folder, tokenizer_config)
     eos_token_id = tokenizer.token_to_id(special_tokens["eos_token"]) if "eos_token" in special_tokens else None
     if eos_token_id is not None:
         eos_token_ids.add(eos_token_id)
 
-    source, tool_source = read_chat_templates(folder, tokenizer_config)
-    # Thinking is on by default if the vocabulary has either pair of markers: `<think>` or the channel tags.
-    defaults = thinking_defaults(has_token) | thinking_defaults(has_token, start="<|channel>", end="<channel|>")
-    template = ChatTemplate(source, {**special_tokens, **defaults}, tool_source)
+    def has_token(token: str) -> bool:
+        return tokenizer.token_to_id(token) is not None
 
     def encode(text: str, *, add_special_tokens: bool) -> list[int]:
         return list(tokenizer.encode(text, add_special_tokens=add_special_tokens).ids)
@@ -238,17 +238,21 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     def decode(tokens: list[int]) -> str:
         return str(tokenizer.decode(tokens, skip_special_tokens=False))
 
-    reasoning_markers = detect_reasoning_markers(has_token, template.source)
-    compiler = GrammarCompiler(lambda: export_vocabulary(tokenizer, min(eos_token_ids)), eos_token_ids)
+    default_jinja, tool_use_jinja = read_chat_templates(folder, tokenizer_config)
+    # Thinking is on by default if the vocabulary has either pair of markers: `<think>` or the channel tags.
+    defaults = thinking_defaults(has_token) | thinking_defaults(has_token, start="<|channel>", end="<channel|>")
+    template = ChatTemplate(default_jinja, variables={**special_tokens, **defaults}, tool_source=tool_use_jinja)
+    added_tokens = tokenizer.get_added_tokens_decoder().values()
     return ModelTokenizer(
-        template,
-        _create_encoder(encode, special_tokens.get("bos_token")),
-        decode,
-        frozenset(eos_token_ids),
-        reasoning_markers,
-        compiler,
-        detect_infill_format(has_token),
-        _find_control_tokens(tokenizer.get_added_tokens_decoder().values(), special_tokens.values(), template),
+        template=template,
+        encode=_create_encoder(encode, special_tokens.get("bos_token")),
+        decode=decode,
+        eos_token_ids=frozenset(eos_token_ids),
+        reasoning_markers=detect_reasoning_markers(has_token, template.source),
+        # An exported vocabulary can name only one EOS token, so it gets the lowest ID.
+        grammar_compiler=GrammarCompiler(lambda: export_vocabulary(tokenizer, min(eos_token_ids)), eos_token_ids),
+        infill_format=detect_infill_format(has_token),
+        control_tokens=_find_control_tokens(added_tokens, special_tokens.values(), template),
     )
 
 

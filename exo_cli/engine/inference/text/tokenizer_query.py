@@ -14,6 +14,7 @@ from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, TextEncoder
 MAX_QUERY_CHARACTERS = 1 << 20
 """Tokenizing this much stalls other requests for about a second."""
 _DELTA_CHARACTERS = 1 << 15
+_MAX_VOCAB_SIZE = 1 << 31  # Token IDs must fit int32.
 
 
 class QueryTokenizer(Protocol):
@@ -40,11 +41,11 @@ def answer_tokenizer_query(
 ) -> list[TextDelta | GenerationResult]:
     """Return the outputs that answer `params.tokenizer_query`: a JSON object as text, then the result.
 
-    Without a `tokenizer`, `formats` must be a `ModelTokenizer`. Raises EngineError if the request is invalid.
+    Omit `tokenizer` if `formats` is a `ModelTokenizer`, which can tokenize too. Raises EngineError for a bad request.
     """
     assert params.tokenizer_query is not None
     form = params.tokenizer_query.form  # "text", "tokens", or "pieces" for the tokens and the text of each.
-    prompt, _ = prepare_prompt("", params, formats)
+    prompt, _parser = prepare_prompt(task_id="", params=params, formats=formats)  # Only the parser needs a task ID.
     content = prompt.content  # text or token IDs
     if params.images:
         raise EngineError("cannot tokenize or render a prompt with images", "bad_request")
@@ -53,7 +54,7 @@ def answer_tokenizer_query(
 
     answer: dict[str, object] = {"context_tokens": context_tokens}
     if isinstance(content, str) and form == "text":  # This needs no tokenizer.
-        answer["text"] = content.replace(BREAK, "")  # `BREAK` is an internal marker in quoted control tokens.
+        answer["text"] = content.replace(BREAK, "")  # exo inserts `BREAK` to escape user text like `<|im_end|>`.
     else:
         if tokenizer is None:
             assert isinstance(formats, ModelTokenizer)
@@ -62,7 +63,7 @@ def answer_tokenizer_query(
             tokens = tokenizer.encode(content, add_special_tokens=params.tokenizer_query.add_special_tokens)
         else:
             tokens = list(content)
-            check_tokens("the prompt", tokens, tokenizer.vocab_size or 1 << 31)  # Without a size, IDs must fit int32.
+            check_tokens("the prompt", tokens, tokenizer.vocab_size or _MAX_VOCAB_SIZE)
         answer |= _describe_tokens(tokens, form, tokenizer)
 
     text = json.dumps(answer)

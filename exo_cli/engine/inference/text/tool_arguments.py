@@ -11,45 +11,47 @@ from exo_cli.engine.inference.text.tool_literals import decode_literal, ends_in_
 from exo_cli.engine.inference.text.tool_values import decode_untyped_value
 
 _BETWEEN_CALLS = re.compile(r"[\s,]*(?:\[(?=\s*\w)|\](?=\s*\Z))?\s*")
+_OPTIONAL_SPACE = "\n"  # In a template, a line break stands for optional whitespace.
 
 
 class CallReader:
-    """Parses the calls of one tool syntax, with regexes derived from its templates. If the syntax `is_tagged`, a value
-    is raw text up to a closing tag: `<function=f><parameter=city>Oslo</parameter></function>`. Otherwise a value is a
-    literal: `f(city="Oslo", days=3)`. A call's header is the text before its arguments, here `<function=f>` or `f`.
+    """Parses the calls of one tool syntax, with regexes derived from its templates.
 
-    `header` matches up to a call's arguments, `argument` up to a value, and `closing` the end of a call. Each skips
-    leading whitespace.
+    If the syntax `is_tagged`, a value is raw text up to a closing tag, as in `<parameter=city>Oslo</parameter>`.
+    Otherwise a value is a literal, as in `f(city="Oslo")`. A call's *header* is the text before its arguments, such as
+    `<function=f>` or `f`. In a template, `NAME` and `KEY` stand for the names of a tool and of an argument.
+    The regex `header` matches up to a call's arguments, `argument` up to a value, and `closing` the end of a call.
     """
 
     def __init__(self, syntax: ToolSyntax, header: str, names: tuple[str, ...]) -> None:
-        """`header` is the template of a call's header, and `names` are the tools' names as they are written in it.
-
-        In a template, `NAME` and `KEY` stand for a tool's and an argument's name, and a line break for any whitespace.
-        """
-        arguments = syntax.arguments
-        self._argument_syntax = arguments
-        self.is_tagged = bool(arguments.value_end)  # `value_end` is the closing tag, such as `</parameter>`.
-        self._has_call_closing = bool(arguments.closing)  # Such as `</function>` or `)`.
-        closing_template = arguments.closing or syntax.end  # The fallback is an end marker such as `</tool_call>`.
-        before_key, _, _ = arguments.argument.partition(KEY)  # Such as `<parameter=`.
-        opening = re.escape(arguments.opening)  # Such as `(`.
-        separator = re.escape(arguments.separator)  # Such as `,`.
-        closing = to_regex(closing_template)
+        """`header` is the template of a call's header, and `names` are the tools' names as the model writes them."""
+        self._argument_syntax = syntax.arguments
+        self.is_tagged = bool(syntax.arguments.value_end)  # `value_end` is the closing tag, such as `</parameter>`.
+        self._has_call_closing = bool(syntax.arguments.closing)  # Such as `</function>` or `)`.
+        closing_template = syntax.arguments.closing or syntax.end  # `end` is a marker such as `</tool_call>`.
+        argument_template = syntax.arguments.argument  # Such as `<parameter=KEY>`.
 
         # The tag after a value either starts another argument or closes the call.
-        next_tag = f"{to_regex(before_key)}|{closing}"
-        self._next_tag = rf"\s*(?:{next_tag})"
-        self._next_tag_or_end_of_text = rf"\s*(?:{next_tag}|\Z)"
-        self._partial_tag = PrefixMatcher(f"\n{template}" for template in (before_key, closing_template))
+        argument_start_template, _, _ = argument_template.partition(KEY)
+        next_tag_templates = (argument_start_template, closing_template)
+        next_tag_pattern = "|".join(map(to_regex, next_tag_templates))
+        self._next_tag = rf"\s*(?:{next_tag_pattern})"
+        self._next_tag_or_end_of_text = rf"\s*(?:{next_tag_pattern}|\Z)"
+        self._partial_tag = PrefixMatcher(_OPTIONAL_SPACE + template for template in next_tag_templates)
 
-        header_pattern = to_regex(header, names)
-        if strip_optional(header).endswith(NAME):  # Only the text after the header shows where the name ends.
-            after_name = opening or self._next_tag_or_end_of_text
-            header_pattern += rf"(?=\s*{after_name})"
-        self.header = re.compile(rf"\s*{header_pattern}")
-        self.argument = re.compile(rf"\s*(?:{opening}|{separator})\s*{to_regex(arguments.argument)}")
-        self.closing = re.compile(rf"\s*(?:{opening}|{separator})?\s*{closing}")
+        self.header = self._compile_header(header, names)
+        bracket_or_comma = f"{re.escape(syntax.arguments.opening)}|{re.escape(syntax.arguments.separator)}"
+        self.argument = re.compile(rf"\s*(?:{bracket_or_comma})\s*{to_regex(argument_template)}")
+        self.closing = re.compile(rf"\s*(?:{bracket_or_comma})?\s*{to_regex(closing_template)}")
+
+    def _compile_header(self, template: str, tool_names: tuple[str, ...]) -> re.Pattern[str]:
+        """Compile the `template` of a call's header to a regex that captures the tool's name."""
+        pattern = to_regex(template, tool_names)
+        # The regex for `NAME` is lazy. At the end of a header, it would match only the `g` of `get_weather(`.
+        if strip_optional(template).endswith(NAME):
+            after_name = re.escape(self._argument_syntax.opening) or self._next_tag_or_end_of_text
+            pattern += rf"(?=\s*{after_name})"
+        return re.compile(rf"\s*{pattern}")
 
     def find_value(self, text: str, start: int, key: str, *, is_streaming: bool = False) -> tuple[str, int] | None:
         """Return the text of the value that begins at `start`, and the position after the value and any closing tag.
@@ -92,15 +94,15 @@ class CallReader:
     def _build_pattern_after_closing_tag(self, *, is_streaming: bool) -> str:
         """Return a regex for the text that is required after a value's closing tag, such as `</parameter>`.
 
-        A value may contain that tag as ordinary text, so the tag alone does not prove that the value has ended.
+        A value may contain the closing tag as ordinary text, so another tag or the end of the text must follow.
+        With `is_streaming`, less is required, because constrained decoding has to resume before the next tag.
         """
         if not is_streaming:
             return self._next_tag_or_end_of_text
         writes_line_break_after_tag = self._argument_syntax.value_end.endswith("\n")
-        if not writes_line_break_after_tag:
-            return ""  # Accept the closing tag at once, whatever follows it.
-        # Accept a line break without waiting for the next tag, so that a grammar can still constrain the next tag.
-        return r"\n|" + self._next_tag
+        if writes_line_break_after_tag:
+            return r"\n|" + self._next_tag
+        return ""  # This format writes nothing between the two tags, so the closing tag alone has to suffice.
 
     def may_have_closed_value(self, text: str) -> bool:
         """Whether `text` ends with a value's closing tag and part of a next tag, so that the value may have ended."""

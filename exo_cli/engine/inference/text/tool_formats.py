@@ -142,7 +142,8 @@ _PROBE_QUESTION = ChatMessage(role="user", content="Probe question")
 def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     """Return the format in which a chat template renders tool calls, or else the generic `<tool_call>` JSON format.
 
-    If the result has `needs_tool_prompt` set, as `GENERIC_FORMAT` does, exo describes the tools to the model itself.
+    Detection renders a made-up *probe* tool and a call to it. If the result has `needs_tool_prompt` set, as
+    `GENERIC_FORMAT` does, exo describes the tools to the model in a system prompt of its own.
     """
     try:
         prompt = template.render([_PROBE_QUESTION], [_PROBE_TOOL], normalize=False)
@@ -151,16 +152,16 @@ def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     _, _, generation_prompt = prompt.partition(_PROBE_QUESTION.content)
     template_lists_tools = _PROBE_TOOL.name in prompt
     tool_format = _find_format_that_parses_probe_call(template, generation_prompt)
-    if tool_format is None:
-        # SmolLM3's template lists the tools and asks for calls in the generic format, but does not render calls.
-        asks_for_generic_calls = template_lists_tools and GENERIC_FORMAT.start in prompt and '"arguments"' in prompt
-        return replace(GENERIC_FORMAT, needs_tool_prompt=False) if asks_for_generic_calls else GENERIC_FORMAT
-    if template_lists_tools:
+    if tool_format and template_lists_tools:
         return tool_format
-    # Apart from the generic format, exo can describe only formats like DeepSeek's. Those put all calls between one
-    # pair of markers, and begin each call with another marker, `call_start`.
-    can_describe_format = bool(tool_format.call_start)
-    return replace(tool_format, needs_tool_prompt=True) if can_describe_format else GENERIC_FORMAT
+    # exo has a system prompt for DeepSeek-style formats, which are the formats that have a `call_start` marker.
+    if tool_format and tool_format.call_start:
+        return replace(tool_format, needs_tool_prompt=True)
+    # SmolLM3's template does not render calls, but it lists the tools and asks for calls in the generic format.
+    asks_for_generic_calls = GENERIC_FORMAT.start in prompt and '"arguments"' in prompt
+    if template_lists_tools and asks_for_generic_calls:
+        return replace(GENERIC_FORMAT, needs_tool_prompt=False)
+    return GENERIC_FORMAT
 
 
 def _find_format_that_parses_probe_call(template: "ChatTemplate", generation_prompt: str) -> ToolCallFormat | None:
@@ -186,25 +187,28 @@ def _is_probe_call(text: str, tool_format: ToolCallFormat) -> bool:
 
 def _render_probe_turn(template: "ChatTemplate", call_id: str) -> str:
     """Render a probe tool call and return the assistant's turn, or "" if the template fails or omits the result."""
-    calls = (_PROBE_CALL.model_copy(update={"id": call_id}),)
-    call = ChatMessage(role="assistant", content="", reasoning="Probe reasoning", calls=calls)
-    result = ChatMessage(role="tool", content="Probe result", call_id=call_id)
+    call = _PROBE_CALL.model_copy(update={"id": call_id})
+    call_message = ChatMessage(role="assistant", content="", reasoning="Probe reasoning", calls=(call,))
+    result_message = ChatMessage(role="tool", content="Probe result", call_id=call_id)
     try:
-        conversation = template.render([_PROBE_QUESTION, call, result], [_PROBE_TOOL], normalize=False)
+        conversation = template.render([_PROBE_QUESTION, call_message, result_message], [_PROBE_TOOL], normalize=False)
     except EngineError:
         return ""
-    turn, has_result, _ = conversation.partition(_PROBE_QUESTION.content)[2].partition(result.content)
-    return turn if has_result else ""
+    _, _, after_question = conversation.partition(_PROBE_QUESTION.content)
+    turn, rendered_result, _ = after_question.partition(result_message.content)
+    return turn if rendered_result else ""
 
 
 def _find_calls(turn: str, tool_format: ToolCallFormat) -> Iterator[str]:
     """Yield the parts of a rendered assistant turn that could be a call in `tool_format`."""
-    # Harmony templates put the recipient before the channel, unlike the models.
-    start = TO_FUNCTIONS if tool_format is TOOL_FORMATS["harmony"] else tool_format.start
-    if start not in turn:
+    # Harmony's start marker is `<|channel|>commentary to=functions.`, but its template renders `to=functions.` first.
+    start_marker = TO_FUNCTIONS if tool_format is TOOL_FORMATS["harmony"] else tool_format.start
+    if not start_marker:  # The call opens the turn, after Llama's optional `<|python_tag|>`.
+        text = turn.lstrip().removeprefix(PYTHON_TAG)
+    elif start_marker in turn:
+        _, _, text = turn.rpartition(start_marker)
+    else:
         return
-    # The call follows the last start marker. In a format without one, it opens the turn, after an optional tag.
-    text = turn.rpartition(start)[2] if start else turn.lstrip().removeprefix(PYTHON_TAG)
     if tool_format.end:
         yield text.partition(tool_format.end)[0]
     else:  # Without an end marker, any closing bracket may end the call.

@@ -1,6 +1,8 @@
-"""Constrain a tool call in its own format, in steps: the tool's name, then one argument at a time. The grammar of a
-step is a tuple of parts. A part is literal text, `GAP` (optional whitespace), `OneOf` several such tuples, or a
-`Choice`, which matches any of its `literals` or any JSON value that satisfies its `schema`.
+"""Constrain a tool call in its own format, in steps: the tool's name, then one argument at a time.
+
+A grammar is a tuple of parts that match in sequence. A part is literal text, `OneOf` several grammars, or a `Choice`,
+which matches any of its `literals` or any JSON value that satisfies its `schema`. `GAP` is a character that stands for
+optional whitespace in literal text, so it can be a part by itself or occur inside a longer string.
 
 Arguments may come in any order, because a grammar that fixes the order drops the optional ones that a model writes
 late. Only the chosen tool's schema is compiled, so large tool sets are cheap and one bad schema cannot affect other
@@ -54,11 +56,7 @@ def validate_strict_tools(tools: Sequence[Tool]) -> None:
 
 
 class _ArgumentForm(NamedTuple):
-    """One way to write an argument: `head` is the text before its value, and `value` is the grammar of that value.
-
-    For an `unconstrained` value, the grammar covers at most the opening quote. A `temporarily_quoted` value is
-    generated as a JSON string, since a pattern or length limit cannot be enforced on text without delimiters.
-    """
+    """One way to write an argument. `GuidedCalls` describes the fields."""
 
     key: str
     head: str
@@ -67,9 +65,14 @@ class _ArgumentForm(NamedTuple):
 
 
 class GuidedCalls:
-    """Follows the text of consecutive tool calls, and supplies the grammar for the next token. The first step of a call
-    is its header, which names the tool, such as `<function=f>`. Each later step is one argument. An argument *form* is
-    one way to write an argument: a `head` such as `<parameter=city>`, and a grammar for the `value` after the head.
+    """Follows the text of consecutive tool calls, and supplies the grammar for the next token.
+
+    A call is constrained in *steps*. The first step is the *header*, which names the tool, such as `<function=f>`. Each
+    later step is one argument or the call's end. If the schema cannot be split by key, all arguments are one step.
+
+    A *form* is one way to write an argument: a `head` such as `<parameter=city>`, and a grammar for the `value`. The
+    form's `kind` is "constrained" by default. An "unconstrained" value is written freely, after its step has ended.
+    A "temporarily_quoted" value is generated as JSON to enforce its schema, and then loses its quotes.
 
     Text can break a grammar only if no engine enforced it, as in the token that opened the call. The call then goes
     on unconstrained ("abandoned"), or that text is discarded if the request requires a grammar.
@@ -98,10 +101,10 @@ class GuidedCalls:
         self._step_checker: TextChecker | None = None  # The same grammar, for checking the generated text here.
         self._tool = tool
         self._step_start = 0  # Where the current step starts in `text`.
-        self._properties: Properties | None = None
+        self._has_step_per_argument = False
         self._argument_forms: list[_ArgumentForm] = []  # The alternatives for the next argument.
         self._seen_keys = frozenset[str]()
-        self._open_unconstrained_value: tuple[str, int] | None = None  # The value's key, and its start in `text`.
+        self._pending_unconstrained_value: tuple[str, int] | None = None  # The key, and the value's start in `text`.
         self._separator_matcher = _create_matcher_after_whitespace(*_TEXT_BETWEEN_CALLS, self._format.call_end)
         self._end_marker_matcher = _create_matcher_after_whitespace(parser.end)
 
@@ -138,23 +141,23 @@ class GuidedCalls:
         Raises EngineError if the grammar of a strict tool cannot be compiled.
         """
         self.text += text
-        self._check_against_step(text)
-        while True:  # Advance until more text is needed, or until no call is open.
+        self._check_against_step(text)  # Text that breaks the grammar restarts the step or abandons the constraint.
+        while True:
             if self.state == "between":
                 self._skip_separator()  # This sets the state to "open" if another call starts.
             if self.state != "open":
                 return
-            if self._open_unconstrained_value:
-                has_value_ended = self._try_finish_unconstrained_value(*self._open_unconstrained_value)
-                if not has_value_ended:
-                    return
+            if self._pending_unconstrained_value:
+                key, value_start = self._pending_unconstrained_value
+                if not self._try_finish_unconstrained_value(key, value_start):
+                    return  # The value needs more text.
             elif self._step_checker is None:  # No step is in progress.
                 self._start_step()
             elif self._step_checker.is_accepting:  # The text completes the step.
                 self.constraint = self._step_checker = None
                 yield from self._finish_step()
             else:
-                return
+                return  # The step needs more text.
 
     def _try_finish_unconstrained_value(self, key: str, start: int) -> bool:
         """Return whether the value that begins at `start` in `text` has ended. If so, the next step starts after it."""
@@ -162,7 +165,7 @@ class GuidedCalls:
         if value_and_end is None:
             return False
         _, self._step_start = value_and_end
-        self._open_unconstrained_value = None
+        self._pending_unconstrained_value = None
         return True
 
     def _start_step(self) -> None:
@@ -172,7 +175,7 @@ class GuidedCalls:
         For a strict tool, a compilation error is raised instead.
         """
         try:
-            grammar = self._build_header_grammar() if self._tool is None else self._build_argument_grammar(self._tool)
+            grammar = self._build_header_grammar() if self._tool is None else self._prepare_argument_step(self._tool)
             if grammar is None:
                 self.abandon()
                 return
@@ -208,54 +211,54 @@ class GuidedCalls:
 
     def _finish_step(self) -> Iterator[ToolCall]:
         """Consume the text that satisfied the step's grammar, and yield the call if that ends it."""
-        text = self.text
-        reader = self._parser.reader
-        if self._tool is None:  # The step was the header.
-            header = reader.header.search(text)
-            tool_by_written_name = {self._parser.escape(name): tool for name, tool in self._parser.tools.items()}
-            if header and header["name"] in tool_by_written_name:
-                self._tool = tool_by_written_name[header["name"]]
-                self._step_start = header.end()
-            else:
-                self.abandon()
-        elif self._properties is None:  # The step was all arguments, as one JSON object.
-            yield from self._finish_call(find_literal_end(text, self._step_start) or len(text))
-        elif closing := reader.closing.match(text, self._step_start):
-            yield from self._finish_call(closing.end())
+        if self._tool is None:  # No tool has been selected yet, so the step was the header.
+            self._finish_header()
+        elif not self._has_step_per_argument:  # The step was one JSON object with all arguments.
+            object_end = find_literal_end(self.text, self._step_start)
+            yield from self._finish_call(object_end or len(self.text))  # If no end is found, try parsing all the text.
+        elif call_end := self._parser.reader.closing.match(self.text, self._step_start):  # Such as `</function>`.
+            yield from self._finish_call(call_end.end())
         else:
             self._finish_argument()
 
-    def _finish_argument(self) -> None:
-        """Find the argument that the model wrote in the finished step, record its key, and move past its value.
+    def _finish_header(self) -> None:
+        """Select the tool that the header names, or abandon the constraint if the header names no offered tool."""
+        header = self._parser.reader.header.search(self.text)
+        tool_by_written_name = {self._parser.escape(name): tool for name, tool in self._parser.tools.items()}
+        if header and header["name"] in tool_by_written_name:
+            self._tool = tool_by_written_name[header["name"]]
+            self._step_start = header.end()
+        else:
+            self.abandon()
 
-        An unconstrained value is not part of the step, so only its start is recorded. If the text cannot be read as
-        any of the argument forms, abandon the constraint on the call.
-        """
+    def _finish_argument(self) -> None:
+        """Record and consume the argument in the finished step, or abandon the constraint if no form matches it."""
         for form in self._argument_forms:
             head_pattern = r"\s*".join(map(re.escape, form.head.split(GAP)))
-            head = re.compile(head_pattern).match(self.text, self._step_start)
-            if not head:
-                continue
-            self._seen_keys |= {form.key}
-            value_start = head.end()
-            if form.kind == "unconstrained":
-                self._open_unconstrained_value = form.key, value_start
-                return
-            value_and_end = self._parser.reader.find_value(self.text, value_start, form.key)
-            if value_and_end is None:  # The value is incomplete when read in this form, so try the other forms.
-                continue
-            value, value_end = value_and_end
-            self._step_start = value_end
-            if form.kind == "temporarily_quoted":  # A string was generated as JSON, but the format expects raw text.
-                self._unquote_value(form.key, value, start=value_start, end=value_end)
-            return
+            if head := re.compile(head_pattern).match(self.text, self._step_start):
+                self._seen_keys |= {form.key}  # The head alone identifies the key.
+                if self._try_consume_value(form, start=head.end()):
+                    return
         self.abandon()
+
+    def _try_consume_value(self, form: _ArgumentForm, start: int) -> bool:
+        """Consume the value at `start` in `text`, removing any temporary quotes. Return whether it fits `form`."""
+        if form.kind == "unconstrained":  # The model has yet to write this value, so `feed` will wait for its end.
+            self._pending_unconstrained_value = form.key, start
+            return True
+        value_and_end = self._parser.reader.find_value(self.text, start, form.key)
+        if value_and_end is None:
+            return False
+        value, end = value_and_end
+        self._step_start = end
+        if form.kind == "temporarily_quoted":
+            self._unquote_value(form.key, value, start, end)
+        return True
 
     def _unquote_value(self, key: str, json_value: str, start: int, end: int) -> None:
         """If `json_value` is a JSON string, rewrite it in `text` as the raw text that the format expects between tags.
 
-        The string was generated as JSON only so that a grammar could enforce its schema. `text[start:end]` holds the
-        value and its closing tag. For example, `"Oslo"</parameter>` becomes `Oslo</parameter>`.
+        `text[start:end]` holds the value and its closing tag. So `"Oslo"</parameter>` becomes `Oslo</parameter>`.
         """
         decoded = json.loads(json_value)
         if isinstance(decoded, str):
@@ -310,13 +313,13 @@ class GuidedCalls:
     def _build_header_grammar(self) -> tuple[Part, ...]:
         """Return the grammar for the text from a call's start marker up to the start of its arguments."""
         any_header = self._build_header_choice()
-        if self._format.allows_list:  # The calls may be in a list.
-            opening_bracket = GAP + "[" + GAP
-            return Choice(literals=(GAP, opening_bracket)), any_header
-        starts_with_tool_name = self._format.header_template.startswith(NAME)
-        if starts_with_tool_name and self._argument_syntax == JSON_ARGUMENTS:
-            return (any_header,)  # These formats put no whitespace after the marker, as in `[TOOL_CALLS]get_weather`.
-        return GAP, any_header
+        if self._format.allows_list:
+            optional_list_bracket = Choice(literals=(GAP, f"{GAP}[{GAP}"))
+            return (optional_list_bracket, any_header)
+        is_name_then_json = self._format.header_template.startswith(NAME) and self._argument_syntax == JSON_ARGUMENTS
+        if is_name_then_json:  # Such a format has no whitespace after its marker, as in `[TOOL_CALLS]get_weather`.
+            return (any_header,)
+        return (GAP, any_header)
 
     def _build_header_choice(self) -> OneOf:
         """Return the grammar for the header of any offered tool, followed by an argument's start or the call's end.
@@ -364,21 +367,22 @@ class GuidedCalls:
     def _format_closing_tag(self, key: str) -> str:
         return self._argument_syntax.value_end.rstrip("\n").replace(KEY, key)
 
-    def _build_argument_grammar(self, tool: Tool) -> tuple[Part, ...] | None:
-        """Return the grammar for the next argument or the call's end, or None if the format cannot express it.
+    def _prepare_argument_step(self, tool: Tool) -> tuple[Part, ...] | None:
+        """Decide whether each argument gets its own step, and return the grammar of the next step.
 
-        This also sets `_properties`, and counts the call as unconstrained if the tool's schema cannot be enforced.
+        If the schema cannot be split by key, all arguments are one JSON object, and a non-JSON format gives None.
         """
-        schema = build_argument_schema(tool)  # This falls back to `ANY_OBJECT` for a schema that does not compile.
-        self._properties = split_properties(schema)
-        if self._properties is not None:
-            return (self._build_argument_choice(self._properties, is_strict=bool(tool.strict)),)
-        # The schema cannot be split by key, so constrain all arguments as one object, which only JSON formats can do.
+        schema = build_argument_schema(tool)
+        properties = split_properties(schema)
+        self._has_step_per_argument = properties is not None
+        if properties is not None:
+            return (self._build_argument_choice(properties, is_strict=bool(tool.strict)),)
         if self._argument_syntax != JSON_ARGUMENTS:
             return None
-        ignores_declared_properties = schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
-        self._parser.issues["unconstrained"] += int(ignores_declared_properties)
-        return GAP, Choice(schema=schema)
+        # `build_argument_schema` falls back to `ANY_OBJECT` if the tool's schema does not compile. Count those calls.
+        is_fallback_schema = schema == ANY_OBJECT and bool(tool.parameters.get("properties"))
+        self._parser.issues["unconstrained"] += 1 if is_fallback_schema else 0
+        return (GAP, Choice(schema=schema))
 
     def _build_argument_choice(self, properties: Properties, *, is_strict: bool) -> OneOf:
         """Return a grammar for any one argument that is not yet written, or for the call's end if that is allowed.
@@ -423,78 +427,76 @@ class GuidedCalls:
     def _list_tagged_forms(self, key: str, schema: Schema, *, is_strict: bool) -> Iterator[_ArgumentForm]:
         """Yield the ways to write an argument between tags, where a string is raw text and any other value is JSON."""
         # In some formats, the opening tag has a type label, as in `type="number"`. The first label is for strings.
-        labels = self._argument_syntax.type_labels
-        string_label = labels[0] if labels else _NO_TYPE_LABEL
-        non_string_labels = labels[1:]
+        string_label, *non_string_labels = self._argument_syntax.type_labels or (_NO_TYPE_LABEL,)
         string_form = self._constrain_tagged_string(self._start_form(key, string_label), schema, is_strict=is_strict)
         if string_form:
             yield string_form
-            # An unconstrained value may be any text, and a quoted value may be any JSON that the schema allows.
-            accepts_non_strings = string_form.kind in {"unconstrained", "temporarily_quoted"}
-            if accepts_non_strings and not non_string_labels:
-                return
+            allows_non_string_values = string_form.kind != "constrained"  # A constrained form is a list of strings.
+            all_types_share_opening_tag = not non_string_labels
+            if allows_non_string_values and all_types_share_opening_tag:
+                return  # A second form would add nothing.
         for label in non_string_labels or (_NO_TYPE_LABEL,):
             if json_form := self._constrain_tagged_json(self._start_form(key, label), schema, is_strict=is_strict):
                 yield json_form
 
     def _constrain_tagged_string(self, form: _ArgumentForm, schema: Schema, *, is_strict: bool) -> _ArgumentForm | None:
-        """Return `form` with the grammar of a raw string between tags, or None if the schema allows no string."""
-        types = list_allowed_types(schema, root_schema=schema)  # This is empty if the schema allows every type.
-        closing_tag = self._format_closing_tag(form.key)
-        string_schemas = [subschema for json_type, subschema in types if json_type == "string"]
-        if types and not string_schemas:
+        """Return `form` completed for a raw string between tags, or None if `schema` allows no string."""
+        type_schema_pairs = list_allowed_types(schema, root_schema=schema)
+        allows_every_type = not type_schema_pairs
+        string_schemas = [subschema for json_type, subschema in type_schema_pairs if json_type == "string"]
+        if not string_schemas and not allows_every_type:
             return None
         is_enum = string_schemas and all(subschema.keys() & {"const", "enum"} for subschema in string_schemas)
         if is_enum:
             values = [value for subschema in string_schemas for value in _list_enum_strings(subschema)]
-            if not values:
-                return None
-            # Some formats pad a value with a line break on each side, which the model may omit.
-            paddings = dict.fromkeys((self._argument_syntax.padding, ""))
-            literals = tuple(f"{padding}{value}{padding}{closing_tag}" for value in values for padding in paddings)
-            return form._replace(value=(Choice(literals),))
+            return self._constrain_tagged_enum(form, values) if values else None
         if is_strict and any(subschema.keys() & _STRING_CONSTRAINTS for subschema in (schema, *string_schemas)):
             # A constraint such as `pattern` or `maxLength` can be enforced only on a JSON string, not on raw text.
-            # So the value is generated as JSON, and its quotes are removed afterwards.
-            json_value = Choice(schema=_dump(schema))
-            return form._replace(value=(GAP, json_value, GAP + closing_tag), kind="temporarily_quoted")
-        return form._replace(kind="unconstrained")
+            grammar = (GAP, Choice(schema=_dump(schema)), GAP + self._format_closing_tag(form.key))
+            return form._replace(value=grammar, kind="temporarily_quoted")
+        return form._replace(kind="unconstrained")  # This is the usual case: any text is a valid string.
+
+    def _constrain_tagged_enum(self, form: _ArgumentForm, values: Sequence[str]) -> _ArgumentForm:
+        """Return `form` with a grammar for any of the raw strings in `values`, followed by the closing tag."""
+        closing_tag = self._format_closing_tag(form.key)
+        padding = self._argument_syntax.padding  # Some formats put a line break on each side of a value.
+        allowed_paddings = (padding, "") if padding else ("",)  # The model may omit the padding.
+        literals = tuple(f"{pad}{value}{pad}{closing_tag}" for value in values for pad in allowed_paddings)
+        return form._replace(value=(Choice(literals),))
 
     def _constrain_tagged_json(self, form: _ArgumentForm, schema: Schema, *, is_strict: bool) -> _ArgumentForm | None:
-        """Return `form` completed for a non-string value between tags.
-
-        Strings have a separate form. Return None if that string form is the only form that the argument needs.
-        """
+        """Return `form` completed for a non-string value between tags, or None if the form for strings suffices."""
         syntax = self._argument_syntax
         types = {json_type for json_type, _ in list_allowed_types(schema, root_schema=schema)}
-        if not types:  # The schema allows every type, so the string form already accepts any text.
-            tag_declares_type = bool(syntax.type_labels)  # If so, a number needs its own tag, with `type="number"`.
-            return form._replace(kind="unconstrained") if tag_declares_type else None
-        if types == {"string"}:
+        allows_every_type = not types
+        if allows_every_type and syntax.type_labels:  # A number needs its own opening tag, with `type="number"`.
+            return form._replace(kind="unconstrained")
+        if allows_every_type or types == {"string"}:
             return None
-        # Some formats write lists and objects as nested XML elements, or as Python prints them, instead of as JSON.
+        # Some formats write lists and objects as nested XML elements or in Python syntax, which a JSON grammar forbids.
         has_nested_elements = KEY in syntax.value_end  # Tags are named after their keys, as in `<city>Oslo</city>`.
-        has_non_json_containers = has_nested_elements or syntax.has_python_values
-        # An unconstrained value could violate a strict schema, or bypass the string form's list of allowed strings.
-        needs_grammar = is_strict or "string" in types
-        if types & _CONTAINERS and has_non_json_containers and not needs_grammar:
+        prefers_non_json = bool(types & _CONTAINERS) and (has_nested_elements or syntax.has_python_values)
+        # If the schema also allows strings, any unconstrained text would pass as a string, even one outside an enum.
+        must_force_json = is_strict or "string" in types
+        if prefers_non_json and not must_force_json:
             return form._replace(kind="unconstrained")
         return form._replace(value=_build_non_string_grammar(schema, types, self._format_closing_tag(form.key)))
 
     def _constrain_literal(self, form: _ArgumentForm, schema: Schema, *, is_strict: bool) -> _ArgumentForm:
         """Return `form` completed for a value that is written as a literal, as in Python's `f(city='Oslo', days=3)`.
 
-        The parser of these formats also reads JSON, so a value that needs a grammar is generated as JSON.
+        A schema can be enforced only on JSON. So a value is generated as JSON if a strict tool requires that, or if the
+        value is a number, boolean or null. Other values keep the format's own syntax, and are unconstrained.
         """
-        types = list_allowed_types(schema, root_schema=schema)
-        type_names = {json_type for json_type, _ in types}
-        has_constraints = any(subschema.keys() & _STRING_CONSTRAINTS for _, subschema in types) or "allOf" in schema
-        must_enforce_constraints = is_strict and has_constraints
-        if type_names == {"string"} and not must_enforce_constraints:
+        type_schema_pairs = list_allowed_types(schema, root_schema=schema)
+        types = {json_type for json_type, _ in type_schema_pairs}
+        has_constraints = any(each.keys() & _STRING_CONSTRAINTS for _, each in type_schema_pairs) or "allOf" in schema
+        accepts_any_string = types == {"string"} and not (is_strict and has_constraints)
+        if accepts_any_string:  # Force only the opening quote, which makes the value a string.
             opening_quote = Choice(literals=self._argument_syntax.quotes)
-            return form._replace(value=(GAP, opening_quote), kind="unconstrained")  # Only the quote is forced.
-        is_number_or_constant = type_names and type_names.isdisjoint({"string", *_CONTAINERS})
-        if is_strict or is_number_or_constant:
+            return form._replace(value=(GAP, opening_quote), kind="unconstrained")
+        is_number_boolean_or_null = types and types.isdisjoint({"string", *_CONTAINERS})
+        if is_strict or is_number_boolean_or_null:
             python_constants = _list_python_constants(schema)  # `True`, `False` or `None`, if the schema allows them.
             return form._replace(value=(GAP, Choice(literals=python_constants, schema=_dump(schema))))
         return form._replace(kind="unconstrained")
@@ -506,13 +508,13 @@ def _build_non_string_grammar(schema: Schema, types: set[str], closing_tag: str)
     `types` are the JSON types that the schema allows. Python's `True`, `False` and `None` are accepted as well as JSON.
     """
     non_string_types = types - {"string"}
-    if non_string_types == {"null"}:
+    if non_string_types == {"null"}:  # Null is a single value, so its two spellings can replace the JSON schema.
         return (Choice(literals=(f"{GAP}null{GAP}{closing_tag}", f"{GAP}None{GAP}{closing_tag}")),)
     non_string_schema = schema
     if "string" in types:
         non_string_schema = schema | {"allOf": [*schema.get("allOf", ()), {"type": sorted(non_string_types)}]}
     value = Choice(literals=_list_python_constants(schema), schema=_dump(non_string_schema))
-    return GAP, value, GAP + closing_tag
+    return (GAP, value, GAP + closing_tag)
 
 
 def _create_matcher_after_whitespace(*templates: str) -> PrefixMatcher:

@@ -32,7 +32,6 @@ CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 _NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function", "tool"), ("arguments", "parameters", "args", "input")
 _CALL_KEYS = frozenset({*_NAME_KEYS, *_ARGUMENT_KEYS, "id", "type", "tool_call_id"})
-# In a template, a line break is optional whitespace, and `$(` and `$)` enclose optional text.
 _OPTIONAL_SPACE = "\n"
 _OPTIONAL_LIST_BRACKET = "$([\n$)"
 _JSON_OPENER = _OPTIONAL_SPACE + _OPTIONAL_LIST_BRACKET + "{"
@@ -136,7 +135,12 @@ def decode_json_objects(text: str) -> Iterator[dict[str, Any]]:
 
 
 class ToolCallParser:
-    """Parses the tool calls of one response. `issues` counts those that were not as they should be."""
+    """Parses the tool calls of one response. `issues` counts those that were not as they should be.
+
+    A call has a start marker such as `<tool_call>`, then a *header* such as `<function=f>`, and then its arguments.
+    A *template* is a pattern for such text. `NAME` stands for a tool's name, `KEY` for an argument's name, and `INDEX`
+    for the call's number. A line break is optional whitespace, and `$(` and `$)` enclose optional text.
+    """
 
     def __init__(
         self,
@@ -187,11 +191,7 @@ class ToolCallParser:
 
     @cached_property
     def _header_templates(self) -> list[str]:
-        """The templates that recognize the start of a call, each long enough that prose does not match by chance.
-
-        They are based on the call's header, such as `<function=NAME>`. `NAME` and `KEY` are placeholders for the names
-        of a tool and of an argument.
-        """
+        """The templates that recognize the start of a call, each long enough that prose does not match by chance."""
         syntax = self.format.arguments
         list_bracket = _OPTIONAL_LIST_BRACKET if self.format.allows_list else ""
         header = _OPTIONAL_SPACE + list_bracket + self.format.header_template
@@ -214,7 +214,7 @@ class ToolCallParser:
     @cached_property
     def opener(self) -> PrefixMatcher:
         """Matches the text after a start marker, such as `<tool_call>`, if that text begins a call and is not prose."""
-        header = self.format.header_template  # The text before a call's arguments, with `NAME` for the tool's name.
+        header = self.format.header_template
         before_name, _, _ = header.partition(NAME)
         if before_name.startswith("{"):  # The call is a JSON object.
             return PrefixMatcher([_JSON_OPENER])
@@ -223,17 +223,17 @@ class ToolCallParser:
         return PrefixMatcher([*self._list_opener_templates(before_name), *_BARE_JSON_OPENERS, name_with_id])
 
     def _list_opener_templates(self, before_name: str) -> list[str]:
-        """Return templates for the start of a call, given the text before the tool's name, such as `<function=`.
+        """Return short templates that recognize a header, so that a grammar can constrain the call early.
 
-        The templates are as short as possible, because a grammar can constrain the call only after it is recognized.
+        `before_name` is the header's template up to the tool's name, such as `<function=`.
         """
-        is_distinctive = len(before_name) > 1  # With one character or none, the whole header has to match.
-        templates = [_OPTIONAL_SPACE + before_name] if is_distinctive else self._header_templates
-        if INDEX not in before_name:  # `INDEX` is the placeholder for a call's number.
+        is_too_short_to_tell_from_prose = len(before_name) <= 1
+        templates = self._header_templates if is_too_short_to_tell_from_prose else [_OPTIONAL_SPACE + before_name]
+        if INDEX not in before_name:
             return templates
-        # Also recognize the call before its number, so that the grammar can force the right number.
+        # Also recognize the header before the call's number, so that the grammar can force the right number.
         before_index, _, _ = before_name.partition(INDEX)
-        before_index = before_index.replace("$(", "")  # `$(` opens optional text, and its `$)` has been cut off.
+        before_index = before_index.replace("$(", "")  # Cutting `$(<call>INDEX$)` leaves an unclosed `$(<call>`.
         return [*templates, _OPTIONAL_SPACE + before_index]
 
     @cached_property
@@ -296,12 +296,12 @@ class ToolCallParser:
 
     def parse(self, text: str) -> list[ToolCall]:
         """Parse the calls in `text`, which includes the delimiters. Return [] if any call is invalid."""
-        calls, is_repaired = self._read(text)
+        calls, is_repaired = self._parse_with_repairs(text)
         return self._accept(calls, is_repaired=is_repaired or not text.endswith(self.end))
 
     def parse_guided(self, body: str) -> list[ToolCall]:
         """Parse a call that was generated under its grammar. Return [] if it is invalid."""
-        calls, _ = self._read(body)
+        calls, _ = self._parse_with_repairs(body)
         grammar_enforces_schema = self.format.arguments == JSON_ARGUMENTS
         with suppress(ValueError, RecursionError):  # The arguments are not a valid JSON object.
             return [self.create_call(*call) for call in calls if grammar_enforces_schema or self._is_allowed(call)]
@@ -309,7 +309,7 @@ class ToolCallParser:
 
     def parse_misplaced(self, sections: Sequence[str]) -> list[ToolCall]:
         """Parse calls that lack their markers, or were found in reasoning or a quotation. Return [] if in doubt."""
-        parse_results = [self._read(section, needs_arguments=True) for section in sections]
+        parse_results = [self._parse_with_repairs(section, needs_arguments=True) for section in sections]
         calls_by_section = [section_calls for section_calls, _is_repaired in parse_results]
         if not all(calls_by_section):  # Every section must hold a call.
             return []
@@ -324,7 +324,7 @@ class ToolCallParser:
 
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
-        calls = self._read(text)[0]
+        calls = self._parse_with_repairs(text)[0]
         return calls if all(call.name in self.tools or self._allows_unknown_tools for call in calls) else []
 
     def create_call(self, name: str, arguments: object, call_id: str | None = None) -> ToolCall:
@@ -358,8 +358,12 @@ class ToolCallParser:
     def strip_start(self, text: str) -> str:
         return text.removeprefix(max(filter(text.startswith, self.start_markers), key=len, default=""))
 
-    def _read(self, text: str, *, needs_arguments: bool = False) -> tuple[list[ParsedCall], bool]:
-        """Return the calls from the first way of parsing `text` that works, or [], and whether they needed a repair."""
+    def _parse_with_repairs(self, text: str, *, needs_arguments: bool = False) -> tuple[list[ParsedCall], bool]:
+        """Parse `text` as written, or else with each repair in turn. Return the calls, and whether they were repaired.
+
+        Return ([], False) if every attempt fails. With `needs_arguments`, an attempt also fails on JSON that has no
+        field for arguments, because an object such as `{"name": "f"}` may be ordinary data.
+        """
         body = self.strip_start(text).removesuffix(self.end)
         is_terminated = bool(self.end) and text.endswith(self.end)
         attempts = self._list_parse_attempts(body, is_terminated=is_terminated)
@@ -395,7 +399,7 @@ class ToolCallParser:
         """Yield alternative repairs of a call's `body`, each of which adds one closing tag that may be missing."""
         value_end = self.format.arguments.value_end  # Such as `</parameter>`.
         call_end = self.format.arguments.closing  # Such as `</function>`.
-        value_end_depends_on_key = KEY in value_end  # `KEY` is a placeholder for the argument's name, as in `</city>`.
+        value_end_depends_on_key = KEY in value_end  # As in `</city>`.
         if not value_end or not call_end or value_end_depends_on_key:
             return
         yield body + call_end
@@ -406,7 +410,9 @@ class ToolCallParser:
     def _to_parsed_call(self, parsed: dict[str, Any]) -> ParsedCall:
         """Validate a call's name, decode arguments that are JSON text, and drop an unusable ID. Raises ValueError."""
         name = parsed["name"]
-        if name not in self.tools and not re.fullmatch(NAME_PATTERN, name):
+        # A well-formed name of an unknown tool passes here, because some requests allow calls to unknown tools.
+        could_be_tool_name = name in self.tools or re.fullmatch(NAME_PATTERN, name)
+        if not could_be_tool_name:
             raise ValueError("not the name of a tool")
         arguments = parsed["arguments"] or {}
         if isinstance(arguments, str):

@@ -57,25 +57,28 @@ class CallStreamer:
         """
         if len(text) < self._next_parse_text_length:
             return
-        # The sentinel that is appended below must be unique, and must land inside an unfinished argument value.
-        if _SENTINEL in text or self._parser.reader.may_have_closed_value(text):
+        if _SENTINEL in text:  # An appended sentinel would be ambiguous.
+            return
+        if self._parser.reader.may_have_closed_value(text):  # Only a value that is still open can be streamed.
             return
         # Parsing after every token would take quadratic time, so the text must grow by a fixed fraction between parses.
         self._next_parse_text_length = len(text) + len(text) // _REPARSE_DIVISOR
         try:
-            *earlier_calls, open_call = self._parse_incomplete(text.rstrip() + _SENTINEL)
+            calls = self._parse_incomplete(text.rstrip() + _SENTINEL)
+            if len(calls) <= self._n_completed_in_section:  # The parse found no call that is still to be emitted.
+                return
+            *newly_completed, open_call = calls[self._n_completed_in_section :]
             schema = self._parser.schemas.get(open_call.name, {})
             stable_json = _serialize_stable_prefix(open_call.arguments, schema)
             if not stable_json:
                 return
-            completed = [self._parser.create_call(*call) for call in earlier_calls[self._n_completed_in_section :]]
-        except (ValueError, RecursionError):  # The text does not parse yet, or has no call to unpack.
+            completed_calls = [self._parser.create_call(*call) for call in newly_completed]
+        except (ValueError, RecursionError):  # Some arguments are not valid JSON.
             return
-        self._n_completed_in_section += len(completed)
-        for call in completed:
+        self._n_completed_in_section += len(completed_calls)
+        for call in completed_calls:
             yield self._assign_streamed_id(call)  # A call that was partly streamed keeps the ID from its header.
-        if len(earlier_calls) == self._n_completed_in_section:  # Otherwise this parse missed an already emitted call.
-            yield from self._stream_arguments(open_call, stable_json)
+        yield from self._stream_arguments(open_call, stable_json)
 
     def _stream_arguments(self, call: ParsedCall, stable_json: str) -> Iterator[TextDelta | ToolCall]:
         """Yield what `stable_json` adds to the arguments sent so far, preceded the first time by the call's header."""
@@ -155,7 +158,8 @@ def _get_last_string(value: Any) -> str:
 def _serialize_stable_prefix(arguments: Any, schema: Mapping[str, Any]) -> str:
     """Return the prefix of an incomplete call's JSON arguments that further model output cannot change.
 
-    The last string in `arguments` contains the sentinel. Raises ValueError if the arguments cannot be JSON.
+    At least `_HOLD_CHARACTERS` before the sentinel are left out, because they may still become a closing tag, a number
+    or a boolean. Return "" if there is no sentinel. Raises ValueError if the arguments cannot be encoded as UTF-8 JSON.
     """
     if not isinstance(arguments, dict) or not arguments:
         return ""
@@ -173,7 +177,7 @@ def _serialize_stable_prefix(arguments: Any, schema: Mapping[str, Any]) -> str:
     if not has_sentinel:
         return ""
     n_unstable = _count_unstable_characters(_get_last_string(arguments), declared_type)
-    return before_sentinel[:-n_unstable].encode().decode()  # Encoding rejects lone surrogates.
+    return before_sentinel[:-n_unstable].encode().decode()  # The round trip raises a ValueError on a lone surrogate.
 
 
 def _count_unstable_characters(last_string: str, declared_type: object) -> int:

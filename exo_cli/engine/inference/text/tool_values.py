@@ -117,22 +117,24 @@ def decode_untyped_value(text: str, key: str, schema: Mapping[str, Any], prefers
 
 
 def decode_typed_value(text: str, json_types: set[str], prefers_json: bool = False) -> Any:
-    """Decode unquoted text as one of `json_types`, or as any type if there are none.
+    """Decode an unquoted value as JSON or as a Python literal. Text that is neither is returned unchanged.
 
-    If both a string and another type are allowed, the value is a string unless `prefers_json` is set.
+    `json_types` are the types that the schema declares, if any. They are only a hint, so the result may have another
+    type. If "string" is declared, the text stays a string, unless it is a declared null or `prefers_json` applies.
     """
-    is_null = text in ("null", "None") and "null" in json_types
+    is_declared_null = text in ("null", "None") and "null" in json_types
     prefers_other_type = prefers_json and len(json_types) > 1
-    if "string" in json_types and not (is_null or prefers_other_type):
+    stays_string = "string" in json_types and not is_declared_null and not prefers_other_type
+    if stays_string:
         return text
     with suppress(ValueError):
         value = DECODER.decode(text)
         is_nan_or_infinite = isinstance(value, float) and not math.isfinite(value)  # JSON has neither.
         return text if is_nan_or_infinite else value
-    # Some templates print values with Python's `str`. Try that syntax only if the schema names a type.
-    if json_types:
-        with suppress(ValueError):
-            return DECODER.decode(to_json(text, PYTHON_QUOTES))
-        with suppress(ValueError, SyntaxError):
-            return ast.literal_eval(text.strip())
+    if not json_types:  # Without a declared type, text such as `True` may be meant as a string.
+        return text
+    with suppress(ValueError):  # Some chat templates print values with Python's `str`, as in `{'a': True}`.
+        return DECODER.decode(to_json(text, PYTHON_QUOTES))
+    with suppress(ValueError, SyntaxError):  # This covers syntax that `to_json` does not convert, as in `(1,)`.
+        return ast.literal_eval(text.strip())
     return text
