@@ -150,24 +150,27 @@ async def resolve_model_name(node: ModelHost, name: str) -> str:
 async def resolve_model_source(node: ModelHost, name: str) -> str:
     """Translate what the user typed into a model name, preset name or path that the model store understands.
 
-    The user may also have typed an alias, or the ID of an instance that runs the model.
+    The user may also have typed an alias or an instance ID. An instance ID is looked up by way of its *placement*,
+    which keeps its ID when the instance is replaced.
     """
-    source = await resolve_request_target(node, name)  # For an instance ID, this returns the ID of its placement.
-    instance = next((instance for instance in desired_instances(node.state) if serves_model(instance, source)), None)
-    if instance is None:
-        return source
-    card = instance.served_card
-    if _is_placement_id(node.state, source):
-        source = card.model_id
+    name_or_placement_id = await resolve_request_target(node, name)
+    for instance in desired_instances(node.state):  # These include the instances that await rescheduling.
+        if serves_model(instance, name_or_placement_id):
+            is_id = _is_placement_id(node.state, name_or_placement_id)
+            model_name = instance.served_card.model_id if is_id else name_or_placement_id
+            return await _find_path_of_unstored_model(node, model_name, instance) or model_name
+    return name_or_placement_id
 
-    # A model that this node placed by path has a bare name, which the store may not know.
-    is_from_this_node = card.origin in {None, node.node_id}
-    is_bare_name = "/" not in source
-    if card.path and is_from_this_node and is_bare_name:
-        stored_names = await trio.to_thread.run_sync(node.store.names)
-        if source not in stored_names:
-            return card.path
-    return source
+
+async def _find_path_of_unstored_model(node: ModelHost, model_name: str, instance: Instance) -> str | None:
+    """Return the path from which this node placed `instance`, if the store does not know `model_name`. Else None."""
+    card = instance.served_card
+    is_from_other_node = card.origin is not None and card.origin != node.node_id
+    is_repository_or_path = "/" in model_name  # The store resolves such a name by itself.
+    if not card.path or is_from_other_node or is_repository_or_path:
+        return None
+    stored_names = await trio.to_thread.run_sync(node.store.names)
+    return None if model_name in stored_names else card.path
 
 
 def _is_placement_id(state: State, name: str) -> bool:

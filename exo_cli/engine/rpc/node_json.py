@@ -160,31 +160,29 @@ _ACTIVE_DOWNLOAD_KINDS = {DownloadKind.PENDING, DownloadKind.ONGOING}
 def cluster_status_item(node: RpcContext) -> rpc.Status:
     """Summarize the cluster for `exo status`.
 
-    `health` is `failed` if a problem needs intervention, `pending` if all problems may resolve on their own, else `ok`.
+    `health` is `failed` if a fault needs intervention, `pending` if all faults may resolve on their own, else `ok`.
     """
     state = node.state
-    link = master_link_item(node)
+    master_connection = master_link_item(node)
     nodes = node_items(node)
     instances = instance_items(state)
     conditions = node.list_conditions()
-    impaired_links = {
-        (condition.peer_id, condition.node_id) for condition in conditions if condition.kind in LINK_KINDS
-    }
-    problems = [*map(_condition_item, conditions), *_local_problems(node, link)]
-    problems += _lost_member_problems(node, nodes, impaired_links)
-    problems += _instance_problems(state, instances)
-    problems += _server_problems(node)
+    faults = [*map(_condition_item, conditions), *_local_faults(node, master_connection)]
+    faults += _lost_member_faults(node, nodes, conditions)
+    faults += _instance_faults(state, instances)
+    faults += _server_faults(node)
     heartbeats = node.replica.membership.peers
     peer_streams = sum(heartbeats[node_id].open_streams for node_id in state.nodes if node_id in heartbeats)
     server: rpc.ServerField = {"server": node.http_server} if node.http_server else {}
-    health = "pending" if problems else "ok"
-    if any(problem["fatal"] for problem in problems):
+    health = "pending" if faults else "ok"
+    if any(fault["fatal"] for fault in faults):
         health = "failed"
+    scheduled_instances = (item for item in instances if item["nodes"])  # The others await rescheduling.
     return {
         "health": health,
-        "faults": problems,
+        "faults": faults,
         "broken_links": list(link_problem_items(state)),
-        "shortened_contexts": [item for item in instances if "shortened_from_tokens" in item and item["nodes"]],
+        "shortened_contexts": [item for item in scheduled_instances if "shortened_from_tokens" in item],
         "cluster_id": state.cluster_id,
         "master": state.master,
         "term": state.term,
@@ -197,10 +195,10 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
         "instances": len(instances),
         "instance_states": dict(Counter(entry["status"] for entry in instances)),
         "downloads": _active_download_items(node),
-        "chats": node.open_streams + peer_streams,
-        "open_streams": node.open_streams,
+        "chats": node.open_streams + peer_streams,  # The open response streams of the whole cluster.
+        "open_streams": node.open_streams,  # The open response streams of this node alone.
         "dropped": dict(node.dropped),
-        **link,
+        **master_connection,
         **server,
     }
 
@@ -221,7 +219,7 @@ def _active_download_items(node: RpcContext) -> list[rpc.Download]:
 
 def _diagnosed_item(kind: str, node_id: str, host: str, diagnostic: Diagnostic) -> rpc.Fault:
     """Build a fault with a remedy and advice. `kind` is the name that `exo replay` gives the same incident."""
-    item = _problem_item(node_id, diagnostic.cause)
+    item = _fault_item(node_id, diagnostic.cause)
     return {**item, "kind": kind, "host": host, "remedy": diagnostic.command, "advice": diagnostic.advice}
 
 
@@ -232,29 +230,26 @@ def _condition_item(condition: Condition) -> rpc.Fault:
     return {**item, "peer_id": condition.peer_id} if condition.peer_id else item
 
 
-def _local_problems(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]:
+def _local_faults(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]:
     """Yield the first reason why this node cannot take part in the cluster, then any problem with discovery."""
     if (quorum_error := no_quorum_error(node)) is not None:
-        yield _problem_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
+        yield _fault_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
     elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
         pass  # The health condition that disables this node is already reported as a fault.
     elif link["phase"] not in {"master", "following"}:
-        yield _problem_item(node.node_id, f"has no master ({link['phase']})")
+        yield _fault_item(node.node_id, f"has no master ({link['phase']})")
     elif not node.replica.is_member:
-        yield _problem_item(node.node_id, "is not a member of the cluster (joining)")
+        yield _fault_item(node.node_id, "is not a member of the cluster (joining)")
     elif not node.replica.is_master and not node.replica.follower.hears_master(trio.current_time()):
-        yield _problem_item(node.node_id, "has lost contact with the master")
+        yield _fault_item(node.node_id, "has lost contact with the master")
     if isolation := node.discovery.isolation_problem():
-        yield _problem_item(node.node_id, isolation)
+        yield _fault_item(node.node_id, isolation)
 
 
-def _lost_member_problems(
-    node: RpcContext, members: list[rpc.Node], impaired_links: set[tuple[str | None, str]]
-) -> Iterator[rpc.Fault]:
-    """Yield a fault for each member that does not respond to `node`. Client members, which run no models, are exempt.
-
-    `impaired_links` holds (source, destination) pairs of node IDs.
-    """
+def _lost_member_faults(node: RpcContext, members: list[rpc.Node], conditions: list[Condition]) -> Iterator[rpc.Fault]:
+    """Yield a fault for each member that does not respond to `node`. Client nodes run no models and are exempt."""
+    link_conditions = (condition for condition in conditions if condition.kind in LINK_KINDS)
+    impaired_links = {(condition.peer_id, condition.node_id) for condition in link_conditions}
     for member in members:
         if member["client"]:
             continue
@@ -268,35 +263,39 @@ def _lost_member_problems(
             yield _diagnosed_item("node_lost", member_id, member["name"], NODE_LOST.fill(host=member["name"]))
 
 
-def _server_problems(node: RpcContext) -> Iterator[rpc.Fault]:
+def _server_faults(node: RpcContext) -> Iterator[rpc.Fault]:
     """Yield a fault if this node's HTTP server is starting or down."""
     server = node.http_server
     if server is None or server["state"] == "running":
         return
     if "error" not in server:
-        yield {**_problem_item(node.node_id, "is starting its HTTP server"), "starting": True}
+        yield {**_fault_item(node.node_id, "is starting its HTTP server"), "starting": True}
         return
     remedy = next(iter(server.get("hints", ())), "exo node logs")
     diagnostic = Diagnostic(f"the HTTP server is down: {server['error']}", remedy)
     yield {**_diagnosed_item("server_down", node.node_id, node.name, diagnostic), "fatal": server["state"] == "failed"}
 
 
-def _instance_problems(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
+def _instance_faults(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
     """Yield a fault for each instance that is not ready. An instance that only needs time is marked as `starting`."""
     for item in instances:
         if item["status"] == "ready":
             continue
-        has_failed = item["status"] == "failed"
-        fault = _problem_item(item["instance_id"], _describe_unready_instance(item), fatal=has_failed)
+        fault = _fault_item(item["instance_id"], _describe_unready_instance(item), fatal=item["status"] == "failed")
         instance = state.instances.get(item["instance_id"])  # None while the instance waits to be rescheduled.
         if instance is not None:
-            _add_remedy(fault, state, instance, is_failed_for_good=has_failed)
-
-        reports_trouble = has_failed or item["error"] or item["pending_reason"]
-        is_stuck = reports_trouble or (instance is not None and find_blocked_hop(state, instance))
-        if not is_stuck:
+            _add_remedy(fault, state, instance)
+        if _only_needs_time(state, item):
             fault["starting"] = True
         yield fault
+
+
+def _only_needs_time(state: State, item: rpc.Instance) -> bool:
+    """Return whether an unready instance is starting normally: without errors, and with no port blocked among ranks."""
+    if item["status"] == "failed" or item["error"] or item["pending_reason"]:
+        return False
+    instance = state.instances.get(item["instance_id"])
+    return instance is None or find_blocked_hop(state, instance) is None
 
 
 def _describe_unready_instance(item: rpc.Instance) -> str:
@@ -309,9 +308,9 @@ def _describe_unready_instance(item: rpc.Instance) -> str:
     return f"({item['model']}) {verb} {summary}"
 
 
-def _add_remedy(fault: rpc.Fault, state: State, instance: Instance, *, is_failed_for_good: bool) -> None:
+def _add_remedy(fault: rpc.Fault, state: State, instance: Instance) -> None:
     """If there is a hint for an instance's failure, add the host, the command to run and any advice to `fault`."""
-    hints = list_failure_hints(state, instance, is_retried=not is_failed_for_good)
+    hints = list_failure_hints(state, instance, is_retried=not fault["fatal"])
     if not hints:
         return
     fault["host"] = find_failure(state, instance).host
@@ -320,5 +319,5 @@ def _add_remedy(fault: rpc.Fault, state: State, instance: Instance, *, is_failed
         fault["advice"] = advice
 
 
-def _problem_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:
+def _fault_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:
     return {"id": subject_id, "what": message, "fatal": fatal}

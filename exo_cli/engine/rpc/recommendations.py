@@ -124,18 +124,19 @@ class Recommender:
         return f"{gain}, or models up to {new_largest.name} ({format_bytes(new_largest.storage_bytes)})"
 
     def describe_unused_cards(self) -> Iterator[str]:
-        """Yield a note for each graphics card that llama.cpp cannot use, and then what a GPU build would gain."""
+        """Yield a note for each graphics card (GPU) that llama.cpp cannot use, and then what a GPU build would gain."""
         unused_gpus = []
         for node in self.state.nodes.values():
-            advice_by_unused_gpu_id = advise(node.facts.devices, engine="llamacpp")
+            unusable_gpu_ids = advise(node.facts.devices, engine="llamacpp").keys()  # Only unusable GPUs get advice.
             for device in node.facts.devices:
                 is_apple_gpu = device.backend == "metal"  # MLX can use an Apple GPU, so it gets no note.
-                if device.device_id in advice_by_unused_gpu_id and not is_apple_gpu:
+                if device.device_id in unusable_gpu_ids and not is_apple_gpu:
                     unused_gpus.append((node.facts.name, device))
         if not unused_gpus:
             return
         for host, device in unused_gpus:
-            subject = "no engine can" if device.is_idle else "llama.cpp cannot"
+            is_unusable_by_any_engine = device.is_idle
+            subject = "no engine can" if is_unusable_by_any_engine else "llama.cpp cannot"
             caveat = ", an integrated GPU that may not beat the CPU" if may_be_slow(device) else ""
             yield f"{subject} use {device.device_id} on {host}{caveat}; to enable it, run there: exo engine install"
 
@@ -199,9 +200,9 @@ class Recommender:
         """Build the recommendation for a planned model, with the command line that runs it."""
         card = plan.problem.card
         command = PURPOSES[purpose].command.format(entry.name)
-        limit: rpc.ContextLimit | None = None
-        if options.kv_bits:
-            limit = {"context_tokens": plan.context_tokens, "kv_bits": options.kv_bits}
+        non_default_settings: rpc.ContextLimit | None = None
+        if options.kv_bits:  # Every candidate without a quantized KV cache uses its command's default context too.
+            non_default_settings = {"context_tokens": plan.context_tokens, "kv_bits": options.kv_bits}
             if plan.context_tokens != LAUNCH_CONTEXT_TOKENS:  # The command's default needs no flag.
                 command += f" --context {plan.context_tokens}"
             command += f" --kv-bits {options.kv_bits}"
@@ -215,10 +216,10 @@ class Recommender:
             "context_tokens": plan.context_tokens,
             "tokens_per_second": plan.tokens_per_second,
             "speed_source": plan.speed_source if plan.tokens_per_second else None,
-            "options": limit,
+            "options": non_default_settings,
             "command": command,
             "caveat": _find_agent_caveat(plan) if purpose == "agent" else None,
-            "with_node_like": None,
+            "with_node_like": None,  # `recommend_all` names a node here if the model needs one more such machine.
         }
 
 

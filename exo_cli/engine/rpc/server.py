@@ -126,12 +126,12 @@ class ControlServer:
         self.all_disconnected = trio.Event()
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Accept clients until cancelled, then remove the socket file."""
+        """Accept clients until cancelled, then remove the socket file. Recreate the file if anyone else deletes it."""
         try:
             async with trio.open_nursery() as clients:
                 listener = await self._listen()
                 task_status.started()
-                while True:
+                while True:  # Each call returns once the socket file has been deleted, with a listener on a new file.
                     listener = await self._accept_until_removed(listener, clients)
         finally:
             self.path.unlink(missing_ok=True)

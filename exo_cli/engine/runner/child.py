@@ -64,6 +64,7 @@ from exo_cli.engine.runner.protocol import (
     Load,
     Memory,
     Pong,
+    RunnerCommand,
     StatusReport,
     Stop,
     Warmup,
@@ -156,22 +157,27 @@ class RunnerLoop:
         return self._inbox.next()
 
     def _dispatch(self, entry: InboxEntry) -> None:
-        """Handle one inbox entry."""
         match entry:
             case Disconnect():
                 self._disconnect()
             case Generate():
                 self._start_request(entry)
-            case SkippedTask():  # Its Done has been sent, but the other ranks still wait for the task.
-                if self._worker is not None and self._engine_config.shard.rank == 0:
-                    self._engine.skip()
+            case SkippedTask():  # The task was rejected or cancelled before it started.
+                is_warmed_up = self._worker is not None
+                if is_warmed_up and self._engine_config.shard.rank == 0:
+                    self._engine.skip()  # Tell the other ranks not to wait for the task.
                     self._report_if_idle()
             case LimitCache():
                 self._limit_cache()
             case MalformedCommand(error):
                 raise RunnerCommandError(f"malformed command: {error}")
-            case _ if self._inbox.is_stopping():
-                return  # A queued Stop or Disconnect cancels the entries of all the cases below.
+            case _:
+                if not self._inbox.is_stopping():  # A queued Stop or Disconnect cancels every other kind of entry.
+                    self._dispatch_cancellable(entry)
+
+    def _dispatch_cancellable(self, entry: RunnerCommand | EngineFailure) -> None:
+        """Run a setup command, or raise the fatal error that the engine has queued."""
+        match entry:
             case EngineFailure(error):
                 raise error
             case Assign():

@@ -28,7 +28,7 @@ class HealthJudge:
         self._engine = engine if rank == 0 and isinstance(engine, CheckableEngine) else None
         self._send = send
         self._held: list[Done] = []
-        self._resource_errors: list[str] = []  # Messages such as "out of memory" since the last successful task.
+        self._shortage_messages: list[str] = []  # Messages such as "out of memory" since the last successful task.
         self._is_check_due = self._has_invalid_output = False
 
     @property
@@ -45,14 +45,13 @@ class HealthJudge:
         has_succeeded = done.reason in {"stop", "length"} and (done.usage.tokens or done.embeddings)
         if has_succeeded:
             # Errors such as "out of memory" stop the runner only if several occur in a row.
-            self._resource_errors.clear()
+            self._shortage_messages.clear()
         self._send(done)
 
     def _handle_suspect_failure(self, done: Done, error: Exception) -> None:
-        """Handle a task failure that may mean that the engine is broken.
+        """Schedule a health check after a task failure that may mean that the engine is broken.
 
-        Schedule a health check, and hold back the task's result until the engine is known to work. If the task ran
-        out of a resource, such as memory or disk space, also record that error.
+        Hold back the task's result until the engine is known to work, unless the task has produced invalid output.
         """
         self._is_check_due = True
         if done.code == INVALID_OUTPUT:
@@ -62,11 +61,16 @@ class HealthJudge:
             self._send(done)
             return
         self._held.append(done)
+        is_first_failure = len(self._held) == 1
+        if is_first_failure:  # One shortage can fail a whole batch of tasks, and must be counted only once.
+            self._record_any_shortage(error, message=done.error or "")
+
+    def _record_any_shortage(self, error: Exception, message: str) -> None:
+        """If an error's `message` reports a shortage of a resource such as memory, count it toward `MAX_SHORTAGES`."""
         # Search only system errors. Other messages may quote a prompt that happens to say "out of memory".
         is_system_error = isinstance(error, MemoryError | OSError | RuntimeError)
-        is_first_held = len(self._held) == 1  # Tasks that fail together count once.
-        if is_system_error and is_first_held and (shortage := find_shortage(done.error or "")):
-            self._resource_errors.append(shortage.evidence)
+        if is_system_error and (shortage := find_shortage(message)):
+            self._shortage_messages.append(shortage.evidence)
 
     def note_late_output(self, output: EngineOutput) -> None:
         """Take note of an output for a task that has already finished. The engine expects a check after it too."""
@@ -89,9 +93,9 @@ class HealthJudge:
         if self._engine is None or not self._is_check_due:
             return
         self._is_check_due = self._has_invalid_output = False
-        if len(self._resource_errors) >= MAX_SHORTAGES:
+        if len(self._shortage_messages) >= MAX_SHORTAGES:
             raise HealthCheckError(
-                f"{len(self._resource_errors)} requests in a row failed with {self._resource_errors[-1]}"
+                f"{len(self._shortage_messages)} requests in a row failed with {self._shortage_messages[-1]}"
             )
         try:
             with convert_panics():

@@ -69,12 +69,13 @@ class Postmortem:
                 self._files |= await trio.to_thread.run_sync(identify_model_files, Path(path), abandon_on_cancel=True)
 
     async def explain(self, status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
-        """Return the failure `status` with the process's `exit_code` and the first cause that applies.
+        """Return a copy of the runner's reported `status`, with the failure's cause and the process's `exit_code`.
 
-        A failure is permanent if a retry would repeat it. Network errors, kills and file faults never are.
+        The runner may report a failure as permanent, which means that a retry would repeat it. The result keeps that
+        verdict, unless an outside kill or a damaged model file explains the failure.
         """
         message = status.error_message or ""
-        # `status.exit_code` is the code that the runner reported. The process's code may come from any library.
+        # Trust only the code in the runner's report, because a library can end the process with any `exit_code`.
         is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
         failure = _add_exit_status(status, exit_code)
 
@@ -84,15 +85,13 @@ class Postmortem:
         is_killed_by_node = failure.cause is not None  # The node sets a cause when it kills a runner.
         if not is_killed_by_node and (external_kill := self._explain_kill(failure)):
             return external_kill
-        if stated_cause := find_stated_cause(message):
-            cause = stated_cause
-        elif fault := await self._find_file_fault():  # A retry can succeed once the file is restored.
+        cause = find_stated_cause(message)
+        if cause is None and (fault := await self._find_file_fault()):  # A retry can succeed once the file is restored.
             fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
             return failure.model_copy(update=fields)
-        elif message.startswith(HEALTH_CHECK_FAILED):
+        if cause is None and message.startswith(HEALTH_CHECK_FAILED):
             cause = FailureCause.HEALTH_CHECK
-        else:
-            cause = failure.cause or FailureCause.ENGINE_ERROR
+        cause = cause or failure.cause or FailureCause.ENGINE_ERROR
         # False is stored as None, which keeps `is_permanent` out of the serialized status.
         return failure.model_copy(update={"cause": cause, "is_permanent": is_permanent or None})
 

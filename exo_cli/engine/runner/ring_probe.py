@@ -36,32 +36,33 @@ class RingProbe:
         ports = [int(address.rpartition(":")[2]) for address in ring]
         if is_star:
             dialed_ranks = list(range(1, len(ring))) if rank == 0 else []
-            self._caller = 0  # The rank that dials this one.
+            self._inbound_rank = 0  # The rank that dials this one.
         else:
             dialed_ranks = [(rank + 1) % len(ring)]
-            self._caller = (rank - 1) % len(ring)
-        self._dialed_ports = {other: ports[other] for other in dialed_ranks}
+            self._inbound_rank = (rank - 1) % len(ring)
+        self._port_by_outbound_rank = {other: ports[other] for other in dialed_ranks}
         self._own_port = ports[rank]
         self._connections: set[Connection] = set()
-        self._reached: set[int] = set()
+        self._ever_connected_ranks: set[int] = set()
 
     def find_unreachable_rank(self) -> int | None:
         """Return a neighbor that has acknowledged none of this rank's data since the last call, or is disconnected."""
         previous = self._connections
         self._connections = set(list_connections())
-        unchanged = self._connections & previous  # Their `delivered` counters have not moved.
+        # A `Connection` tuple includes its byte counter, so a connection that made progress is not in both sets.
+        unchanged = self._connections & previous
         stuck = [connection for connection in unchanged if connection.has_unacknowledged]
         connected_ports = {connection.remote_port for connection in self._connections}
         stuck_ports = {connection.remote_port for connection in stuck}
-        for rank, port in self._dialed_ports.items():
+        for rank, port in self._port_by_outbound_rank.items():
             if port in connected_ports:
-                self._reached.add(rank)
-            has_disconnected = rank in self._reached and port not in connected_ports
+                self._ever_connected_ranks.add(rank)
+            has_disconnected = rank in self._ever_connected_ranks and port not in connected_ports
             if has_disconnected or port in stuck_ports:
                 return rank
-        # The rank that dials this one is known only by the port that it connects to.
-        is_caller_stuck = any(connection.local_port == self._own_port for connection in stuck)
-        return self._caller if is_caller_stuck else None
+        # The inbound rank connects from an arbitrary port, so identify that connection by this rank's listening port.
+        is_inbound_stuck = any(connection.local_port == self._own_port for connection in stuck)
+        return self._inbound_rank if is_inbound_stuck else None
 
 
 def list_connections() -> Iterator[Connection]:

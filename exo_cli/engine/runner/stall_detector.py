@@ -51,7 +51,7 @@ class StallDetector:
         self._inactive_cpu_seconds = 0.0  # The CPU time that the runner used during `_inactive_seconds`.
         self._current_step_seconds = 0.0
         self._longest_step_seconds = 0.0
-        self._n_reports = 0  # The runner's count of progress reports at the previous sample.
+        self._n_reports_at_last_sample = 0
         self._was_decoding = False
 
     def update(self, liveness: Liveness, activity: Activity, *, is_group_intact: bool = True) -> Stall | None:
@@ -62,11 +62,11 @@ class StallDetector:
         stalls = (
             self._check_suspended(activity),
             self._check_unresponsive(liveness, activity),
-            self._check_ring(liveness, is_group_intact=is_group_intact),
+            self._check_unreachable(liveness, is_group_intact=is_group_intact),
             self._check_inactive(liveness, activity),
             self._check_spinning(liveness, activity),
         )
-        self._n_reports = liveness.n_reports
+        self._n_reports_at_last_sample = liveness.n_reports
         self._was_decoding = liveness.phase == "decoding"
         return next(filter(None, stalls), None)
 
@@ -99,33 +99,35 @@ class StallDetector:
         if liveness.pong.is_server_silent:  # The runner has answered, but says that its engine's server has not.
             # The CPU time includes what the runner uses, so the server counts as working only from a quarter of a core.
             is_server_working = activity.cpu_seconds >= SAMPLE_SECONDS / 4 or activity.has_disk_io
-            has_reported_progress = liveness.n_reports != self._n_reports
+            has_reported_progress = liveness.n_reports != self._n_reports_at_last_sample
             return not is_server_working and not has_reported_progress
         return False
 
-    def _check_ring(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
-        """Detect a neighboring rank that has not acknowledged the runner's data for too long.
-
-        Time in which the group is not intact, as when a node's heartbeats stop, counts as an outage and not as a stall.
-        """
+    def _check_unreachable(self, liveness: Liveness, *, is_group_intact: bool) -> Stall | None:
+        """Detect a neighboring rank that has not acknowledged the runner's data for too long."""
         pong = liveness.pong
         if pong is None:
             return None
-        if pong.unreachable_rank is None:
-            self._unreachable_seconds = self._outage_seconds = 0.0
-        elif is_group_intact:
-            self._unreachable_seconds += SAMPLE_SECONDS
-        else:
-            self._unreachable_seconds = 0.0
-            self._outage_seconds += SAMPLE_SECONDS
-        # After an outage, TCP's backoff can last as long again, so that time is excused. An engine that reconnects by
-        # itself (`redials`) has no backoff, and is never killed for this.
-        backoff_seconds = 0.0 if pong.redials else self._outage_seconds
-        seconds = self._unreachable_seconds - backoff_seconds
+        self._time_unreachable_rank(pong.unreachable_rank, is_known_outage=not is_group_intact)
+        if pong.redials:  # The engine replaces a dead connection by itself, so there is no need to kill the runner.
+            seconds = self._unreachable_seconds
+            should_kill = False
+        else:  # Allow for TCP's backoff: after an outage of N seconds, the next retransmission may be N seconds away.
+            seconds = self._unreachable_seconds - self._outage_seconds
+            should_kill = seconds >= UNREACHABLE_KILL_SECONDS
         if seconds < UNREACHABLE_SECONDS:
             return None
-        should_kill = seconds >= UNREACHABLE_KILL_SECONDS and not pong.redials
         return Stall("no data gets through", seconds, should_kill, pong.unreachable_rank)
+
+    def _time_unreachable_rank(self, unreachable_rank: int | None, *, is_known_outage: bool) -> None:
+        """Count how long a rank was unreachable during a known outage, and how long it has been unreachable since."""
+        if unreachable_rank is None:
+            self._unreachable_seconds = self._outage_seconds = 0.0
+        elif is_known_outage:  # For example, a node's heartbeats have stopped. The runner is not to blame for that.
+            self._unreachable_seconds = 0.0
+            self._outage_seconds += SAMPLE_SECONDS
+        else:
+            self._unreachable_seconds += SAMPLE_SECONDS
 
     def _check_inactive(self, liveness: Liveness, activity: Activity) -> Stall | None:
         """Detect a runner that has work but uses no CPU or disk, as in a deadlock or a hung system call.
@@ -135,10 +137,11 @@ class StallDetector:
         # Extend the inactive period by this sample, then end the period if there is any sign of life.
         self._inactive_seconds += SAMPLE_SECONDS
         self._inactive_cpu_seconds += activity.cpu_seconds
-        averaging_seconds = max(self._inactive_seconds, INACTIVE_SECONDS)
-        is_computing = self._inactive_cpu_seconds > IDLE_CPU_SHARE * averaging_seconds
-        has_reported = liveness.n_reports != self._n_reports
-        is_active = is_computing or activity.is_runnable or activity.has_disk_io or has_reported
+        # Even an idle runner uses a little CPU. Allow a minimum, so that one early heartbeat does not count as work.
+        idle_cpu_allowance_seconds = IDLE_CPU_SHARE * max(self._inactive_seconds, INACTIVE_SECONDS)
+        is_computing = self._inactive_cpu_seconds > idle_cpu_allowance_seconds
+        has_reported_progress = liveness.n_reports != self._n_reports_at_last_sample
+        is_active = is_computing or activity.is_runnable or activity.has_disk_io or has_reported_progress
         has_no_work = liveness.phase is None
         if is_active or has_no_work or self._may_await_rank(liveness) or self._may_await_device(liveness):
             self._inactive_seconds = self._inactive_cpu_seconds = 0.0
@@ -161,7 +164,7 @@ class StallDetector:
         if liveness.phase != "decoding":
             self._current_step_seconds = 0.0
             return
-        has_reported_progress = liveness.n_reports != self._n_reports
+        has_reported_progress = liveness.n_reports != self._n_reports_at_last_sample
         if has_reported_progress:  # A step has ended during this sample, so the sample still counts toward that step.
             if self._was_decoding:  # Otherwise the finished step was a prefill.
                 finished_step_seconds = self._current_step_seconds + SAMPLE_SECONDS

@@ -94,7 +94,7 @@ class Watchdog:
         self._tasks: dict[str, None] = {}  # An ordered set of task IDs, oldest first.
         self._decoding: set[str] = set()
         self._is_ready = False
-        self._must_accept_request = False  # The runner got a request while idle, and has not yet confirmed it.
+        self._is_request_unconfirmed = False  # The runner got a request while idle, and has not yet confirmed it.
         self._is_nonzero_rank = self._is_rpc_server = False
         self._silent_seconds = 0.0
         self._n_reports = 0
@@ -122,7 +122,7 @@ class Watchdog:
         elif isinstance(command, Generate):
             is_idle = self._is_ready and not self._tasks
             if is_idle:  # An idle runner should confirm the request at once, so the short `accepting` timeout applies.
-                self._must_accept_request = True
+                self._is_request_unconfirmed = True
             self._tasks[command.task_id] = None  # The dict serves as an ordered set.
 
     def on_report(self, report: Report) -> None:
@@ -144,11 +144,12 @@ class Watchdog:
             self._record_status(report.status)
 
     def _record_status(self, status: RunnerStatus) -> None:
+        """Record a runner's new status, and end the pending setup phase if that status completes it."""
         self._is_ready = isinstance(status, RunnerReady)
-        self._must_accept_request = False
+        self._is_request_unconfirmed = False  # An idle runner confirms a request by reporting a new status.
         if self._pending_setup:
-            completing_status, _, _ = _SETUP_PHASES[self._pending_setup]
-            if isinstance(status, completing_status):
+            final_status_class, _phase_name, _get_timeout = _SETUP_PHASES[self._pending_setup]
+            if isinstance(status, final_status_class):
                 self._pending_setup = None
 
     def tick(self, seconds: float) -> str | None:
@@ -169,7 +170,7 @@ class Watchdog:
             # An RPC server waits for as long as rank 0 sends weights to the others.
             awaits_rank0 = self._is_rpc_server and self._pending_setup is Load
             return phase, math.inf if awaits_rank0 else get_timeout(self._timeouts)
-        if self._tasks and self._must_accept_request:
+        if self._tasks and self._is_request_unconfirmed:
             return "accepting a request", self._timeouts.accepting
         if self._is_nonzero_rank or not self._tasks:  # Only rank 0 reports steps that could be timed.
             return None, 0.0

@@ -15,7 +15,7 @@ from typing import cast
 
 from pydantic import TypeAdapter, ValidationError
 
-from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, FairQueue
+from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, ClientId, FairQueue
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.lib.frozen import FrozenModel
@@ -54,6 +54,7 @@ from exo_cli.engine.runner.protocol import (
 from exo_cli.engine.system.machine.cpu_threads import thread_limit
 
 _CHUNK_BYTES = 1 << 16
+_UNKNOWN_CLIENT: ClientId = ()
 _RESOURCE_ERROR = re.compile(r"malloc\]|out of memory|Failed to open|Unable to read|\(os error")
 """How MLX and tokenizers report memory and I/O errors, which they do not raise as MemoryError or OSError."""
 _TASK_ID: TypeAdapter[str] = TypeAdapter(Identifier)
@@ -136,20 +137,19 @@ class Inbox:
             return self._waiting.seat_next()  # This dequeues the request and counts it as running.
 
     def has_request(self, n_free_seats: int, n_spare_seats: int) -> bool:
-        """Return whether the next entry can be handled during a batch. This never blocks.
+        """Return whether `next` has an entry that can be handled while a batch is running. This never blocks.
 
-        A request can be handled if the batch has a seat for it. A client with no running request may also take one of
-        `n_spare_seats` extra seats. A skipped task or a cache limit needs no seat, and can always be handled.
+        A request qualifies if the batch has a free seat. A client with no running request may also take one of
+        `n_spare_seats` extra seats. `SkippedTask` and `LimitCache` entries need no seat, so they always qualify.
         """
-        if self._peeked is None:
+        if self._peeked is None:  # The queue cannot peek, so keep its first entry in `_peeked` until `next` takes it.
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
-        if isinstance(self._peeked, _RequestPlaceholder):
-            with self._lock:
-                will_yield_skipped_task = bool(self._skipped)
-                return will_yield_skipped_task or self._waiting.can_seat(n_free_seats, n_spare_seats)
-        # A malformed request has no placeholder. It enters the FIFO directly as a `SkippedTask`.
-        return isinstance(self._peeked, SkippedTask | LimitCache)
+        if not isinstance(self._peeked, _RequestPlaceholder):
+            return isinstance(self._peeked, SkippedTask | LimitCache)
+        with self._lock:
+            will_yield_skipped_task = bool(self._skipped)
+            return will_yield_skipped_task or self._waiting.can_seat(n_free_seats, n_spare_seats)
 
     def is_idle(self) -> bool:
         return not self._open_tasks
@@ -223,15 +223,15 @@ class Inbox:
             self._send_done(Done(task_id=task_id, reason="cancelled"))
 
     def _admit_request(self, command: Generate) -> None:
-        """Queue a request, unless its task is already open. If the queue overflows, reject one request as busy.
+        """Queue a request, unless its task is already open.
 
-        Only rank 0 has `may_reject` set. The other ranks get requests without `params`, and so without a client ID.
+        If the queue overflows, rank 0 rejects the newest request of the client that has the most requests waiting.
         """
         with self._lock:
             if command.task_id in self._open_tasks:
                 return
             self._open_tasks[command.task_id] = False  # Not cancelled.
-            client_id = command.params.client_id if command.params else ()
+            client_id = command.params.client_id if command.params else _UNKNOWN_CLIENT  # Only rank 0 gets `params`.
             self._waiting.add(command.task_id, client_id, command)
             is_full = self.may_reject and len(self._waiting) > MAX_WAITING_TASKS
             rejected_id = self._waiting.select_excess() if is_full else None
@@ -240,7 +240,7 @@ class Inbox:
         if rejected_id:
             error = f"the runner's queue is full ({MAX_WAITING_TASKS} tasks waiting), and this client has its share"
             self._send_done(Done(task_id=rejected_id, reason="error", code="busy", error=error))
-        # Add a placeholder even after a rejection, because `next` uses one up to return the rejected task as skipped.
+        # Every request needs a placeholder, even a rejected one, which `next` will return as a `SkippedTask`.
         self._entries.put(_RequestPlaceholder())
 
     def _skip_waiting_task(self, task_id: str) -> None:
@@ -438,7 +438,7 @@ class Worker:
 
         If the runner is stopping, send no text, and report each task that ended without an exception as cancelled.
         """
-        texts, images, results = self._split_outputs(outputs)
+        texts, images, results = self._split_outputs(outputs)  # `texts` includes the progress updates.
         if self._inbox.is_stopping():
             # A stopping engine flushes partial stop strings and tool calls, which would corrupt a task that resumes.
             texts = []
@@ -447,14 +447,18 @@ class Worker:
                 for task_id, result in results
             ]
         if texts or images:
-            self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
-            if any(text.tokens for text in texts):
-                self._next_report_at = time.monotonic() + self._report_interval_seconds
-                # Tokens prove that the engine works, so send each failed task's Done that was waiting for that proof.
-                self._health_judge.release()
-            else:
-                self._next_report_at = 0.0  # Report the next step without delay.
+            self._send_step(texts, images)
         self._send_results(results)
+
+    def _send_step(self, texts: list[StepText], images: list[StepImage]) -> None:
+        """Send a Step, and schedule the next one. Only a Step with tokens delays the next, so that tokens batch up."""
+        self._writer.send(Step(texts=tuple(texts), images=tuple(images)))
+        if any(text.tokens for text in texts):
+            self._next_report_at = time.monotonic() + self._report_interval_seconds
+            # Tokens prove that the engine works, so send each failed task's Done that was waiting for that proof.
+            self._health_judge.release()
+        else:
+            self._next_report_at = 0.0  # This time has already passed, so there is no delay.
 
     def _split_outputs(
         self, outputs: list[tuple[str, EngineOutput]]

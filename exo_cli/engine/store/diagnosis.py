@@ -92,27 +92,34 @@ def diagnose_path(path: Path) -> ExoError:
 def diagnose_file(file: Path) -> ExoError | None:
     """Return what is wrong with a file of a model, or None if it is absent or looks intact."""
     try:
-        if not stat.S_ISREG(file.stat().st_mode):
-            return _bad_data(f"{file} is not a regular file", f"ls -ld {quote_path(file)}")
-        with file.open("rb") as stream:
-            head = stream.read(512)
-        if error := _diagnose_content(file, head):
-            return error
-        if file.suffix == ".json":
-            read_json(file)  # Raises ValueError for a syntax error.
-        elif file.suffix == ".safetensors":
-            return _diagnose_safetensors(file)
+        return _inspect_file(file)
     except PermissionError:
         return permission_error(file)
     except OSError as error:
-        if os.path.islink(file):  # noqa: PTH114 - Path.is_symlink raises for some errors
-            copy_hint = Hint(f"cp -RL ORIGINAL {quote_path(file.parent)}", "copies the files behind the links")
-            return _bad_data(f"{file} is a broken symlink to {file.readlink()}", copy_hint, _download_hint(file))
-        if os.path.lexists(file):  # Otherwise the file is merely absent.
-            return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file))
+        return _explain_read_error(file, error)
     except ValueError as error:
         return _explain_syntax_error(file, error)
-    return None
+
+
+def _inspect_file(file: Path) -> ExoError | None:
+    """Return what is wrong with a file, or None. Raises OSError if it is unreadable and ValueError for invalid JSON."""
+    if not stat.S_ISREG(file.stat().st_mode):
+        return _bad_data(f"{file} is not a regular file", f"ls -ld {quote_path(file)}")
+    with file.open("rb") as stream:
+        head = stream.read(512)
+    if error := _diagnose_content(file, head):
+        return error
+    if file.suffix == ".json":
+        read_json(file)  # Parse the file only to check its syntax.
+    return _diagnose_safetensors(file) if file.suffix == ".safetensors" else None
+
+
+def _explain_read_error(file: Path, error: OSError) -> ExoError | None:
+    """Build the error for a file that cannot be read. Return None if the file is merely absent."""
+    if os.path.islink(file):  # noqa: PTH114 - Path.is_symlink raises for some errors
+        copy_hint = Hint(f"cp -RL ORIGINAL {quote_path(file.parent)}", "copies the files behind the links")
+        return _bad_data(f"{file} is a broken symlink to {file.readlink()}", copy_hint, _download_hint(file))
+    return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file)) if os.path.lexists(file) else None
 
 
 def _explain_syntax_error(file: Path, error: ValueError) -> ExoError:
@@ -204,17 +211,19 @@ def _find_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:
         if CONFIG not in names:
             yield _explain_misnamed(folder, names, CONFIG) or _explain_no_config(folder, names)
 
-    # Weights and tokenizer. For a download, only the files that differ from its manifest are suspect.
-    files_to_check = missing_files(folder) if is_download else [str(file) for file in weight_files(folder)]
-    yield from (diagnose_file(folder / name) for name in files_to_check)
-    is_user_language_model = not is_download and not is_diffusion_folder(folder) and not is_adapter_folder(folder)
-    if is_user_language_model:
-        if not files_to_check:  # It has no weight files.
-            yield _explain_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
-        yield _diagnose_tokenizer(folder, names)
+    if is_download:  # Only the files that are absent or incomplete according to the manifest need a closer look.
+        yield from (diagnose_file(folder / name) for name in missing_files(folder))
+    else:
+        weights = weight_files(folder)
+        yield from (diagnose_file(folder / file) for file in weights)
+        is_language_model = not is_diffusion_folder(folder) and not is_adapter_folder(folder)
+        if is_language_model:
+            if not weights:
+                yield _explain_misnamed(folder, names, "model.safetensors") or _explain_no_weights(folder, names)
+            yield _diagnose_tokenizer(folder, names)
 
-    if absent := missing_files(folder):
-        yield _explain_misnamed(folder, names, absent[0]) or _explain_incomplete(folder, absent)
+    if missing := missing_files(folder):  # Last, report the absent or incomplete files without a more specific error.
+        yield _explain_misnamed(folder, names, missing[0]) or _explain_incomplete(folder, missing)
 
 
 def _find_adapter_problems(folder: Path, names: list[str]) -> Iterator[ExoError | None]:

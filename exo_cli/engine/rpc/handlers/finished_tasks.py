@@ -42,14 +42,15 @@ class FinishedTaskHandlers:
         return response
 
     async def _scan_log(self, state: State, limit: int) -> tuple[dict[str, _TaskEnd], dict[str, GenerationTask]]:
-        """Return the ends of the last `limit` tasks, newest first, and those tasks whose creation is in the log.
+        """Find the last `limit` finished tasks in the log. Add their deleted instances back to `state`, a scratch copy.
 
-        Also restore their deleted instances into `state`, which must be a copy.
+        Return two dicts keyed by task ID. The first has the event that ended each task, newest first. The second has
+        the tasks themselves, and lacks any task whose `TaskCreated` event is no longer in the log.
         """
         task_ends = dict[str, _TaskEnd]()
         tasks = dict[str, GenerationTask]()
-        missing_instance_ids = set[str]()
-        # Going backwards, a task's end comes first, then its creation, and then that of its instance.
+        instance_ids_to_restore = set[str]()
+        # Going backwards, the scan meets a task's end, then its `TaskCreated`, and then its `InstanceCreated`.
         async with aclosing(self._read_backwards(state.index)) as records:
             async for record in records:
                 match event := record.event:
@@ -59,14 +60,14 @@ class FinishedTaskHandlers:
                     case TaskCreated(task=task) if event.task_id in task_ends and isinstance(task, GenerationTask):
                         tasks[event.task_id] = task
                         model, _ = find_model_and_nodes(state, task.instance_id)
-                        if model is None:
-                            missing_instance_ids.add(task.instance_id)
-                    case InstanceCreated(instance=instance) if instance.instance_id in missing_instance_ids:
-                        missing_instance_ids.remove(instance.instance_id)
+                        if model is None:  # The instance was deleted so long ago that the state has forgotten it.
+                            instance_ids_to_restore.add(task.instance_id)
+                    case InstanceCreated(instance=instance) if instance.instance_id in instance_ids_to_restore:
+                        instance_ids_to_restore.remove(instance.instance_id)
                         state.instances[instance.instance_id] = instance
                     case _:
                         pass
-                if len(tasks) == limit and not missing_instance_ids:
+                if len(tasks) == limit and not instance_ids_to_restore:
                     break
         return task_ends, tasks
 

@@ -146,7 +146,11 @@ class GenerationHandlers:
 
 
 class _Generation:
-    """One client request, which runs as a new task after each interruption."""
+    """One client request, which runs as a new task after each interruption.
+
+    Each task is one *attempt*. A `MigrationPolicy` is told when each attempt starts and fails, and decides where the
+    request resumes. `policy.instance` is the instance of the latest attempt.
+    """
 
     def __init__(
         self,
@@ -178,9 +182,9 @@ class _Generation:
             raise UsageError("placement.context_tokens must be an integer")
 
         # State that carries over from one attempt to the next.
-        self._migration: Migration | None = None
+        self._last_migration: Migration | None = None
         self._load_seconds = 0.0
-        self._interruption: ExoError | None = None
+        self._last_interruption: ExoError | None = None
         self._sequence = itertools.count()
 
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
@@ -229,7 +233,8 @@ class _Generation:
 
     async def _run_attempts(self, route: Route) -> rpc.ItemResult[rpc.Generation]:
         """Run the request, and after each recoverable interruption resume it as a new task on a new route."""
-        timeout_seconds = self._deadline.seconds if self._deadline.is_total else None
+        has_client_timeout = self._deadline.is_total
+        timeout_seconds = self._deadline.seconds if has_client_timeout else None
         policy = MigrationPolicy(self._node.state, route.instance, timeout_seconds)
         response = ResponseTracker(self._request, trio.current_time())
         while True:
@@ -243,17 +248,21 @@ class _Generation:
                 if not response.can_resume or is_this_node_stopping:
                     raise
                 route = await self._recover(error, policy, response)
-            # `_recover` sets `policy.cause` if a running task was interrupted. The next task logs that as a migration.
-            if policy.cause is not None:
-                self._migration = Migration(
-                    task_id=task_id,
-                    instance_id=policy.instance.instance_id,
-                    cause=policy.cause,
-                    tokens=response.n_tokens,
-                    pause_seconds=round(trio.current_time() - response.last_output_at, 3),
-                    attempt=policy.interruptions,
-                )
-            policy.start(self._node.state, route.instance)
+                self._save_migration(task_id, policy, response)
+                policy.start(self._node.state, route.instance)  # Record where the next attempt runs.
+
+    def _save_migration(self, failed_task_id: str, policy: MigrationPolicy, response: ResponseTracker) -> None:
+        """Save how a task was interrupted, so that the next task can report the migration in the event log."""
+        if policy.cause is None:  # The task was refused or its context overflowed. Neither counts as an interruption.
+            return
+        self._last_migration = Migration(
+            task_id=failed_task_id,
+            instance_id=policy.instance.instance_id,
+            cause=policy.cause,
+            tokens=response.n_tokens,
+            pause_seconds=round(trio.current_time() - response.last_output_at, 3),
+            attempt=policy.interruptions,
+        )
 
     async def _route(self) -> Route:
         with self._deadline.cancel_scope():
@@ -272,21 +281,21 @@ class _Generation:
         """Return the route for the next attempt after `error`, or raise the error that ends the request."""
         if error.code == "context_overflow":
             return await self._route_to_larger_context(error, policy, response)
-        if error.code not in CAUSE_BY_ERROR_CODE:  # The table has every other error that a request can survive.
+        is_recoverable = error.code in CAUSE_BY_ERROR_CODE
+        if not is_recoverable:
             raise error
-        policy.interrupt(error.code, trio.current_time(), response.progress)
-        # The cause says what interrupted the task, such as a lost node. It is None if the instance was not ready.
-        had_task_started = CAUSE_BY_ERROR_CODE[error.code] is not None
-        if had_task_started:
-            self._interruption = error
-        # If the request cannot resume, the last real interruption tells the client more than "not ready" does.
-        return await self._migrate(self._interruption or error, policy, response)
+        policy.interrupt(error.code, trio.current_time(), response.progress)  # Record that the attempt has failed.
+        # "not_ready" means only that the instance refused the task. An earlier error, such as a lost node, is the more
+        # useful one to report if the request cannot resume.
+        if error.code != "not_ready":
+            self._last_interruption = error
+        return await self._migrate(self._last_interruption or error, policy, response)
 
     async def _route_to_larger_context(
         self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker
     ) -> Route:
         """Return a route to an instance with a larger context after an overflow. Raise `error` if there is none."""
-        if response.n_tokens:  # The output overflowed, so it can resume in any context that is larger.
+        if response.n_tokens:  # The request has already migrated, but to a context too small for its output so far.
             self._min_context = policy.instance.context_tokens + 1
             return await self._migrate(error, policy, response)
         # The prompt alone overflowed. Only a runner knows its token count, so try the next larger context.
@@ -346,7 +355,7 @@ class _Generation:
                 instance_id,
                 request,
                 self._client,
-                self._migration,
+                self._last_migration,
                 self._load_seconds,
                 previous_turn,
                 route.routing,
@@ -357,7 +366,7 @@ class _Generation:
                 instance_id=instance_id,
                 params=request,
                 client=self._client,
-                migration=self._migration,
+                migration=self._last_migration,
                 load_seconds=self._load_seconds,
                 previous_turn=previous_turn,
                 routing=route.routing,
@@ -369,36 +378,34 @@ class _Generation:
         self, task_id: str, route: Route, response: ResponseTracker
     ) -> rpc.ItemResult[rpc.Generation]:
         """Run one attempt as a task, emit its output and return its result. Cancel the task if this ends early."""
-        requests = self._node.requests
         instance = route.instance
         self._progress.start_task(task_id, instance)
         model_warning = await warning_field(self._node, instance.model_card)  # {"warning": TEXT}, or empty.
-        request = self._omit_unreadable_images(response.start_attempt(instance.engine), instance)
-        must_cancel_task = True
+        request_with_checkpoint = response.start_attempt(instance.engine)  # The checkpoint is the output so far.
+        request = self._omit_unreadable_images(request_with_checkpoint, instance)
         turn = self._start_turn(request, instance)
+        # The instance's node compares a new prompt with the conversation's previous turn to explain a cache miss.
+        is_resuming = response.n_tokens > 0
+        previous_turn = turn.previous if turn and not is_resuming else None
+        last_frame: Finish | None = None
         try:
-            # The conversation's previous turn is sent to explain a prefix cache miss, but not when resuming output.
-            previous_turn = turn.previous if turn and response.n_tokens == 0 else None
             await self._admit(task_id, route, request, previous_turn)
             started = _started_event(task_id, instance, request)
             await self._emit({**started, **model_warning})
             # Image frames are large. Polling them on a dedicated stream keeps them from delaying other requests.
-            streams_images = isinstance(request, ImageParams)
-            async with aclosing(requests.read_frames(task_id, route.address, dedicated=streams_images)) as frames:
+            is_image = isinstance(request, ImageParams)
+            async with aclosing(self._node.requests.read_frames(task_id, route.address, dedicated=is_image)) as frames:
                 last_frame = await self._emit_chunks(frames, response)
-                must_cancel_task = False
                 finish = response.finish(last_frame, trio.current_time())
                 if turn is not None:
                     self._router.conversations.record(turn, finish, response.reply)
                 return await _result_or_raise(self._node, finish, task_id, instance)
-        except ExoError as error:
+        except BaseException as error:
             # A node that loses contact ends the task by itself. Cancelling would wrongly blame the client in the log.
-            if error.code == "node_lost":
-                must_cancel_task = False
-            raise
-        finally:
-            if must_cancel_task:
+            is_node_lost = isinstance(error, ExoError) and error.code == "node_lost"
+            if last_frame is None and not is_node_lost:
                 self._node.requests.abandon(task_id, route.address)
+            raise
 
     async def _emit_chunks(self, frames: AsyncIterator[Frame], response: ResponseTracker) -> Finish:
         """Add a task's output to `response` and emit it to the client. Return the task's terminal frame."""

@@ -147,10 +147,10 @@ def _explain_unsaved_prefixes(state: State, instance: Instance) -> str | None:
 
 
 def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance) -> rpc.Instance:
-    """Describe a dry run: the instance that would be created or reused, and how it fits in memory.
+    """Return the response item for a dry run: the instance that `command` would create or reuse, and its memory fit.
 
-    `resolved.request` allows several engines and formats, and `command` is for the chosen pair. The result's "request"
-    key has the `place` params that reproduce the plan.
+    The user's request may allow several *variants*, which are pairs of an engine and a model format. `command` places
+    the variant that was chosen.
 
     Raises:
         InfeasibleError: the model does not fit; the details have the memory figures.
@@ -165,7 +165,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
             raise _explain_refusal(state, resolved.request, rejection_to_error(plan))
         instance = plan.to_instance("dry-run")
         memory_fit = explain_plan(plan)
-    variants = list_variants(state, resolved.request)  # One for each engine and format that the request allows.
+    variants = list_variants(state, resolved.request)
     item: rpc.Instance = {
         **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
         "status": "planned",
@@ -182,12 +182,11 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
             }
             for shard in instance.shards
         ],
-        # Type checkers let only a TypedDict be unpacked here, so present these fields as one that declares no keys.
-        **cast("rpc.Empty", memory_fit.json_fields),
-        "request": _build_exact_params(instance, command, resolved.name),
+        **cast("rpc.Empty", memory_fit.json_fields),  # The cast lets untyped fields into a TypedDict.
+        "request": _build_exact_params(instance, command, resolved.name),  # Params that reproduce this plan.
     }
     if not existing:
-        _add_gpu_alternative(state, resolved.request, instance, item)
+        _add_gpu_advice_to_item(state, resolved.request, instance, item)
     if evicted:
         item["evicted"] = [other.instance_id for other in evicted]
     return item
@@ -214,7 +213,7 @@ def _build_exact_params(instance: Instance, command: PlaceInstance, name: str) -
     }
 
 
-def _add_gpu_alternative(state: State, request: PlacementRequest, instance: Instance, item: rpc.Instance) -> None:
+def _add_gpu_advice_to_item(state: State, request: PlacementRequest, instance: Instance, item: rpc.Instance) -> None:
     """If an instance runs on the CPU only because of its requested context, add a warning and a fix to `item`."""
     if request.command.context_tokens is None or any(shard.devices for shard in instance.shards):
         return
@@ -229,10 +228,14 @@ def _add_gpu_alternative(state: State, request: PlacementRequest, instance: Inst
 def _explain_refusal(state: State, request: PlacementRequest, error: ExoError) -> ExoError:
     """Return a placement error with advice on what would make the model fit.
 
-    If no engine and format (variant) fits, and busy instances are not the cause, use the error of the closest variant.
+    `error` is about one engine and model format. If the model fits with none of the engines and formats that the
+    request allows, report the combination that comes closest to fitting instead.
     """
-    if error.code == "infeasible" and "in_use" not in error.details and not plan_request(state, request):
-        error = refuse_request(state, request)
+    is_blocked_by_busy_instances = "in_use" in error.details
+    if error.code == "infeasible" and not is_blocked_by_busy_instances:
+        fitting_plan = plan_request(state, request)
+        if fitting_plan is None:
+            error = refuse_request(state, request)  # This builds the error of the closest combination.
     return add_advice(error, state, request)
 
 
@@ -316,11 +319,13 @@ class InstanceHandlers:
     async def _should_retry_without_eviction(
         self, error: InfeasibleError, resolved: ResolvedPlacement, params: rpc.PlaceParams
     ) -> bool:
-        """Return whether the master refused to evict busy instances, and another engine or format fits beside them."""
-        is_blocked_by_busy_instances = "in_use" in error.details  # This node's log may not show them as busy yet.
-        if not is_blocked_by_busy_instances:
-            return False
-        if can_wait(params):  # The request queues until they are idle, so it need not settle for less.
+        """Return whether to retry with `evict=False`, because the master refused to evict busy instances.
+
+        The retry is worthwhile if the model also fits beside those instances, as it may in a smaller format. There is
+        no retry for a placement that can wait until the instances are idle.
+        """
+        is_blocked_by_busy_instances = "in_use" in error.details
+        if not is_blocked_by_busy_instances or can_wait(params):
             return False
         plan = await plan_in_thread(self._node, plan_request, resolved.request.amend(evict=False))
         return plan is not None
@@ -340,37 +345,34 @@ class InstanceHandlers:
         """
         node = self._node
         params = resolved.params
-        preset = resolved.preset
         # Complete the command: add the hashes of local model files, and then choose a context length if it has none.
-        hashed_command = await self._add_digests_if_needed(resolved.command, params)
-        command = await plan_in_thread(node, select_context, hashed_command)
-        # The response needs these three as they are before the placement changes the state.
-        missing_bytes = await plan_in_thread(node, _predict_shortfall, command)
-        instance_ids_before = list(node.state.instances)
+        command_with_digests = await self._add_digests_if_needed(resolved.command, params)
+        command = await plan_in_thread(node, select_context, command_with_digests)
+        # The response needs these facts as they are before the placement changes the state.
+        missing_memory_bytes = await plan_in_thread(node, _predict_shortfall, command)
+        evictable_ids = list(node.state.instances) if command.evict else []
         storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
 
-        # If the chosen context length no longer fits, `hashed_command` is submitted instead, and the master chooses.
-        result = await self._submit_placement(hashed_command, command, params)
+        # If the chosen context length no longer fits, the fallback command lets the master choose one.
+        result = await self._submit_placement(command, params, fallback=command_with_digests)
         instance = self._get_placed_instance(result)
         item = _describe_instance(node.state, instance, has_secret=node.secret is not None)
         item |= {"changed": result.changed, "replicated": result.replicated}
-        if preset:
+        if preset := resolved.preset:
             item["preset"] = preset.name
         is_reused = result.changed != "created"
         if is_reused:
-            if "keep_alive_seconds" in params:
-                return await self._update_keep_alive(item, command, params)
-            return item
+            return await self._update_keep_alive(item, command, params) if "keep_alive_seconds" in params else item
 
         if preset:
             await trio.to_thread.run_sync(node.store.presets.record_placement, preset.name, instance.placement_id)
         if storage_warning and instance.shard_on_node(node.node_id):
             item["storage_warning"] = storage_warning
-        await plan_in_thread(node, _add_gpu_alternative, resolved.request, instance, item)
-        if missing_bytes:
-            item["missing_bytes"] = missing_bytes
-        if command.evict and (evicted := _list_evicted(node.state, instance_ids_before)):
-            item["evicted"] = evicted
+        await plan_in_thread(node, _add_gpu_advice_to_item, resolved.request, instance, item)
+        if missing_memory_bytes:
+            item["missing_bytes"] = missing_memory_bytes
+        if evicted_ids := _list_evicted(node.state, evictable_ids):
+            item["evicted"] = evicted_ids
         return item
 
     async def _update_keep_alive(
@@ -411,17 +413,17 @@ class InstanceHandlers:
             raise
 
     async def _submit_placement(
-        self, requested: PlaceInstance, command: PlaceInstance, params: rpc.PlaceParams
+        self, command: PlaceInstance, params: rpc.PlaceParams, *, fallback: PlaceInstance
     ) -> CommandResult:
-        """Submit `command`, which is `requested` with any default context filled in, and wait until it is applied."""
+        """Submit `command`, which is `fallback` with any default context filled in, and wait until it is applied."""
         try:
             result = await self.submit(command, params)
         except InfeasibleError:
-            if command is requested:
+            if command is fallback:
                 raise
             # Memory was taken after the default context was chosen, so let the master choose a shorter one.
             retry_params: rpc.PlaceParams = {**params, "command_id": None}
-            result = await self.submit(requested, retry_params)
+            result = await self.submit(fallback, retry_params)
         await self.wait_applied(result)
         return result
 
@@ -456,7 +458,10 @@ class InstanceHandlers:
         return self._respond({**item, "status": "deleting"}, result)
 
     async def _find_preset_instance(self, preset: Preset) -> str:
-        """Return the ID of the instance placed through a preset, as opposed to one that the preset merely shares."""
+        """Return the ID of the instance that was created by placing `preset`, rather than by placing its base model.
+
+        Raises NotFoundError if there is no such instance, and UsageError if there are several.
+        """
         placement_ids = await trio.to_thread.run_sync(self._node.store.presets.placement_ids, preset.name)
         instances = desired_instances(self._node.state)
         own_items: list[rpc.Instance] = [
@@ -464,14 +469,14 @@ class InstanceHandlers:
             for each in instances
             if each.placement_id in placement_ids
         ]
-        if own_items:
+        if own_items:  # Every item matches the name. `resolve_item` is called only to raise if there are several.
             item = resolve_item(preset.name, own_items, ("instance_id", "preset"), "instance", "exo runners")
             return item["instance_id"]
-        shared_ids = [each.instance_id for each in instances if serves_model(each, preset.served_model)]
+        base_model_instance_ids = [each.instance_id for each in instances if serves_model(each, preset.served_model)]
         raise NotFoundError(
             f"{preset.name} is a preset for {preset.model} and has no instance of its own",
             Hint(f"exo models rm {quote(preset.name)}", "deletes the preset"),
-            *(Hint(f"exo delete {instance_id}", "unloads the base model") for instance_id in shared_ids),
+            *(Hint(f"exo delete {instance_id}", "unloads the base model") for instance_id in base_model_instance_ids),
         )
 
     async def set_keep_alive(self, params: rpc.InstanceParams, _emit: object) -> rpc.ItemResult[rpc.Instance]:

@@ -33,12 +33,13 @@ class LogFileHandlers:
     async def runner_logs(self, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]) -> rpc.Empty:
         """Emit the last `lines` log lines of `runner_id`; with `follow`, keep emitting new lines.
 
-        Among the ranks of an instance, the first with an error is chosen, else rank 0; a `selected` event names it.
+        `runner_id` may also name a model, an instance or a node. Among the ranks of an instance, the first with an
+        error is chosen, else rank 0; a `selected` event names it.
         """
         query = await resolve_model_name(self._node, params.get("runner_id") or "")
         matches = match_runners(query, self._node.state, self._list_runners())
-        failed_first = sorted(matches, key=lambda match: (not match.get("error"), match["runner_id"]))
-        selected, *others = failed_first
+        # A runner ID is INSTANCE-RANK, so sorting by ID puts rank 0 before the other ranks.
+        selected, *others = sorted(matches, key=lambda match: (not match.get("error"), match["runner_id"]))
         if others:
             other_ids = [other["runner_id"] for other in others]
             await emit({"type": "selected", "runner_id": selected["runner_id"], "others": other_ids})
@@ -83,10 +84,14 @@ class LogFileHandlers:
     async def _stream_lines(
         self, subject: str, node_id: str, params: rpc.LogParams, emit: rpc.Emit[rpc.LogEvent]
     ) -> rpc.Empty:
-        """Emit the tail of a log. With `follow`, then poll for new lines until its node stays unreachable."""
+        """Emit the last lines of the log of `subject`, which is a runner ID or "node". With `follow`, keep polling.
+
+        Polling tolerates an unreachable node for `UNREACHABLE_TIMEOUT_SECONDS`, and then raises UnavailableError.
+        """
         count = params.get("lines", 50)
         follow = params.get("follow")
-        request: rpc.LogPageParams = {"of": subject, "whole": not follow}  # `whole` includes an unterminated last line.
+        include_unfinished_line = not follow  # With `follow`, a later poll gets that line once it is complete.
+        request: rpc.LogPageParams = {"of": subject, "whole": include_unfinished_line}
         response = await self._fetch_lines(node_id, request)
         tail = _extract_lines(response)[-count:] if count > 0 else []
         for line in tail:
@@ -95,7 +100,8 @@ class LogFileHandlers:
         while follow:
             await trio.sleep(_LOCAL_POLL_SECONDS if node_id == self._node.node_id else _REMOTE_POLL_SECONDS)
             try:
-                response = await self._fetch_lines(node_id, {**request, "place": response.get("place")})
+                file_cursor = response.get("place")
+                response = await self._fetch_lines(node_id, {**request, "place": file_cursor})
             except UnavailableError:
                 unreachable_since = unreachable_since or trio.current_time()
                 if trio.current_time() - unreachable_since > UNREACHABLE_TIMEOUT_SECONDS:

@@ -43,9 +43,10 @@ class ModelSearchHandlers:
         if query and not params.get("catalog_only"):
             try:
                 for hit in await self._search_hub(query):
-                    # A hit that the catalog has too adds to that item, which keeps its own size and bits.
-                    item = items.setdefault(hit["repository"], _hub_item(hit["repository"], hit["bytes"]))
-                    item |= {"downloads": hit["downloads"], "gated": hit["gated"], "bits": item["bits"] or hit["bits"]}
+                    repository = hit["repository"]
+                    item = items.get(repository) or _hub_item(repository, hit["bytes"])  # Prefer the catalog's data.
+                    bits = item["bits"] or hit["bits"]
+                    items[repository] = {**item, "downloads": hit["downloads"], "gated": hit["gated"], "bits": bits}
             except ExoError as error:
                 response["note"] = f"only the built-in catalog was searched ({error.message})"
         for repository, item in items.items():

@@ -219,16 +219,16 @@ class LocalModelHandlers:
         return await resolve_removed_name(self._node, name)
 
     async def _find_name_at_path(self, path: str) -> str:
-        """Return the name under which to delete the model at `path`. Raises ExoError if exo did not store it there.
+        """Return the name under which to delete the model at `path`. Raises NotFoundError if exo did not store it.
 
-        Deleting by name removes all copies, so a model that has another copy is refused too.
+        Deleting by name removes all copies, so raise UsageError if the model also has a copy elsewhere.
         """
         store = self._node.store
-        conversions = await trio.to_thread.run_sync(store.conversions.entries)
-        matches = [conversion for conversion in conversions if conversion.folder == Path(path)]
-        if matches:
-            [conversion] = matches
-            return conversion.name
+        # The path may be a cached safetensors conversion of a GGUF file. A conversion never has a second copy.
+        for conversion in await trio.to_thread.run_sync(store.conversions.entries):
+            if conversion.folder == Path(path):
+                return conversion.name
+        # Given a path, `store.models` returns the one model there, or raises UsageError if there is none.
         [stored] = await trio.to_thread.run_sync(store.models, str(Path(path)))
         if not stored.location.is_writable:
             raise NotFoundError(f"exo did not store {path}, and does not delete it", f"ls -l {quote(path)}")

@@ -90,7 +90,9 @@ def build_place_command(
     fields["keep_alive_seconds"] = fields["keep_alive_seconds"] or None  # 0 means no idle timeout.
     node_names = fields.get("nodes")
     if isinstance(node_names, list):
-        fields["nodes"] = [_resolve_node_id(str(name), nodes, fields) for name in cast("list[object]", node_names)]
+        flag = "--layers" if fields["layers"] is not None else "--nodes"
+        resolve_id = partial(_resolve_node_id, nodes=nodes, flag=flag, saved_plan_revision=fields.get("planned_at"))
+        fields["nodes"] = [resolve_id(str(name)) for name in cast("list[object]", node_names)]
     context = fields.get("context_tokens")
     if isinstance(context, int) and context > card.context_length:
         raise UsageError(
@@ -128,17 +130,16 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
             )
 
 
-def _resolve_node_id(name: str, nodes: list[rpc.Node], fields: dict[str, object]) -> str:
-    """Return a named node's ID. Failure is a ConflictError for a saved plan, else a UsageError that names the flag."""
+def _resolve_node_id(name: str, nodes: list[rpc.Node], *, flag: str, saved_plan_revision: object) -> str:
+    """Return a named node's ID. Failure is a ConflictError for a saved plan, else a UsageError that names `flag`."""
     try:
         return resolve_node(name, nodes)["node_id"]
     except ExoError as error:
-        if (revision := fields.get("planned_at")) is not None:
-            reason = f"the plan from revision {revision} is stale: {error.message}"
+        if saved_plan_revision is not None:
+            reason = f"the plan from revision {saved_plan_revision} is stale: {error.message}"
             raise ConflictError(reason, *error.hints) from None
-        option = "--layers" if fields["layers"] is not None else "--nodes"
-        code = error.code if isinstance(error, UsageError) else None
-        raise UsageError(f"{option}: {error.message}", *error.hints, code=code) from None
+        is_ambiguous = isinstance(error, UsageError)  # Otherwise no node has the name, and the default code applies.
+        raise UsageError(f"{flag}: {error.message}", *error.hints, code=error.code if is_ambiguous else None) from None
 
 
 async def plan_in_thread(
@@ -210,23 +211,26 @@ def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | Non
 
 
 def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str | None:
-    """Return a note if only its image projector keeps a GGUF file off the faster CPU kernels of the mlx engine."""
+    """Return a note if a GGUF vision model would run faster without image input, else None.
+
+    The model's image projector requires llama.cpp. For text alone, the mlx engine's faster CPU kernels may be usable.
+    """
     request = resolved.request
     card = resolved.command.model_card
     has_unrequested_projector = card.projector_bytes and request.capability != "vision"
     if resolved.command.engine != "llamacpp" or not has_unrequested_projector:
         return None
-    # Choose the engine again, as if the file had no projector.
-    model = request.formats[0]
-    text_only_card = model.card.model_copy(update={"projector_bytes": None, "capabilities": None})
-    text_only_request = replace(request, formats=[replace(model, card=text_only_card)])
+    # Choose the engine again, as if the file had no projector. A card without capabilities is a text-only model.
+    chosen_format = request.formats[0]  # Any further formats are only alternatives.
+    text_only_card = chosen_format.card.model_copy(update={"projector_bytes": None, "capabilities": None})
+    text_only_request = replace(request, formats=[replace(chosen_format, card=text_only_card)])
     command = _choose_variant(state, text_only_request, resolved.params).command
     if command.engine != "mlx":
         return None
     _, plan = choose_plan_with_evictions(state, command)
     if not isinstance(plan, Plan) or not reads_gguf_natively(plan):
         return None
-    faster = format_place_command(command, names_engine=True)
+    faster = format_place_command(command, names_engine=True)  # The command line includes `--engine mlx`.
     return f"{card.model_id} runs on llama.cpp to read images; for text alone, this is usually faster: {faster}"
 
 
@@ -276,52 +280,55 @@ class PlacementResolver:
 
         If the real files turn out not to fit in memory and the other format does, switch to the other format.
         """
-        chosen_name, note = await self._resolve_format(name, params)
-        chosen = await self._resolve_files(chosen_name, params, typed_name=name)
-        other_id = await plan_in_thread(self._node, _find_better_format, chosen)
-        if not other_id:
-            if note:
-                chosen.notes["format_note"] = note
-            return chosen
+        model_name, reason_for_format = await self._resolve_format(name, params)
+        resolved = await self._resolve_files(model_name, params, typed_name=name)
+        if better_model_name := await plan_in_thread(self._node, _find_better_format, resolved):
+            return await self._switch_format(resolved, better_model_name, typed_name=name)
+        if reason_for_format:
+            resolved.notes["format_note"] = reason_for_format
+        return resolved
+
+    async def _switch_format(self, too_large: ResolvedPlacement, new_id: str, *, typed_name: str) -> ResolvedPlacement:
+        """Resolve the model `new_id` in place of `too_large`, with a note that tells the user why.
+
+        If the new model's files cannot be obtained, return `too_large` with its alternative formats removed.
+        """
         try:
-            other = await self._resolve_files(other_id, params, typed_name=name)
+            resolved = await self._resolve_files(new_id, too_large.params, typed_name=typed_name)
         except (AuthError, NotFoundError, UnavailableError) as error:
-            is_temporary = error.code == "hashing"  # The files are still being hashed or checked.
-            if is_temporary:
+            if error.code == "hashing":  # The files are still being hashed or checked, so a retry can succeed.
                 raise
-            # The other format cannot be obtained. Keep only the chosen format, and add no note about the choice.
-            chosen_format = chosen.request.formats[0]
-            return chosen._replace(request=replace(chosen.request, formats=[chosen_format]))
-        chosen_id = chosen.command.model_card.model_id
-        other.notes["format_note"] = f"{name} is {other_id} here, because {chosen_id} does not fit"
-        return other
+            return too_large._replace(request=replace(too_large.request, formats=too_large.request.formats[:1]))
+        old_id = too_large.command.model_card.model_id
+        resolved.notes["format_note"] = f"{typed_name} is {new_id} here, because {old_id} does not fit"
+        return resolved
 
     async def _resolve_files(self, name: str, params: rpc.PlaceParams, *, typed_name: str) -> ResolvedPlacement:
         """Read the files of the model `name`, choose an engine, and check that the engine can load them.
 
         `typed_name` is what the user asked for, which may be a catalog name that stands for several formats.
         """
-        engine = self._node.engine_name(params.get("engine"))
-        resolve_card = partial(self._resolve_card, engine=engine, context_tokens=params.get("context_tokens"))
+        engine_or_auto = self._node.engine_name(params.get("engine"))
+        resolve_card = partial(self._resolve_card, engine=engine_or_auto, context_tokens=params.get("context_tokens"))
         base_name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
         if adapter:
             await self._check_adapter_name(adapter)
-        model_format = await self._read_format(card, engine)
-        file_problem = await warning_field(self._node, card)  # For example, the weights may be corrupt.
+        model_format = await self._read_format(card, engine_or_auto)
+        file_problem = await warning_field(self._node, card)  # Check the files for problems such as corruption.
         notes: rpc.PlacementNotes = {"warning": file_problem["warning"]} if file_problem else {}
-        request = await self._build_request(model_format, adapter, engine, params)
+        request = await self._build_request(model_format, adapter, engine_or_auto, params)
 
-        engine_choice = await plan_in_thread(self._node, _choose_variant, request, params)
-        if engine_choice.error:
-            raise engine_choice.error
-        command = await self._check_models(engine_choice.command, params)
-        is_gguf = bool(model_format.headers)
+        best_engine = await plan_in_thread(self._node, _choose_variant, request, params)  # This resolves "auto".
+        if best_engine.error:
+            raise best_engine.error
+        command = await self._check_models(best_engine.command, params)
+        is_gguf = bool(model_format.headers)  # Headers are read only from GGUF files.
         if not is_gguf:  # The check may have replaced the card's estimated sizes with measured ones.
             model_format = replace(model_format, card=command.model_card)
 
         # Add the catalog's other formats and quantizations, as alternatives in case this model does not fit.
-        full_request = await add_related_formats(self._node, typed_name, replace(request, formats=[model_format]))
-        return ResolvedPlacement(base_name, full_request, command, params, notes)
+        request = await add_related_formats(self._node, typed_name, replace(request, formats=[model_format]))
+        return ResolvedPlacement(base_name, request, command, params, notes)
 
     async def _check_adapter_name(self, adapter: ModelCard) -> None:
         """Raise ConflictError if an adapter of the same name is already placed from another path."""
@@ -360,23 +367,22 @@ class PlacementResolver:
     async def _check_models(self, command: PlaceInstance, params: rpc.PlaceParams) -> PlaceInstance:
         """Check that the mlx engine can load the model and its draft, and raise if it cannot.
 
-        For some architectures, the check also measures the model's sizes and finds where a pipeline can split it.
-        Return the command with those results. The check is skipped if no instance would be created.
+        Some architectures also get a *split check*, which measures the model's sizes and finds where a pipeline can cut
+        it. Return the command with those results. Nothing is checked if no instance would be created.
         """
         if command.engine != "mlx" or find_existing_instance(self._node.state, command):
             return command
         _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
-        check_measures_sizes = needs_split_check(command.model_card.family)
-        if isinstance(plan, Rejection) and not check_measures_sizes:
-            return command  # The placement is rejected, and the check would not change the sizes that were planned.
+        if isinstance(plan, Rejection) and not needs_split_check(command.model_card.family):
+            return command  # The rejection is final, because only a split check could change the model's sizes.
         try:
             checked_card = await self._node.store.check_model(command.model_card)
             command = command.model_copy(update={"model_card": checked_card})
             if isinstance(command.draft, ModelCard):
                 await self._node.store.check_model(command.draft)
         except UnavailableError:  # The check is slow, and continues in the background.
-            client_will_retry = params.get("retry_hashing")
-            if client_will_retry:
+            client_will_retry = params.get("retry_hashing")  # Despite its name, this covers any slow work on files.
+            if client_will_retry:  # Any other client gets the command unchecked.
                 raise
         return command
 
@@ -396,17 +402,17 @@ class PlacementResolver:
             return ResolvedName(name)
 
         async def build_command(card: ModelCard) -> PlaceInstance:
-            # Add the context length after validation, because only the real files tell the model's maximum.
-            params_without_context = {**params, "context_tokens": None}
             nodes = await self._list_members_and_lost_nodes(params)
-            command = build_place_command(params_without_context, card, engine, nodes)
-            # `target=None` leaves out a draft model that exists in both formats, since it cannot affect the choice.
-            draft = await self._resolve_draft(params.get("draft"), engine, target=None)
-            requested_tokens = params.get("context_tokens") or 0
-            context_tokens = requested_tokens if requested_tokens > 0 else None  # Invalid lengths are rejected later.
-            return command.model_copy(update={"draft": draft, "context_tokens": context_tokens})
+            # Hide the context length from `build_place_command`, which would check it against the catalog's `card`.
+            # The length is checked later, against the model's real files.
+            command = build_place_command({**params, "context_tokens": None}, card, engine, nodes)
+            draft = await self._resolve_draft(params.get("draft"), engine, target=None)  # No main model is chosen yet.
+            n_tokens = params.get("context_tokens")
+            valid_context_tokens = n_tokens if n_tokens and n_tokens > 0 else None
+            return command.model_copy(update={"draft": draft, "context_tokens": valid_context_tokens})
 
-        return await resolve_catalog_name(self._node, name, build_command, can_wait=can_wait(params))
+        can_wait_to_evict_other_models = can_wait(params)
+        return await resolve_catalog_name(self._node, name, build_command, can_wait=can_wait_to_evict_other_models)
 
     async def _resolve_draft(self, name: str | None, engine: str, target: ModelCard | None) -> Draft | None:
         """Return the draft model's card. None and keywords, such as `lookup`, are returned as they are.

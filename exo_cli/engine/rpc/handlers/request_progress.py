@@ -16,17 +16,21 @@ _UNDISPLAYED_EVENTS = frozenset({"started", "prompt", "prompt_logprobs"})
 
 
 class RequestProgress:
-    """Passes a request's events to its client, and adds `waiting` events when there are none."""
+    """Passes a request's events to its client, and adds `waiting` events when there are none.
+
+    This node's state is *stale* if a health problem keeps the node from applying the cluster's event log. A request
+    has *unreported progress* if its runner has sent something since the user last saw an event.
+    """
 
     def __init__(self, node: RpcContext, emit: rpc.Emit[rpc.GenerationEvent]) -> None:
         self._node = node
-        self.notifier = WaitNotifier(emit, self._build_notice)
+        self.notifier = WaitNotifier(emit, self._report_silence)
         self._status = "looking for an instance of the model"
         self._instance: Instance | None = None
         self._task_id: str | None = None
         self._frame: Frame | None = None
         self._has_output = False
-        self._has_unreported_progress = False  # Whether the runner has sent a frame since the user last saw anything.
+        self._has_unreported_progress = False
 
     async def emit(self, event: rpc.GenerationEvent) -> None:
         """Send an event to the client, and update the facts from which the periodic `waiting` notices are built.
@@ -62,17 +66,16 @@ class RequestProgress:
         pending = (item.instance for item in state.pending_placements.values())
         return state.instances.get(instance_id) or next((i for i in pending if i.instance_id == instance_id), None)
 
-    def _build_notice(self, seconds: float) -> rpc.GenerationEvent:
-        """Return a `waiting` event that says why the request has been silent for `seconds`.
-
-        Raises UnavailableError if the request would wait forever because this node's view of the cluster is stale.
-        """
-        can_progress = self._has_unreported_progress or self._can_finish_on_stale_state()
-        if not can_progress:
-            require_enabled(self._node)  # This raises if the view is stale.
+    def _report_silence(self, seconds: float) -> rpc.GenerationEvent:
+        """Return a `waiting` event that says why the request has been silent for `seconds`. Raise if it is stuck."""
+        needs_state_updates = not self._has_unreported_progress and not self._can_finish_on_stale_state()
+        if needs_state_updates:
+            require_enabled(self._node)  # This raises UnavailableError if the state is stale.
+        status = self._status
+        if self._instance and self._task_id:
+            status = self._describe_task(self._instance)
+        self._has_unreported_progress = False  # This event reports the progress.
         instances = [self._instance] if self._instance else []
-        status = self._describe_task(self._instance) if self._instance and self._task_id else self._status
-        self._has_unreported_progress = False
         return {"type": "waiting", "text": format_notice(self._node, status, seconds, instances)}
 
     def _can_finish_on_stale_state(self) -> bool:

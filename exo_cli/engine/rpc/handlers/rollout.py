@@ -29,7 +29,9 @@ class RolloutHandlers:
         self._resolver = PlacementResolver(node)
 
     async def plan(self, params: rpc.RolloutParams, _emit: object) -> rpc.ListResult[rpc.RolloutStep]:
-        """Return one step per placement in `create`, naming the instances in `delete` that must be deleted first.
+        """Plan the placements in `create`, given that the instances in `delete` are obsolete.
+
+        Return one step per placement. A step lists the obsolete instances that must go first to make room for it.
 
         Raises:
             ConflictError: the precondition does not hold.
@@ -41,13 +43,14 @@ class RolloutHandlers:
         if rejection := check_precondition(state, precondition):
             raise rejection_to_error(rejection)
 
-        # The instance IDs that the client will delete, by placement ID.
-        deletions = {placement_id_of(state, instance_id): instance_id for instance_id in params.get("delete", [])}
-        obsolete = [instance for placement_id in deletions for instance in placement_instances(state, placement_id)]
-        steps = await _plan_steps(state, requests, obsolete)
-        if any(step.evicted for step in steps):
+        obsolete_ids_by_placement = {placement_id_of(state, each): each for each in params.get("delete", [])}
+        obsolete_instances = list[Instance]()
+        for placement_id in obsolete_ids_by_placement:  # A placement has several instances while it is being moved.
+            obsolete_instances += placement_instances(state, placement_id)
+        steps = await _plan_steps(state, requests, obsolete_instances)
+        if any(step.evicted for step in steps):  # Do not delete working instances for a download that cannot succeed.
             await self._check_disks(steps)
-        return {"revision": state.index, "items": _schedule_deletions(state, steps, deletions)}
+        return {"revision": state.index, "items": _schedule_deletions(state, steps, obsolete_ids_by_placement)}
 
     async def _resolve_requests(self, requests: Sequence[rpc.PlaceParams]) -> list[PlacementRequest]:
         """Resolve the requests, each distinct one only once."""
@@ -65,20 +68,21 @@ class RolloutHandlers:
     async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:
         """Raise InfeasibleError if a node lacks the disk space for a planned download.
 
-        `place` just tries the download, but a rollout would have deleted working instances by the time it fails.
+        The planner's `shards_without_disk` is only an estimate, because the planner does not see the files on the
+        nodes' disks. This check asks the nodes how much of each model they already store.
         """
         shards_to_check = [
             (position, shard) for position, step in enumerate(steps) for shard in step.plan.shards_without_disk
         ]
         if not shards_to_check:
             return
-        copies = (await ClusterModelHandlers(self._node).cluster_models({}, None))["items"]
+        stored_models = (await ClusterModelHandlers(self._node).cluster_models(_params={}, _emit=None))["items"]
         for position, shard in shards_to_check:
             problem = steps[position].plan.problem
             card = problem.card
             facts = problem.state.nodes[shard.node_id].facts
             shard_bytes = card.storage_bytes * len(shard.layers) // card.n_layers
-            missing_bytes = shard_bytes - _count_stored_bytes(copies, shard.node_id, card.model_id)
+            missing_bytes = shard_bytes - _count_stored_bytes(stored_models, shard.node_id, card.model_id)
             if missing_bytes > (facts.free_disk_bytes or 0):
                 raise InfeasibleError(
                     f"{facts.name} must download {format_bytes(missing_bytes)} of {card.model_id}, "

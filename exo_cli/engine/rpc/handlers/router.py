@@ -54,6 +54,7 @@ from exo_cli.engine.rpc.wait_notices import require_enabled
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
+_NOT_PLACED_CODES = {"no_instance", "no_image_engine"}  # "no_image_engine" means that no image model is placed.
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,36 +110,35 @@ class RequestRouter:
             ExoError: no instance can become ready.
         """
         last_wait_reason = ""
-        awaited_id = awaited_placement_id = ""  # These identify the instance that the request last waited for.
+        awaited_id = awaited_placement_id = ""  # These stay empty until the request waits for a specific instance.
         requirements = _Requirements(model, context_tokens)
         if preset:
             requirements = _Requirements(preset.served_model, context_tokens or preset.context_tokens)
         while True:
             state = self._node.state
-            instances, pending = _find_candidates(state, request, requirements)
-            if (route := self._route_if_ready(model, request, instances, pending)) is not None:
+            instances, being_rescheduled = _find_candidates(state, request, requirements)
+            if (route := self._route_if_ready(model, request, instances, being_rescheduled)) is not None:
                 return route
 
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
-            require_enabled(self._node)
-            starting = [instance for instance in instances if not _has_failed(state, instance)]
+            require_enabled(self._node)  # Raise if this node no longer gets state updates, as the wait would never end.
+            starting_instances = [instance for instance in instances if not _has_failed(state, instance)]
             if not instances and awaited_id and is_deleted_by_user(state, awaited_id, awaited_placement_id):
-                raise instance_deleted_error(awaited_id)  # do not undo a user's deletion by placing it again
+                raise instance_deleted_error(awaited_id)  # Placing the model again would undo the deletion.
             if deadline is not None:
-                deadline.observe(state, starting)
-            if starting or pending:
-                awaited, progress = _choose_instance_to_await(state, starting, pending)
-                awaited_id, awaited_placement_id = awaited.instance_id, awaited.placement_id
+                deadline.observe(state, starting_instances)
+            if starting_instances or being_rescheduled:
+                instance, progress = _choose_instance_to_await(state, starting_instances, being_rescheduled)
+                awaited_id, awaited_placement_id = instance.instance_id, instance.placement_id
                 wait_reason = f"waiting for {awaited_id}: {progress}"
             else:
-                placed = await self._place_on_demand(model, request, instances, auto_place, deadline)
-                if isinstance(placed, _Postponed):
-                    wait_reason = placed.reason
-                else:
-                    awaited_id, awaited_placement_id = placed["instance_id"], ""
+                outcome = await self._place_on_demand(model, request, instances, auto_place, deadline)
+                if not isinstance(outcome, _Postponed):
+                    awaited_id, awaited_placement_id = outcome["instance_id"], ""
                     self._require_capability(awaited_id, request.capability)
-                    requirements = _update_requirements(requirements, placed, auto_place, preset)
+                    requirements = _relax_to_match_new_instance(requirements, outcome, auto_place, preset)
                     continue  # The next lookup finds the new instance.
+                wait_reason = outcome.reason
             if wait_reason != last_wait_reason:
                 last_wait_reason = wait_reason
                 await emit({"type": "waiting", "text": wait_reason, "instance_id": awaited_id})
@@ -207,21 +207,25 @@ class RequestRouter:
         If automatic placement is off (`options` is None) or would not help, raise why no instance can serve `request`.
         """
         routing_error = self._no_instance_error(model, failed_instances, request)
-        is_model_missing = routing_error.code in {"no_instance", "no_image_engine"}
-        if not is_model_missing or model is None or options is None:
+        if routing_error.code not in _NOT_PLACED_CODES or model is None or options is None:
             raise routing_error
         params: rpc.PlaceParams = {
             **options,
             "model": model,
             "evict": True,
-            "again": True,  # If the model was placed before, place it again with the same keep-alive.
-            "retry_hashing": True,  # Let `place` raise the "hashing" error below, because the caller will retry.
+            "again": True,  # This marks the placement as on demand, so the model inherits its last keep-alive time.
+            "retry_hashing": True,  # This promises that the caller retries while the model's files are being hashed.
             "capability": request.capability,
         }
-        # With this option, `context_tokens` is only a lower bound. The option is handled here instead of by `place`.
-        context_is_minimum = params.pop("context_is_minimum", False)
+        return await self._place_or_postpone(params, deadline)
+
+    async def _place_or_postpone(
+        self, params: rpc.PlaceParams, deadline: WaitDeadline | None
+    ) -> rpc.Instance | _Postponed:
+        """Place a model and return its instance, or return why the placement must be tried again later."""
+        accepts_longer_context = params.pop("context_is_minimum", False)  # `place` does not handle this option.
         try:
-            if context_is_minimum:
+            if accepts_longer_context:
                 await self._enlarge_context(params)
             reply = await self._commands.place(params, discard_event)
             return reply["item"]
@@ -229,14 +233,14 @@ class RequestRouter:
             if error.code != "hashing":
                 raise
             if deadline is not None:
-                deadline.observe_hashing(error.message)
+                deadline.observe_hashing(error.message)  # A message that shows new progress can extend the deadline.
             return _Postponed(error.message)
         except InfeasibleError as error:
             in_use = error.details.get("in_use")  # The busy instances whose eviction would make room.
             if not isinstance(in_use, list):
                 raise
             names = ", ".join(map(str, cast("list[object]", in_use)))
-            return _Postponed(f"{model} is queued: waiting for {names} to become idle")
+            return _Postponed(f"{params['model']} is queued: waiting for {names} to become idle")
 
     async def _enlarge_context(self, params: rpc.PlaceParams) -> None:
         """Replace the minimum context in `params` with a longer one if possible: other clients share the instance."""
@@ -254,26 +258,16 @@ class RequestRouter:
         if capability not in served:
             raise missing_capability_error(instance.model_card, instance.engine, served, capability)
 
-    def _no_instance_error(self, model: str | None, instances: list[Instance], request: GenerationParams) -> ExoError:
-        """Return why no instance can serve a request. `instances` are the matching ones, which have all failed."""
-        if instances:
-            return self._not_ready_error(instances[0])
-        state = self._node.state
-        capability = request.capability
+    def _no_instance_error(self, model: str | None, failed: list[Instance], request: GenerationParams) -> ExoError:
+        """Return why no instance can serve a request. `failed` lists the matching instances, which all failed."""
+        if failed:
+            return self._not_ready_error(failed[0])
+        state, capability = self._node.state, request.capability
         if (error := no_master_error(self._node)) is not None:
             return error
         if isinstance(request, ImageParams):
             return self._no_image_instance_error(model, capability)
-        # Look for an instance of a suitable model that lacks the capability, e.g. because of its engine.
-        for placed in state.instances.values():
-            is_vision_match = capability == "vision" and placed.model_card.supports("vision")
-            is_candidate = serves_model(placed, model) if model else is_vision_match
-            if not is_candidate:
-                continue
-            capabilities = instance_capabilities(state, placed)
-            if capability not in capabilities:
-                return missing_capability_error(placed.model_card, placed.engine, capabilities, capability)
-        return _not_placed_error(state, model, capability)
+        return _find_capability_error(state, model, capability) or _not_placed_error(state, model, capability)
 
     def _not_ready_error(self, instance: Instance) -> BadStateError:
         item = instance_item(self._node.state, instance)
@@ -347,16 +341,31 @@ def _has_failed(state: State, instance: Instance) -> bool:
     return status == "failed"
 
 
-def _update_requirements(
-    requirements: _Requirements, placed: rpc.Instance, options: rpc.PlaceParams | None, preset: Preset | None
+def _relax_to_match_new_instance(
+    old: _Requirements, new_instance: rpc.Instance, options: rpc.PlaceParams | None, preset: Preset | None
 ) -> _Requirements:
-    """Return requirements that match the instance just placed on demand, so that the next lookup finds it."""
-    context_tokens = options.get("context_tokens") if options else None
-    if context_tokens:  # The instance has less if the requested minimum exceeds the model's maximum.
-        context_tokens = min(context_tokens, placed["context_tokens"])
-    if preset:  # The requirements already have the preset's model, and any minimum context that it sets.
-        return _Requirements(requirements.model, context_tokens or requirements.context_tokens)
-    return _Requirements(placed["model"], context_tokens)
+    """Return requirements that the instance just placed with `options` meets, so that the next lookup finds it."""
+    requested_tokens = options.get("context_tokens") if options else None
+    # If more tokens were requested than the model supports, the instance has only the model's maximum.
+    min_tokens = min(requested_tokens, new_instance["context_tokens"]) if requested_tokens else None
+    if preset:  # `old` already has the preset's model, and any context length that the preset sets.
+        return _Requirements(old.model, min_tokens or old.context_tokens)
+    return _Requirements(new_instance["model"], min_tokens)  # Require no more context than `options` asked for.
+
+
+def _find_capability_error(state: State, model: str | None, capability: Capability) -> ExoError | None:
+    """Return an error if a suitable model is placed but its instance lacks `capability`, else None."""
+    if model:
+        suitable = [instance for instance in state.instances.values() if serves_model(instance, model)]
+    elif capability == "vision":  # A vision model may be running on an engine or node that cannot read images.
+        suitable = [instance for instance in state.instances.values() if instance.model_card.supports("vision")]
+    else:
+        return None
+    for instance in suitable:
+        capabilities = instance_capabilities(state, instance)
+        if capability not in capabilities:
+            return missing_capability_error(instance.model_card, instance.engine, capabilities, capability)
+    return None
 
 
 def _choose_instance_to_await(

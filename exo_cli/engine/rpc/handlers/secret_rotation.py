@@ -42,13 +42,15 @@ class _LeaseHolder(NamedTuple):
 
 
 class SecretRotationHandlers:
-    """Coordinator and participant handlers for secret rotation."""
+    """Coordinator and participant handlers for secret rotation.
+
+    From prepare until commit or abort, the coordinator holds a *lease* on each node, which blocks other rotations.
+    """
 
     def __init__(self, node: RpcContext, nursery: trio.Nursery) -> None:
         """Start the recovery task in `nursery` if the node has a secret."""
         self._node = node
         self._nursery = nursery
-        # The coordinator of a rotation holds a lease, which blocks other rotations. At first, nobody holds it.
         self._lease_holder = _LeaseHolder(node_id="", incarnation=None)
         self._lease_started_at = float("-inf")
         if node.secret is not None:
@@ -149,24 +151,25 @@ class SecretRotationHandlers:
 
     async def _prepare_all(self, peers: list[rpc.Node], secret: Secret) -> None:
         """Stage the secret on this node and all peers. If any fails, roll back and raise UnavailableError."""
-        abort_params: rpc.SecretParams = {"by": self._node.node_id}  # A prepare without a secret is an abort.
-        prepare_params: rpc.SecretParams = {**abort_params, "secret": secret.text}
-        # Probe first: an unreachable peer may have committed an interrupted rotation, whose staged secret must not be
-        # overwritten.
-        if probe_errors := await self._broadcast(peers, rpc.node()):
-            raise _not_rotated_error(peers, probe_errors)
-        await self.prepare(prepare_params, _emit=None)
-        is_prepared = False
+        # Staging overwrites any secret that an interrupted rotation has left. A peer that already uses that secret
+        # looks unreachable, and would be locked out. So first check that every peer answers.
+        if ping_errors := await self._broadcast(peers, rpc.node()):
+            raise _not_rotated_error(peers, ping_errors)
+        params: rpc.SecretParams = {"by": self._node.node_id, "secret": secret.text}
+        await self.prepare(params, _emit=None)
         try:
-            prepare_errors = await self._broadcast(peers, rpc.prepare_secret(**prepare_params))
-            is_prepared = not prepare_errors
-        finally:
-            if not is_prepared:  # Roll back after a peer's error, and also on cancellation.
-                with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
-                    await self.prepare(abort_params, _emit=None)
-                    await self._broadcast(peers, rpc.prepare_secret(**abort_params))
-        if prepare_errors:
-            raise _not_rotated_error(peers, prepare_errors)
+            if prepare_errors := await self._broadcast(peers, rpc.prepare_secret(**params)):
+                raise _not_rotated_error(peers, prepare_errors)
+        except BaseException:  # Roll back on cancellation too.
+            await self._abort_all(peers)
+            raise
+
+    async def _abort_all(self, peers: list[rpc.Node]) -> None:
+        """Discard the staged secret on this node and all peers, by sending a prepare request that has no secret."""
+        params: rpc.SecretParams = {"by": self._node.node_id}
+        with trio.move_on_after(COMMIT_TIMEOUT_SECONDS, shield=True):
+            await self.prepare(params, _emit=None)
+            await self._broadcast(peers, rpc.prepare_secret(**params))
 
     async def _broadcast(self, peers: list[rpc.Node], request: rpc.Request[Any, Any]) -> dict[str, str]:
         """Call a method on the peers concurrently and return the error messages by node ID."""
@@ -243,7 +246,7 @@ class SecretRotationHandlers:
         self._node.discovery.known_peers.forget_lost()
 
     def _activate(self, secret: Secret) -> None:
-        """Replace the secret file with the staged one and rekey the node."""
+        """Replace the secret file with the staged one and rekey the node. If that write fails, only log an error."""
         node = self._node
         if node.secret == secret:
             return
@@ -252,7 +255,7 @@ class SecretRotationHandlers:
         except OSError as error:
             _LOG.error("cannot write the new cluster secret: %s", error)
             return
-        self._lease_started_at = float("-inf")
+        self._lease_started_at = float("-inf")  # This makes the coordinator's lease expire.
         node.rekey(secret)
         _LOG.info("rotated the cluster secret (fingerprint %s)", secret.fingerprint)
 

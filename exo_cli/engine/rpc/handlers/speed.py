@@ -18,26 +18,31 @@ from exo_cli.engine.rpc.peers import call_peer, peer_address
 
 _POLL_SECONDS = 0.25
 MIN_MODEL_BYTES = 1 << 30
+_ENGINES_PLANNED_BY_SPEED = {"mlx", "llamacpp"}
 
 
 def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bool) -> list[str]:
     """Return the IDs of the nodes whose speed should be measured before `command` is planned.
 
-    `lists_all` means that the user asked for a list of all alternative plans, rather than only the best one.
+    Set `lists_all` if the user asked to see all alternative plans, rather than only the best one.
     """
     unmeasured = [node_id for node_id in state.nodes if _is_unmeasured_candidate(state, command, node_id)]
-    if command.engine not in {"mlx", "llamacpp"} or not unmeasured:
+    if command.engine not in _ENGINES_PLANNED_BY_SPEED or not unmeasured:
         return []
-    if lists_all:
-        if command.engine == "mlx":
-            return unmeasured
-        has_nodes_to_compare = len(state.nodes) > 1  # For llama.cpp, nodes are measured only to compare them.
-        return unmeasured if has_nodes_to_compare else []
+    if not lists_all:
+        return _select_nodes_for_best_plan(state, command, unmeasured)
+    # The benchmark runs on MLX, so it predicts the speed of MLX. For llama.cpp, it can only compare several nodes.
+    is_benchmark_useful = command.engine == "mlx" or len(state.nodes) > 1
+    return unmeasured if is_benchmark_useful else []
+
+
+def _select_nodes_for_best_plan(state: State, command: PlaceInstance, unmeasured: list[str]) -> list[str]:
+    """Return the `unmeasured` nodes whose speed is worth measuring in order to decide how to split the model."""
     if command.layers or find_existing_instance(state, command):  # The split is already decided.
         return []
     if command.strategy == AUTO_STRATEGY:  # The automatic strategy compares every node.
         return unmeasured
-    if command.model_card.storage_bytes < MIN_MODEL_BYTES:  # The model loads about as fast as a node is measured.
+    if command.model_card.storage_bytes < MIN_MODEL_BYTES:  # Measuring would take as long as loading so small a model.
         return []
     return [node_id for node_id in _list_split_nodes(state, command) if node_id in unmeasured]
 
@@ -72,9 +77,12 @@ class SpeedHandlers:
         return [self._node.state.nodes[node_id].facts.name for node_id in node_ids if self._is_unmeasured(node_id)]
 
     async def _measure_node(self, node_id: str) -> None:
-        with suppress(ExoError):
+        """Have a node measure its speed, and wait for the result. Give up if it is busy, fails or is unreachable."""
+        with suppress(ExoError):  # The caller reports the node as unmeasured.
             while self._is_unmeasured(node_id):
-                if not await self._start(node_id):
+                # Only the first call starts a measurement. The later calls find out whether it has failed.
+                is_under_way = await self._start(node_id)
+                if not is_under_way:
                     return
                 await trio.sleep(_POLL_SECONDS)
 
@@ -86,10 +94,10 @@ class SpeedHandlers:
 
     def _start_local(self) -> bool:
         """Start this node's speed probe. Return False if the probe has failed or the node is serving a request."""
-        # A running request would halve the result, which is then cached.
         state = self._node.state
-        local = (instance for instance in state.instances.values() if self._node.node_id in instance.node_ids)
-        if any(is_in_use(state, instance, ()) for instance in local):
+        local_instances = (instance for instance in state.instances.values() if self._node.node_id in instance.node_ids)
+        is_serving_request = any(is_in_use(state, instance, busy=()) for instance in local_instances)
+        if is_serving_request:  # The request would slow the probe, and the node would cache that wrong speed.
             return False
         return self._node.start_speed_probe()
 

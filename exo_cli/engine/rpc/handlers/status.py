@@ -135,18 +135,21 @@ class StatusHandlers:
         return {"revision": self._node.state.index, "item": item}
 
     async def runners(self, params: rpc.RunnersParams, _emit: object) -> rpc.ListResult[rpc.Runner]:
-        """List the runners, including orphaned ones, with the `pid` and `memory` of their processes where known."""
+        """List the runners, including orphaned ones, with the `pid` and `memory` of their processes where known.
+
+        Peers are asked about all runners with `remote_memory`, about none with `local`, and otherwise only about paused
+        runners. A *paused* runner stays loaded while its instance lacks a node. Its exit is not logged, so omit a
+        paused runner if its node answers and reports no process.
+        """
         items = runner_items_with_logs(self._node)
         self._add_local_processes(items)
         revision = self._node.state.index
-        responding_ids = {self._node.node_id}
+        answering_node_ids = {self._node.node_id}
         if not params.get("local"):
-            # A paused runner stays loaded while its instance lacks a node. Only its own node knows if it has exited.
-            paused_items = [item for item in items if item.get("process") == "paused"]
-            responding_ids |= await self._add_remote_processes(items if params.get("remote_memory") else paused_items)
+            answering_node_ids |= await self._add_remote_processes(items, only_paused=not params.get("remote_memory"))
 
-        def has_exited(item: rpc.Runner) -> bool:  # During a pause, an exit is not logged.
-            return item.get("process") == "paused" and item["node_id"] in responding_ids and "pid" not in item
+        def has_exited(item: rpc.Runner) -> bool:
+            return item.get("process") == "paused" and item["node_id"] in answering_node_ids and "pid" not in item
 
         return {"revision": revision, "items": [item for item in items if not has_exited(item)]}
 
@@ -160,8 +163,10 @@ class StatusHandlers:
             if pid and item.get("process") != "untracked":
                 item["pid"] = pid
 
-    async def _add_remote_processes(self, items: list[rpc.Runner]) -> set[str]:
-        """Add the `pid` and `memory` of other nodes' runners, and return the IDs of the nodes that answered."""
+    async def _add_remote_processes(self, items: list[rpc.Runner], *, only_paused: bool) -> set[str]:
+        """Add the `pid` and `memory` of other nodes' runners to `items`. Return the IDs of the nodes that answered."""
+        if only_paused:
+            items = [item for item in items if item.get("process") == "paused"]
         peer_ids = {item["node_id"] for item in items} - {self._node.node_id}
         if not peer_ids:
             return set()

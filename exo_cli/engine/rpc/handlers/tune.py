@@ -260,4 +260,5 @@ class _TuningSession:
         instance = placement_status(self._node.state, self._original.placement_id).instance
         original = TunableOptions.of(self._original)
         if instance is not None:  # Submit even if the options look unchanged: a reconfiguration may be in flight.
+            # The command also accepts a placement ID, which stays valid if that reconfiguration replaces the instance.
             await self._submit(ReconfigureInstance(instance_id=instance.placement_id, options=original))

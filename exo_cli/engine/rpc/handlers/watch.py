@@ -89,14 +89,18 @@ def _is_instance_running(item: rpc.Instance, state: State) -> bool:
     )
 
 
-def _instance_error(instance_id: str, item: rpc.Instance | None, state: State) -> ExoError | None:
+def _instance_or_pending_error(instance_id: str, item: rpc.Instance | None, state: State) -> ExoError | None:
+    """Like `_instance_error`, but return None while the instance's listing, `item`, says it awaits rescheduling."""
+    awaits_rescheduling = item is not None and item.get("pending_reason")
+    return None if awaits_rescheduling else _instance_error(instance_id, state)
+
+
+def _instance_error(instance_id: str, state: State) -> ExoError | None:
     """Return the error that ends a wait for an instance, or None if it is ready or may still become so."""
-    if item is not None and item.get("pending_reason"):  # It is waiting to be rescheduled.
-        return None
     instance = state.instances.get(instance_id)
     if instance is None:
         return instance_deleted_error(instance_id)
-    summary = instance_item(state, instance)  # A wait for one of its runners passes no `item`.
+    summary = instance_item(state, instance)
     if summary["status"] == "ready":
         return None
     if summary["status"] != "failed":  # It can still become ready, unless a firewall is in the way.
@@ -167,7 +171,7 @@ RESOURCE_KINDS: Mapping[str, ResourceKind[Any]] = {
         lambda _node, state: [*instance_items(state), *deleting_instance_items(state)],
         lambda item, _state: item["status"] == "ready",
         _is_instance_running,
-        _instance_error,
+        _instance_or_pending_error,
     ),
     "runner": ResourceKind[rpc.Runner](
         ("runner_id",),
@@ -175,7 +179,7 @@ RESOURCE_KINDS: Mapping[str, ResourceKind[Any]] = {
         lambda _node, state: runner_items(state),
         lambda item, _state: item["status"] in SERVING,
         lambda item, state: _is_runner_running(item["runner_id"], state),
-        lambda runner_id, _item, state: _instance_error(instance_id_from_runner_id(runner_id), None, state),
+        lambda runner_id, _item, state: _instance_error(instance_id_from_runner_id(runner_id), state),
     ),
     "task": ResourceKind[JsonObject](
         ("task_id",),
@@ -526,13 +530,15 @@ class WatchHandlers:
 
         return await notifier.run(partial(self._await_targets, params, targets, cursor, deadline, emit_progress))
 
-    def _build_notice(self, targets: list[WaitTarget], seconds: float) -> rpc.ProgressEvent:
-        state = self._node.state
+    def _build_notice(self, targets: list[WaitTarget], silent_seconds: float) -> rpc.ProgressEvent:
+        """Return a `waiting` event that lists the unsatisfied targets, and any problems on their instances' nodes."""
         unsatisfied = [target for target in targets if not target.is_done]
-        placements = (placement_status(state, str(target.item.get("instance_id"))) for target in unsatisfied)
-        instances = [placement.latest_instance for placement in placements if placement.latest_instance]
-        status = ", ".join(target.status_line for target in unsatisfied)
-        return {"type": "waiting", "text": format_notice(self._node, f"still waiting: {status}", seconds, instances)}
+        instance_ids = (str(target.item["instance_id"]) for target in unsatisfied if target.item.get("instance_id"))
+        # An instance may have been replaced since the wait began, so look up its latest successor.
+        instances = (placement_status(self._node.state, instance_id).latest_instance for instance_id in instance_ids)
+        status = "still waiting: " + ", ".join(target.status_line for target in unsatisfied)
+        text = format_notice(self._node, status, silent_seconds, list(filter(None, instances)))
+        return {"type": "waiting", "text": text}
 
     async def _await_targets(
         self,
@@ -542,14 +548,19 @@ class WatchHandlers:
         deadline: WaitDeadline,
         emit: rpc.Emit[rpc.ProgressEvent],
     ) -> rpc.WaitResult:
-        """Evaluate the targets after each record and emit their changes, until they are met or the deadline passes."""
+        """Evaluate the targets after each record and emit their changes, until their condition is met.
+
+        A target's `item` is its resource as JSON. Its `progress_item` adds the target's name, and describes the target
+        both in events and in the result.
+        """
         last_events: list[rpc.ProgressEvent | None] = [None] * len(targets)
         while True:
             for target in targets:
                 target.evaluate(cursor.state, must_exist=bool(params.get("must_exist")))
             if satisfied := _satisfied_targets(targets, is_any=bool(params.get("any"))):
-                items = [cast("rpc.WaitTarget", target.progress_item) for target in satisfied]
-                return {"revision": cursor.state.index, "item": cast("rpc.Instance", satisfied[0].item), "items": items}
+                descriptions = [cast("rpc.WaitTarget", target.progress_item) for target in satisfied]
+                first_resource = cast("rpc.Instance", satisfied[0].item)
+                return {"revision": cursor.state.index, "item": first_resource, "items": descriptions}
 
             for position, target in enumerate(targets):
                 event: rpc.ProgressEvent = {"type": "progress", "item": cast("rpc.ProgressItem", target.progress_item)}
@@ -560,7 +571,7 @@ class WatchHandlers:
                     await emit(event)
 
             if not await cursor.advance():  # The cursor has caught up.
-                await self._wait_for_change(params, targets, cursor.state, deadline)
+                await self._wait_for_change(params, targets, cursor.state, deadline)  # This raises at the deadline.
 
     async def _wait_for_change(
         self, params: rpc.WaitParams, targets: list[WaitTarget], state: State, deadline: WaitDeadline

@@ -146,16 +146,17 @@ class SelfTestHandlers:
             raise InfeasibleError(message, *hints[:1], backend_install_command())
 
     async def _run_trials(
-        self, items: Mapping[str, rpc.SelfTestNode], runner: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]
+        self, node_reports: Mapping[str, rpc.SelfTestNode], runner: TrialRunner, emit: rpc.Emit[rpc.ProgressEvent]
     ) -> None:
-        """Run each model on each node, then split the models across pairs of the nodes that passed."""
+        """On each node, time stock mlx-lm and run each model. Then split the models across pairs of passing nodes."""
         passed_node_ids = list[str]()
-        for node_id, item in items.items():
-            if item["detail"]:  # It says why the node cannot take part.
+        for node_id, report in node_reports.items():
+            exclusion_reason = report["detail"]
+            if exclusion_reason:
                 continue
-            await emit({"type": "progress", "text": f"{item['node']}: timing mlx-lm"})
-            await self._test_node_alone(node_id, item, runner)
-            if item["status"] == "ok":  # Otherwise a split could not tell a bad link from a bad node.
+            await emit({"type": "progress", "text": f"{report['node']}: timing mlx-lm"})
+            status = await self._time_and_test(node_id, report, runner)
+            if status == "ok":  # With a failed node, a split could not tell a bad link from a bad node.
                 passed_node_ids.append(node_id)
         for pair, model in plan_splits(passed_node_ids, runner.models):
             await runner.run(pair, model, "pipeline")
@@ -163,8 +164,8 @@ class SelfTestHandlers:
             if all(runner.facts[node_id].rdma for node_id in pair):
                 await runner.run(pair, model, "tensor", "rdma")
 
-    async def _test_node_alone(self, node_id: str, item: rpc.SelfTestNode, runner: TrialRunner) -> None:
-        """Time stock mlx-lm on a node, run each model there, and record the outcome in the node's `item`."""
+    async def _time_and_test(self, node_id: str, item: rpc.SelfTestNode, runner: TrialRunner) -> rpc.SelfTestStatus:
+        """Time stock mlx-lm on a node and run each model there. Update the node's `item`, and return its status."""
         try:
             baseline = await self._measure_baseline(node_id)
         except ExoError as error:
@@ -177,9 +178,10 @@ class SelfTestHandlers:
             is_peer = node_id != self._node.node_id
             if is_peer and not baseline.get("shares_models"):
                 item["detail"] = "it cannot receive the models (--no-share); run the self-test there"
-                return
+                return item["status"]
         statuses = {await runner.run((node_id,), model, baseline=speeds.get(model)) for model in runner.models}
         item["status"] = combine_statuses(statuses)
+        return item["status"]
 
     async def _measure_baseline(self, node_id: str) -> rpc.SelfTestBaseline:
         if node_id == self._node.node_id:

@@ -110,7 +110,8 @@ class TrialRunner:
     ) -> rpc.SelfTestStatus:
         """Place `model` on the nodes, measure it, add the trial to `results` and return its status.
 
-        `baseline` is stock mlx-lm's tokens per second. A trial is skipped if the master refuses the placement.
+        `strategy` says how to split the model, and is None on a single node. `baseline` is stock mlx-lm's tokens per
+        second. A trial is skipped if the master refuses the placement.
         """
         trial: rpc.SelfTestTrial = {
             "nodes": list(map(label_node, node_ids)),
@@ -119,20 +120,23 @@ class TrialRunner:
             "status": "skipped",
             "detail": None,
             "errors": {},
-            "limit": select_limit([self.facts[key] for key in node_ids], strategy),
+            "limit": select_limit([self.facts[key] for key in node_ids], strategy),  # The tolerance for logprob errors.
             "mlx_lm_tokens_per_second": baseline,
         }
         self.results.append(trial)
         if node_ids in self._timed_out_node_id_groups:
             trial["detail"] = "an earlier trial timed out"
             return trial["status"]
-        await self._emit({"type": "progress", "text": f"{'+'.join(trial['nodes'])}: {model} {strategy or 'model'}"})
+        label = f"{model} {strategy}" if strategy else f"{model} model"
+        await self._emit({"type": "progress", "text": f"{'+'.join(trial['nodes'])}: {label}"})
         try:
             command = await self._build_command(node_ids, model, strategy, transport)
             async with self._place(command) as instance:
-                if strategy:  # The model is split. Without a cluster secret, its transport cannot default to TLS.
-                    trial["transport"] = instance.effective_transport if self._node.secret else (transport or "tcp")
-                await self._measure(instance, trial)
+                if strategy and self._node.secret:
+                    trial["transport"] = instance.effective_transport
+                elif strategy:  # TLS needs a cluster secret, so the ranks default to plain TCP.
+                    trial["transport"] = transport or "tcp"
+                await self._measure_and_set_status(instance, trial)
         except ExoError as error:
             if isinstance(error, WaitTimeoutError):
                 self._timed_out_node_id_groups.add(node_ids)
@@ -147,18 +151,19 @@ class TrialRunner:
             try:
                 with trio.fail_after(_CLEANUP_SECONDS):
                     for name in names:
-                        await self._remove_replica(node_id, name)
+                        await self._delete_model_on_peer(node_id, name)
             except (ExoError, trio.TooSlowError):
                 failed.append(node_id)
         return failed
 
-    async def _remove_replica(self, node_id: str, name: str) -> None:
+    async def _delete_model_on_peer(self, node_id: str, name: str) -> None:
+        """Delete a peer's copy of a model's files, if it has one. This retries until the caller's timeout."""
         with suppress(NotFoundError):
             while True:
                 try:
                     await call_peer(self._node, peer_address(self._node, node_id), rpc.remove_model(model=name))
                     return
-                except ConflictError:  # The peer has yet to learn of the deletion, or to stop its download.
+                except ConflictError:  # The peer still lists the trial's instance, or is still downloading the model.
                     await trio.sleep(_RETRY_SECONDS)
 
     async def _build_command(
@@ -212,7 +217,7 @@ class TrialRunner:
         watches = WatchHandlers(self._node, TaskHandlers(self._node).list_all)
         await watches.wait({"instance_id": instance_id, "for": condition, "timeout_seconds": seconds}, discard_event)
 
-    async def _measure(self, instance: Instance, trial: rpc.SelfTestTrial) -> None:
+    async def _measure_and_set_status(self, instance: Instance, trial: rpc.SelfTestTrial) -> None:
         """Compare the instance's logprobs with the reference in each mode, time its decoding, and update `trial`."""
         failed_modes = []
         for mode, prompts in PROMPTS.items():
