@@ -334,13 +334,15 @@ def load(dumped: object) -> State:
 
 
 def strip_unhashed_fields(value: object) -> object:
-    """Recursively remove the fields that the hash ignores: timestamps, and the fields that older versions lack."""
+    """Recursively remove the fields that the state's hash ignores, such as timestamps, from a dumped value."""
     if isinstance(value, dict):
         stripped = dict[str, object]()
         for key, child in cast("dict[str, object]", value).items():
-            is_hashed = bool(child) if key in _HASHED_IF_SET else key not in _NOT_HASHED
-            if is_hashed:
-                stripped[key] = strip_unhashed_fields(child)
+            if key in _NOT_HASHED:
+                continue
+            if key in _HASHED_IF_SET and not child:
+                continue  # Older versions lack this field. Leaving it out while it is empty keeps their hashes valid.
+            stripped[key] = strip_unhashed_fields(child)
         return stripped
     if isinstance(value, list):
         return [strip_unhashed_fields(child) for child in cast("list[object]", value)]

@@ -34,6 +34,7 @@ from exo_cli.engine.core.tasks import (
     GenerationParams,
     GenerationTask,
     Migration,
+    RequestTiming,
     Routing,
     TaskStatus,
 )
@@ -239,20 +240,19 @@ class RequestManager:
         """Forget a task, finish its stream, and report its outcome and timing to the replica."""
         task = self._tasks.pop(done.task_id, None)
         params = self.params.pop(done.task_id, None)
-        stream = self._streams_for_timing.pop(done.task_id, None)  # This is kept even if the client has left.
-        if done.task_id in self._tasks_with_lost_reader:  # `clean_up` cancelled the task, but report it as failed.
+        stream = self._streams_for_timing.pop(done.task_id, None)  # A worker rank has no stream.
+        if done.task_id in self._tasks_with_lost_reader:  # Losing the reader cancels a task, but counts as a failure.
             self._tasks_with_lost_reader.remove(done.task_id)
             done = done.model_copy(update={"reason": "error"})
             logged_error = _READER_LOST
         timing = measure_request(stream, done, trio.current_time()) if stream else None
-        if (stream_to_client := self.streams.find(done.task_id)) is not None:  # It is None once the client has left.
-            _finish_stream(stream_to_client, done, cache_miss=timing.cache_miss if timing else None)
+        self._finish_client_stream(done, timing)
         if task is None:  # The task's end has been reported already, as after an abort.
             return
 
         usage = done.usage
         status = self._choose_final_status(task, done)
-        if timing and self._is_typical(task, params, status):  # Only a plain chat that ran alone is a speed sample.
+        if timing and self._is_valid_speed_sample(task, params, status):
             timing = add_speed_sample(self._state(), task.instance_id, timing, usage)
         finished_task = task.model_copy(
             update={
@@ -269,13 +269,18 @@ class RequestManager:
         )
         await self._submit_input(TaskEnded(finished_task))
 
+    def _finish_client_stream(self, done: Done, timing: RequestTiming | None) -> None:
+        """Send a task's terminal frame to its client, unless the client has left."""
+        if (stream := self.streams.find(done.task_id)) is not None:
+            _finish_stream(stream, done, cache_miss=timing.cache_miss if timing else None)
+
     def _choose_final_status(self, task: GenerationTask, done: Done) -> TaskStatus:
         """Return the status to log for a finished task. If a user deleted its instance, it counts as cancelled."""
         is_deleted = done.code == "instance_deleted"
         deleted_by_user = is_deleted and not self._state().was_deleted_automatically(task.instance_id)
         return TaskStatus.CANCELLED if deleted_by_user else _STATUS_BY_FINISH_REASON[done.reason]
 
-    def _is_typical(self, task: GenerationTask, params: GenerationParams | None, status: TaskStatus) -> bool:
+    def _is_valid_speed_sample(self, task: GenerationTask, params: GenerationParams | None, status: TaskStatus) -> bool:
         """Return whether a task is a valid sample for the speed model: a plain text chat that ran alone to its end."""
         if not isinstance(params, ChatParams):
             return False

@@ -39,14 +39,15 @@ class ResponseTracker:
         self._seed = random_seed()
         self._tokens: list[GeneratedToken] = []
         self._delivered = {kind: StringIO(newline="") for kind in ("text", "reasoning", "arguments", "call")}
-        self._n_delivered_logprobs = 0  # Logprobs that the client has, but that `_tokens` still holds.
-        self._n_prefilled = 0
+        self._n_logprobs_to_drop = 0  # Logprobs already sent to the client are dropped from the next checkpoint.
+        self._max_prefilled_tokens = 0
+        # Every attempt sends the prompt's logprobs from the start. These two counts show which ones are repeats.
         self._n_delivered_prompt_logprobs = 0
         self._n_prompt_logprobs_this_attempt = 0
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
-        self._first_call_id = ""
+        self._first_tool_call_id = ""  # A follow-up request is recognized by this ID.
 
     @property
     def n_tokens(self) -> int:
@@ -56,7 +57,7 @@ class ResponseTracker:
     @property
     def progress(self) -> int:
         """A count that grows whenever an attempt gets further than all earlier ones, in the prompt or the output."""
-        return self._n_prefilled + self.n_tokens
+        return self._max_prefilled_tokens + self.n_tokens
 
     @property
     def can_resume(self) -> bool:
@@ -66,7 +67,7 @@ class ResponseTracker:
     @property
     def reply(self) -> tuple[str, str]:
         """The text so far and the ID of the first tool call, by which a later request is known to follow this one."""
-        return self._delivered["text"].getvalue(), self._first_call_id
+        return self._delivered["text"].getvalue(), self._first_tool_call_id
 
     def start_attempt(self, engine: str) -> GenerationParams:
         """Start a new attempt on `engine`, and return the parameters to send to it.
@@ -94,30 +95,30 @@ class ResponseTracker:
         """Clear already delivered logprobs in the checkpoint's tokens, so that they are not sent twice."""
         # The oldest logprobs are the delivered ones. Count them down, and leave the rest once the count is zero.
         for index, token in enumerate(self._tokens):
-            if self._n_delivered_logprobs > 0 and token.logprob is not None:
+            if self._n_logprobs_to_drop > 0 and token.logprob is not None:
                 self._tokens[index] = token._replace(logprob=None)
-                self._n_delivered_logprobs -= 1
+                self._n_logprobs_to_drop -= 1
 
     def add_chunk(self, chunk: Chunk, now: float) -> Chunk | None:
-        """Record a chunk and return the part that the client lacks, or None. Raises BadStateError on a bad replay."""
+        """Record a chunk and return the part that the client lacks, or None. Raises BadStateError on a bad replay.
+
+        Generated text, tool calls and images set `has_output`. Progress reports and data about the prompt do not.
+        """
         self.last_output_at = now
         if isinstance(chunk, TokenChunk) and chunk.kind == "prompt_logprobs":
-            # These do not count as output: every attempt scores the whole prompt, so the request can still migrate.
             return self._strip_delivered_prompt_logprobs(chunk)
         if isinstance(chunk, TokenChunk):
             return self._add_text(chunk, now)
-        if isinstance(chunk, ProgressChunk):
-            if isinstance(chunk.progress, PrefillProgress) and not self._tokens:  # Later prefills only redo work.
-                self._n_prefilled = max(self._n_prefilled, chunk.progress.prefilled_tokens)
-            return chunk  # Not output: the request can still start again elsewhere.
+        if isinstance(chunk, CallChunk):
+            return self._add_tool_call(chunk)
         if isinstance(chunk, PromptChunk):
             return self._add_prompt_usage(chunk)
-        if isinstance(chunk, CallChunk):
-            self._first_call_id = self._first_call_id or chunk.call.id
-            undelivered = self._strip_delivered("call", chunk.call.model_dump_json())
-            if not undelivered:
-                return None  # An earlier attempt has delivered this call.
-        self.has_output = True
+        if isinstance(chunk, ProgressChunk):
+            has_generated_tokens = bool(self._tokens)  # If so, the prompt was prefilled before, and this is a repeat.
+            if isinstance(chunk.progress, PrefillProgress) and not has_generated_tokens:
+                self._max_prefilled_tokens = max(self._max_prefilled_tokens, chunk.progress.prefilled_tokens)
+            return chunk
+        self.has_output = True  # The only other kind of chunk is an image.
         return chunk
 
     def finish(self, frame: Finish, now: float) -> Finish:
@@ -156,7 +157,7 @@ class ResponseTracker:
     def _add_text(self, chunk: TokenChunk, now: float) -> TokenChunk | None:
         """Add a chunk's tokens to the checkpoint, and return the part of it that is new to the client, if any."""
         self._tokens += chunk.generated
-        self._n_delivered_logprobs += len(chunk.logprobs)
+        self._n_logprobs_to_drop += len(chunk.logprobs)
         if self._first_token_seconds is None:
             self._first_token_seconds = now - self._started_at
         text = self._strip_delivered(chunk.kind, chunk.text)
@@ -164,6 +165,14 @@ class ResponseTracker:
             return None
         self.has_output = True
         return chunk if text == chunk.text else copy_with(chunk, {"text": text})
+
+    def _add_tool_call(self, chunk: CallChunk) -> CallChunk | None:
+        """Record a tool call, and return its chunk unless an earlier attempt has delivered the call."""
+        self._first_tool_call_id = self._first_tool_call_id or chunk.call.id
+        if not self._strip_delivered("call", chunk.call.model_dump_json()):
+            return None  # No part of the call is new to the client.
+        self.has_output = True
+        return chunk
 
     def _strip_delivered_prompt_logprobs(self, chunk: TokenChunk) -> TokenChunk | None:
         """Return a chunk without the prompt logprobs that an earlier attempt delivered, or None if none remain."""

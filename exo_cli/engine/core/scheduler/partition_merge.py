@@ -9,8 +9,6 @@ one. When it ends, it leaves a tombstone in `ended_placements`, which discards t
 If both sides newly placed the same model, the losing side's placement is a duplicate, and the merge drops it.
 """
 
-from collections import Counter
-
 from exo_cli.engine.core.desired_state import desired_instances, placement_instances
 from exo_cli.engine.core.events import DeleteReason, Event, PendingReason, PlacementDeleted, PlacementRestored
 from exo_cli.engine.core.instance import Instance
@@ -29,22 +27,24 @@ def diff_placements(
     Evictions and expiry are not carried over: the other side may have been using the model.
 
     Args:
-        is_running: `local` is from this run of the node, so its instances are still running and may keep serving.
-        yields_to_rejoining: Do not keep an instance if another losing side has already kept its own instance of the
-            placement. Without this rule, added in protocol 6, the two sides would displace each other forever.
+        is_running: Whether the instances in `local` are still running. Only then can they keep serving after the merge.
+        yields_to_rejoining: With several losing sides, let only the first side that merges keep its instance of a
+            placement. Without this rule, added in protocol 6, the sides would displace each other's instance forever.
     """
     deleted_ids = _find_missing_deletions(local, snapshot)
-    missing, duplicate_ids = _find_missing_placements(local, snapshot)
-    to_keep = _find_kept_instances(local, snapshot, missing) if is_running else []
+    missing_instances, duplicate_ids = _find_missing_instances(local, snapshot)
+    serving = _find_instances_to_keep_serving(local, snapshot, missing_instances) if is_running else []
     if yields_to_rejoining:
-        to_keep = [instance for instance in to_keep if not _is_rejoining(snapshot, instance.placement_id)]
-    to_reschedule = [instance for instance in missing if instance not in to_keep and not _is_no_reschedule(instance)]
-    if not (deleted_ids or to_reschedule or duplicate_ids or to_keep):
+        serving = [instance for instance in serving if not _is_rejoining(snapshot, instance.placement_id)]
+    to_reschedule = [each for each in missing_instances if each not in serving and _allows_rescheduling(each)]
+    if not (deleted_ids or to_reschedule or duplicate_ids or serving):
         return None
-    # An instance that keeps serving is sent with its nodes' incarnations, because only the same processes may resume.
-    keep_events = tuple(PlacementRestored(instance=kept, incarnations=local.incarnations_of(kept)) for kept in to_keep)
     return MergePlacements(
-        deleted=tuple(deleted_ids), restored=tuple(to_reschedule), duplicates=tuple(duplicate_ids), serving=keep_events
+        deleted=tuple(deleted_ids),
+        restored=tuple(to_reschedule),  # The master restores these instances' placements, and reschedules them.
+        duplicates=tuple(duplicate_ids),
+        # The incarnations let the master detect whether an instance's nodes have restarted since.
+        serving=tuple(PlacementRestored(instance=each, incarnations=local.incarnations_of(each)) for each in serving),
     )
 
 
@@ -63,48 +63,51 @@ def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
     return missing_ids
 
 
-def _find_missing_placements(local: State, snapshot: State) -> tuple[list[Instance], list[str]]:
-    """Return the instances of the local placements to carry over, and the IDs of the duplicates to drop.
+def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instance], list[str]]:
+    """Return the instance of each local placement that the winning side lacks, and the IDs of the duplicates to drop.
 
-    Each placement that is new in the snapshot is matched with one new local placement of the same model, if there is
-    one. That local placement is a duplicate.
+    New placements of the same model on the two sides are paired one to one. A paired local placement is a duplicate.
+    A `--no-reschedule` placement can be missing without being new, since the winning side ends it on losing a node.
     """
-    if not _may_restore(local, snapshot):
+    if not _may_restore_placements(local, snapshot):
         return [], []
-    new_in_snapshot = (instance for key, instance in _active_placements(snapshot).items() if _is_unknown(local, key))
-    n_unmatched_by_model = Counter(instance.served_card.model_id for instance in new_in_snapshot)
+    unpaired_snapshot_models = [new.served_card.model_id for new in _list_new_instances(snapshot, new_to=local)]
     missing = list[Instance]()
     duplicate_ids = list[str]()
-    no_reschedule = list[Instance]()
-    for placement_id, instance in _active_placements(local).items():
-        if _is_no_reschedule(instance):
-            no_reschedule.append(instance)
-        elif instance.placement is not None and _is_unknown(snapshot, placement_id):
-            model_id = instance.served_card.model_id
-            if n_unmatched_by_model[model_id] > 0:
-                n_unmatched_by_model[model_id] -= 1
-                duplicate_ids.append(placement_id)
-            else:
-                missing.append(instance)
-    # The winning side ends a `--no-reschedule` placement when it loses a node, so carry it over even if it is not new.
-    # Leave it out only if the snapshot still has an unmatched new placement that serves the same model.
-    missing += [instance for instance in no_reschedule if n_unmatched_by_model[instance.served_card.model_id] == 0]
+    for instance in _list_new_instances(local, new_to=snapshot):
+        is_from_old_log = instance.placement is None  # Old logs do not record placements, so there is none to restore.
+        if is_from_old_log or not _allows_rescheduling(instance):
+            continue
+        if instance.served_card.model_id in unpaired_snapshot_models:
+            unpaired_snapshot_models.remove(instance.served_card.model_id)
+            duplicate_ids.append(instance.placement_id)
+        else:
+            missing.append(instance)
+    for instance in _active_placements(local).values():
+        has_substitute_in_snapshot = instance.served_card.model_id in unpaired_snapshot_models
+        if not _allows_rescheduling(instance) and not has_substitute_in_snapshot:
+            missing.append(instance)
     return missing, duplicate_ids
 
 
-def _may_restore(local: State, snapshot: State) -> bool:
-    """Return whether a local placement that the snapshot does not know is surely new, so that it may be restored."""
+def _list_new_instances(state: State, *, new_to: State) -> list[Instance]:
+    """Return the instance of each placement that is active in `state` and new to the other state, `new_to`."""
+    return [instance for instance in _active_placements(state).values() if _is_new_to(new_to, instance.placement_id)]
+
+
+def _may_restore_placements(local: State, snapshot: State) -> bool:
+    """Return whether the merge may add local placements to the winning side."""
     if snapshot.is_strict:
-        return False  # A strict cluster acknowledges nothing on the losing side.
+        return False  # The cluster requires a quorum, so no user was told that a losing side's placement succeeded.
     if len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS:
-        return True
-    # Once the master has dropped tombstones, a placement unknown to it may be an old one that it has forgotten. That is
-    # ruled out if `local` has the oldest remaining tombstone, since it has then seen all earlier deletions too.
-    oldest_tombstone = next(iter(snapshot.ended_placements))
-    return oldest_tombstone in local.ended_placements
+        return True  # The snapshot remembers every placement that has ended, so the merge cannot revive one.
+    # The snapshot has discarded old tombstones. Restoring is safe only if `local` has applied those old deletions.
+    # `local` has done so if it has applied a later deletion, such as the oldest one that the snapshot remembers.
+    oldest_remembered_id = next(iter(snapshot.ended_placements))
+    return oldest_remembered_id in local.ended_placements
 
 
-def _find_kept_instances(local: State, snapshot: State, carried_over: list[Instance]) -> list[Instance]:
+def _find_instances_to_keep_serving(local: State, snapshot: State, carried_over: list[Instance]) -> list[Instance]:
     """Return the losing side's instances that should keep serving after the merge.
 
     `carried_over` has the instances of the local placements that the merge may add to the winning side.
@@ -113,31 +116,31 @@ def _find_kept_instances(local: State, snapshot: State, carried_over: list[Insta
     kept = list[Instance]()
     for placement_id, instance in _active_placements(local).items():
         placement_survives_merge = placement_id in active_in_snapshot or instance in carried_over
-        if placement_survives_merge and _should_keep(local, snapshot, instance):
+        if placement_survives_merge and _should_keep_serving(local, snapshot, instance):
             kept.append(instance)
     return kept
 
 
-def _should_keep(local: State, snapshot: State, instance: Instance) -> bool:
+def _should_keep_serving(local: State, snapshot: State, instance: Instance) -> bool:
     """Return whether a local instance served through the partition, and should replace the winning side's instance."""
     local_side_has_winning_master = snapshot.master in local.nodes  # `nodes` has only the members of that side.
     winning_side_has_all_ranks = set(instance.node_ids).issubset(snapshot.nodes)
     if local_side_has_winning_master or winning_side_has_all_ranks:
         return False  # No partition cut the instance off from the winning side.
-    if not is_serving(local, instance) or not _can_take_over(snapshot, instance):
+    if not is_serving(local, instance) or not _is_instance_admissible(snapshot, instance):
         return False
-    for rival in placement_instances(snapshot, instance.placement_id):  # The winning side's instance, if any.
-        if not is_serving(snapshot, rival):
-            continue
-        # If the local side has deleted the rival, the rival is the original and the local instance is its replacement.
-        rival_is_original = rival.instance_id in local.past_instances
-        rival_side_is_larger = len(snapshot.nodes) > len(local.nodes)
-        if rival_is_original or rival_side_is_larger:
-            return False
-        # With `busy=()`, only the requests that each side has logged count.
-        if is_in_use(snapshot, rival, busy=()) and not is_in_use(local, instance, busy=()):
-            return False  # Only the rival has a running request.
-    return True
+    rivals = [rival for rival in placement_instances(snapshot, instance.placement_id) if is_serving(snapshot, rival)]
+    return not any(_loses_to_rival(local, instance, snapshot, rival) for rival in rivals)
+
+
+def _loses_to_rival(local: State, instance: Instance, snapshot: State, rival: Instance) -> bool:
+    """Return whether a local instance must yield to `rival`, the winning side's serving instance of its placement."""
+    if rival.instance_id in local.past_instances:
+        return True  # The local instance is only a stand-in, which the losing side created when it lost the rival.
+    if len(snapshot.nodes) > len(local.nodes):
+        return True
+    # The rival wins if only the rival has a running request. With `busy=()`, only the requests in each state count.
+    return is_in_use(snapshot, rival, busy=()) and not is_in_use(local, instance, busy=())
 
 
 def _is_rejoining(state: State, placement_id: str) -> bool:
@@ -146,23 +149,20 @@ def _is_rejoining(state: State, placement_id: str) -> bool:
     return pending is not None and pending.reason is PendingReason.REJOINING
 
 
-def _is_no_reschedule(instance: Instance) -> bool:
-    return instance.placement is not None and not instance.placement.reschedule
+def _allows_rescheduling(instance: Instance) -> bool:
+    return instance.placement is None or instance.placement.reschedule
 
 
-def _can_take_over(state: State, instance: Instance) -> bool:
-    """Return whether a losing side's instance may become its placement's instance in the winning side's `state`.
-
-    The placement must not have ended, except by node loss. The instance must be neither placed nor paused there
-    already, and none of its nodes may be cordoned.
-    """
-    return (
-        instance.placement is not None
-        and state.ended_placements.get(instance.placement_id) in {None, DeleteReason.NODE_LOST}
-        and instance.instance_id not in state.instances
-        and find_pause(state, instance) is None
-        and state.cordons.keys().isdisjoint(instance.node_ids)
-    )
+def _is_instance_admissible(state: State, instance: Instance) -> bool:
+    """Return whether the winning side's `state` can take in an instance that is serving on the losing side."""
+    if instance.placement is None:
+        return False  # The instance is from an old log, which does not record placements.
+    end_reason = state.ended_placements.get(instance.placement_id)
+    if end_reason is not None and end_reason != DeleteReason.NODE_LOST:
+        return False  # The winning side ended the placement for a reason other than the partition.
+    if instance.instance_id in state.instances or find_pause(state, instance) is not None:
+        return False  # The winning side already has the instance, or is already waiting for its nodes to return.
+    return not any(node_id in state.cordons for node_id in instance.node_ids)
 
 
 def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
@@ -171,20 +171,18 @@ def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
     for placement_id in command.deleted:
         if placement_id not in state.ended_placements:
             events += placement_deletion_events(state, placement_id)
-    events += [PlacementRestored(instance=lost) for lost in command.restored if _is_unknown(state, lost.placement_id)]
-    # Both sides placed the model of a duplicate. Log the duplicate as ended, so that the losing side stops sending it.
-    events += [
-        PlacementDeleted(placement_id=placement_id, reason=DeleteReason.MOVED)
-        for placement_id in command.duplicates
-        if _is_unknown(state, placement_id)
-    ]
-    # `serving` has a ready-made event for each instance that kept serving on the losing side.
-    for restore_event in command.serving:
-        if _can_take_over(state, restore_event.instance):
+    for instance in command.restored:  # The master will reschedule the placements of these instances.
+        if _is_new_to(state, instance.placement_id):
+            events.append(PlacementRestored(instance=instance))
+    for duplicate_id in command.duplicates:  # Log each duplicate as ended, so that the losing side stops sending it.
+        if _is_new_to(state, duplicate_id):
+            events.append(PlacementDeleted(placement_id=duplicate_id, reason=DeleteReason.MOVED))
+    for keep_serving_event in command.serving:  # Each event restores a placement whose instance is still serving.
+        if _is_instance_admissible(state, keep_serving_event.instance):
             # Make way by pausing the winning side's instance of the same placement.
-            for rival in placement_instances(state, restore_event.instance.placement_id):
+            for rival in placement_instances(state, keep_serving_event.instance.placement_id):
                 events += pause_events(state, rival, DeleteReason.MOVED)
-            events.append(restore_event)
+            events.append(keep_serving_event)
     return tuple(events)
 
 
@@ -192,14 +190,12 @@ def _active_placements(state: State) -> dict[str, Instance]:
     return {instance.placement_id: instance for instance in desired_instances(state)}
 
 
-def _is_unknown(state: State, placement_id: str) -> bool:
-    """Return whether a placement is new to a state, so that a merge may add the placement to that state."""
+def _is_new_to(state: State, placement_id: str) -> bool:
+    """Return whether a placement is new to a state: neither active there, nor known to have ended there."""
     if placement_id in state.ended_placements or placement_id in _active_placements(state):
         return False
-    # The state may still remember the deletion of the placement's first instance, which has the same ID.
+    # Old masters log only the deletion of instances, so also check the placement's first instance, which shares its ID.
     if recent_deletion := state.endings.get(placement_id):
-        # An old (protocol 1) master has no placements, and deletes an instance as lost when one of its nodes is
-        # upgraded. No user asked for that deletion, so the placement counts as new and can be restored.
-        return recent_deletion.reason is DeleteReason.NODE_LOST
-    was_deleted_long_ago = placement_id in state.past_instances  # This list is longer, but it keeps no reasons.
+        return recent_deletion.reason is DeleteReason.NODE_LOST  # Losing a node does not count as ending the placement.
+    was_deleted_long_ago = placement_id in state.past_instances
     return not was_deleted_long_ago

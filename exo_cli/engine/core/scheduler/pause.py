@@ -63,10 +63,10 @@ def fits_again(state: State, pending: PendingPlacement) -> bool:
     if instance.placement is not None and instance.placement.force:
         return True
     incarnations = zip(instance.node_ids, pending.incarnations, state.incarnations_of(instance), strict=False)
-    restarted = {node_id for node_id, before, now in incarnations if before != now}
-    # The instance is still loaded, so a shortage counts only if a restart has unloaded it, or if another instance has
-    # reserved memory in the same pool.
+    restarted_node_ids = {node_id for node_id, at_pause, current in incarnations if at_pause != current}
     for shortage in find_overcommitments(state, instance):
-        if shortage.node_id in restarted or shortage.reserved_bytes:
+        must_reload_shard = shortage.node_id in restarted_node_ids
+        other_instances_use_pool = shortage.reserved_bytes > 0
+        if must_reload_shard or other_instances_use_pool:
             return False
-    return True
+    return True  # A shortage is harmless if the shard is still loaded and has the memory pool to itself.

@@ -6,7 +6,7 @@ The node that took the request does this search, because it knows the other form
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from itertools import combinations
+from itertools import chain, combinations
 from typing import NamedTuple
 
 from exo_cli.engine.core.errors import ExoError
@@ -63,7 +63,7 @@ def suggest_alternative(state: State, request: PlacementRequest) -> Nearest | No
     """Find the smallest change that makes the model fit: a shorter context, another option or file, or a deletion."""
     if request.command.context_tokens is not None and (nearest := suggest_context(state, request)):
         return nearest
-    for description, relaxed in _relax_constraints(request):
+    for description, relaxed in chain(_relax_layout(request), _relax_engine_and_file(request)):
         if plan := plan_request(state, relaxed):
             return _describe_change(description, request, relaxed, plan)
     smallest_first = sorted(state.instances.values(), key=_count_reserved_bytes)
@@ -77,42 +77,46 @@ def suggest_alternative(state: State, request: PlacementRequest) -> Nearest | No
     return None
 
 
-def _relax_constraints(request: PlacementRequest) -> Iterator[tuple[str, PlacementRequest]]:
-    """Yield a description template and a copy of the request for each constraint that can be dropped."""
+def _relax_layout(request: PlacementRequest) -> Iterator[tuple[str, PlacementRequest]]:
+    """Yield a description template and a changed request for each node, split or transport option that can be reset."""
     command = request.command
-    if command.layers is not None:
+    if command.layers is not None:  # `--layers` uses every named node, so `min_nodes` keeps the request on all of them.
         yield "with layers split by available memory", request.amend(layers=None, min_nodes=len(command.nodes))
     if command.min_nodes > 1:
         yield "on {nodes}", request.amend(min_nodes=1)
     if command.nodes:
         yield "on {nodes}", request.amend(nodes=(), layers=None)
-    if command.strategy not in (None, "pipeline", AUTO_STRATEGY) or command.transport == "rdma":
-        transport = None if command.transport == "rdma" else command.transport
-        pipeline = request.amend(strategy="pipeline", min_nodes=1, layers=None, transport=transport)
-        yield "with the pipeline strategy", pipeline
+    as_pipeline = request.amend(strategy="pipeline", min_nodes=1, layers=None)
+    if command.transport == "rdma":  # A pipeline cannot use RDMA.
+        yield "with the pipeline strategy", as_pipeline.amend(transport=None)
+    elif command.strategy not in (None, "pipeline", AUTO_STRATEGY):
+        yield "with the pipeline strategy", as_pipeline
     if command.transport == "tcp":
         yield "with the default transport", request.amend(transport=None)
-    if command.engine in {"mlx", "llamacpp"}:
-        request = replace(request.amend(engine=AUTO), name=None)  # The substitutes below may use any engine too.
-        yield "on the {engine} engine", request
-    for substitute in request.substitutes:
-        yield "as {model} ({size})", replace(request, formats=[substitute], name=None)
 
 
-def _format_command(request: PlacementRequest, plan: Plan, *, changes_engine: bool = False) -> str:
-    """Return the `exo place` command line for a plan, naming the model by its catalog name or else by its files.
+def _relax_engine_and_file(request: PlacementRequest) -> Iterator[tuple[str, PlacementRequest]]:
+    """Yield a description template and a changed request for any engine, and then for each other file of the model."""
+    relaxed = replace(request, name=None)  # Drop the catalog name, so that the suggestion names the file that fits.
+    if request.command.engine in {"mlx", "llamacpp"}:
+        relaxed = relaxed.amend(engine=AUTO)  # This also applies to the other files below.
+        yield "on the {engine} engine", relaxed
+    for other_file in request.substitutes:
+        yield "as {model} ({size})", replace(relaxed, formats=[other_file])
 
-    `request` is the suggested request. `changes_engine` means that its engine differs from the user's original one.
+
+def _format_command(request: PlacementRequest, plan: Plan, *, names_engine: bool = False) -> str:
+    """Return the `exo place` command line for a request's plan. The model goes by its catalog name, if it has one.
+
+    `--engine mlx` is left out, unless `names_engine` is set or the request needs that flag to rule out llama.cpp.
     """
     catalog_name = request.name
-    requested_engine = request.command.engine
-    suggested_command = plan.problem.command
-    if catalog_name:  # The name stands for several formats, so keep the requested engine, which may be `auto`.
-        suggested_command = copy_with(suggested_command, {"engine": requested_engine})
-    # `format_place_command` normally omits `--engine mlx`. The flag is needed if exo could otherwise pick llama.cpp.
-    could_use_llamacpp = bool(catalog_name) or suggested_command.model_card.source == "gguf"
-    needs_mlx_flag = requested_engine == "mlx" and could_use_llamacpp
-    return format_place_command(suggested_command, catalog_name, names_engine=changes_engine or needs_mlx_flag)
+    command = plan.problem.command
+    if catalog_name:  # The name covers several formats, so do not replace `--engine auto` with the plan's engine.
+        command = copy_with(command, {"engine": request.command.engine})
+    could_use_llamacpp = bool(catalog_name) or command.model_card.source == "gguf"
+    must_rule_out_llamacpp = request.command.engine == "mlx" and could_use_llamacpp
+    return format_place_command(command, catalog_name, names_engine=names_engine or must_rule_out_llamacpp)
 
 
 def _describe_change(description: str, original: PlacementRequest, request: PlacementRequest, plan: Plan) -> Nearest:
@@ -129,7 +133,7 @@ def _describe_change(description: str, original: PlacementRequest, request: Plac
         size=format_bytes(command.model_card.storage_bytes),
     )
     changes_engine = request.command.engine != original.command.engine
-    return Nearest(what=f"it fits {change}", command=_format_command(request, plan, changes_engine=changes_engine))
+    return Nearest(what=f"it fits {change}", command=_format_command(request, plan, names_engine=changes_engine))
 
 
 def _count_reserved_bytes(instance: Instance) -> int:
@@ -158,9 +162,9 @@ def suggest_context(state: State, request: PlacementRequest) -> Nearest | None:
 
 
 def _list_satisfying_instances(state: State, request: PlacementRequest) -> list[Instance]:
-    """Return the instances that satisfy a request apart from its context. None does if it asks for a new one."""
+    """Return the existing instances that would satisfy a request if its context length were ignored."""
     if request.command.new:
-        return []
+        return []  # `--new` asks for an additional replica.
     commands = [variant.command for variant in list_variants(state, request.amend(context_tokens=None))]
     instances = state.instances.values()
     return [instance for instance in instances if any(satisfies_command(instance, command) for command in commands)]
@@ -173,23 +177,22 @@ def suggest_gpu_context(state: State, request: PlacementRequest) -> Nearest | No
 
 
 def _find_longest_plans(
-    state: State, request: PlacementRequest, *, above_tokens: int = 0, accepts: Callable[[Plan], bool] = bool
+    state: State, request: PlacementRequest, *, above_tokens: int = 0, accepts: Callable[[Plan], bool] = lambda _: True
 ) -> list[Plan]:
-    """Return the longest-context plan at the request's KV cache precision, and at each lower one that allows more.
+    """Return the plan with the longest context for each KV cache precision, from the request's down to 4 bits.
 
-    Only plans that pass `accepts` and have a context longer than `above_tokens` count.
+    A plan is listed only if it passes `accepts`, and its context is longer than `above_tokens` and the previous plan's.
+    The request's context length is the maximum, so a request that sets no length gets no plans.
     """
     command = request.command
     plans = list[Plan]()
-    wanted_tokens = min(command.context_tokens or 0, command.model_card.context_length)
+    max_tokens = min(command.context_tokens or 0, command.model_card.context_length)
+    all_lengths = [*range(CONTEXT_STEP, max_tokens, CONTEXT_STEP), max_tokens]
     smaller_kv_bits = [bits for bits in (8, 4) if bits < (command.kv_bits or 16)]
     for kv_bits in (command.kv_bits, *smaller_kv_bits):
         tokens_to_beat = plans[-1].context_tokens if plans else above_tokens
-        if tokens_to_beat >= wanted_tokens:
-            break
-        next_step_tokens = (tokens_to_beat // CONTEXT_STEP + 1) * CONTEXT_STEP
-        lengths = [*range(next_step_tokens, wanted_tokens, CONTEXT_STEP), wanted_tokens]
-        if plan := _find_longest(state, request.amend(kv_bits=kv_bits), lengths, accepts):
+        lengths = [length for length in all_lengths if length > tokens_to_beat]
+        if lengths and (plan := _find_longest(state, request.amend(kv_bits=kv_bits), lengths, accepts)):
             plans.append(plan)
     return plans
 

@@ -78,18 +78,19 @@ def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOptio
 
 
 def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_Row]:
-    """Return the rows of one variant, for every strategy and node count.
+    """Return the rows for one engine and format: a plan, or the reason there is none, per strategy and node count.
 
-    The rows include the variant's best plan. They also include `auto_plan`, the choice of `--strategy auto`, if that
-    plan uses this variant's engine and format.
+    The rows include the outcome's best plan. They also include `auto_plan`, the choice of `--strategy auto`, if that
+    plan uses the same engine and format.
     """
     command = outcome.variant.command
     state = without_instances(state, outcome.evicted)
     nodes_or_rejection = filter_nodes(state, copy_with(command, {"layers": None}))  # The rows ignore `--layers`.
-    if outcome.variant.error or isinstance(nodes_or_rejection, Rejection):
-        # The engine cannot run the model, or no node is eligible. `outcome.error` has the message in both cases.
-        assert outcome.error is not None, "a variant that no node can run has no plan"
-        return [_Row(command.strategy or "pipeline", n_nodes=None, result=outcome.error.message)]
+    is_unsupported_by_engine = outcome.variant.error is not None
+    if is_unsupported_by_engine or isinstance(nodes_or_rejection, Rejection):
+        why_no_plan = outcome.error
+        assert why_no_plan is not None, "a variant that no node can run has no plan"
+        return [_Row(command.strategy or "pipeline", n_nodes=None, result=why_no_plan.message)]
     node_ids = nodes_or_rejection
     # Cordoned nodes count too, so that the splits which would need them get a row that says why they have no plan.
     max_nodes = len(node_ids) + len(cordoned_nodes(state, command.nodes))
@@ -98,7 +99,7 @@ def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_
         strategy_rows = list(_plan_strategy(state, outcome.variant, strategy, node_ids, max_nodes))
         rows += _merge_equal_reasons(strategy_rows)
     if outcome.candidate:
-        rows = _insert_chosen(rows, outcome.candidate.plan)
+        rows = _insert_best_plan(rows, best_plan=outcome.candidate.plan)
     if auto_plan and _is_plan_of(auto_plan, outcome.variant):
         is_listed = any(_is_same_plan(row.result, auto_plan) for row in rows)
         if not is_listed:
@@ -125,18 +126,24 @@ def _plan_strategy(
 def _plan_single_nodes(
     state: State, command: PlaceInstance, strategy: str, node_ids: tuple[str, ...]
 ) -> Iterator[_Row]:
-    """Yield a row for each node that has a plan on its own, best first.
+    """Yield a row for each node that can run the model alone, best plan first.
 
-    If the first node is rejected, start with a row that gives the reason. Other rejected nodes get no row.
+    Of the rejected nodes, only `node_ids[0]` gets a row. That is enough to show a reason if every node is rejected.
     """
-    results = [choose_plan(state, command, Scope(strategy=strategy, n_nodes=1, node_id=key)) for key in node_ids]
-    remaining = [Candidate(default_context_plan(plan)) for plan in results if isinstance(plan, Plan)]
-    if isinstance(results[0], Rejection):
-        yield _Row(strategy, n_nodes=1, result=results[0].reason)
+    scopes = [Scope(strategy=strategy, n_nodes=1, node_id=node_id) for node_id in node_ids]
+    plans_or_rejections = [choose_plan(state, command, scope) for scope in scopes]
+    plans = [default_context_plan(plan) for plan in plans_or_rejections if isinstance(plan, Plan)]
+    if isinstance(rejection := plans_or_rejections[0], Rejection):
+        yield _Row(strategy, n_nodes=1, result=rejection.reason)
+    yield from map(_to_row, _order_best_first(plans))
+
+
+def _order_best_first(plans: list[Plan]) -> Iterator[Plan]:
+    remaining = [Candidate(plan) for plan in plans]
     while remaining:  # Candidates have no sort key, so pick the best of the rest each time.
         best = choose_best(remaining)
         remaining = [candidate for candidate in remaining if candidate is not best]
-        yield _to_row(best.plan)
+        yield best.plan
 
 
 def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
@@ -152,14 +159,14 @@ def _merge_equal_reasons(rows: list[_Row]) -> list[_Row]:
     return [rows[-1]._replace(n_nodes=None)]
 
 
-def _insert_chosen(rows: list[_Row], chosen: Plan) -> list[_Row]:
-    """Return the rows with `chosen` first among those of its strategy and node count, and without its duplicate."""
-    chosen_row = _to_row(chosen)
-    group = (chosen_row.strategy, chosen_row.n_nodes)
+def _insert_best_plan(rows: list[_Row], best_plan: Plan) -> list[_Row]:
+    """Return the rows with `best_plan` first among those of its strategy and node count, and without its duplicate."""
+    best_row = _to_row(best_plan)
+    group = (best_row.strategy, best_row.n_nodes)
     peer_indexes = (index for index, row in enumerate(rows) if (row.strategy, row.n_nodes) == group)
     position = next(peer_indexes, 0)
-    later = [row for row in rows[position:] if not _is_same_plan(row.result, chosen)]
-    return [*rows[:position], chosen_row, *later]
+    later = [row for row in rows[position:] if not _is_same_plan(row.result, best_plan)]
+    return [*rows[:position], best_row, *later]
 
 
 def _to_row(plan: Plan) -> _Row:
@@ -225,16 +232,13 @@ def _describe_plan(plan: Plan) -> dict[str, object]:
 
 def _explain_not_chosen(state: State, plan: Plan, variant: Variant, winner: Outcome) -> str:
     """Return why a plan that fits was not chosen: a command-line option excludes it, or the winner's plan is better."""
-    command = variant.command
-    strategy = plan.problem.strategy
-    if command.layers:  # The user has fixed the split, and the other listed plans were made without that option.
+    if variant.command.layers:  # The user dictated the split with `--layers`, and this plan was made without it.
         return "is not the split of --layers"
-    requested_strategy = command.strategy or "pipeline"
-    if requested_strategy not in (AUTO_STRATEGY, strategy):  # The request asks for a different strategy.
-        return f"needs --strategy {strategy}"
-    if winner.candidate is None:  # The request itself has no plan, so suggest the strategy that found this plan.
-        return f"needs --strategy {strategy}"
-    if plan.problem.is_auto and requested_strategy != AUTO_STRATEGY:  # Only the automatic search found this plan.
+    user_strategy = variant.command.strategy or "pipeline"
+    user_allows_plan_strategy = user_strategy in (AUTO_STRATEGY, plan.problem.strategy)
+    if not user_allows_plan_strategy or winner.candidate is None:  # With no candidate, the user's options gave no plan.
+        return f"needs --strategy {plan.problem.strategy}"
+    if plan.problem.is_auto and user_strategy != AUTO_STRATEGY:  # The plan was found with `--strategy auto`.
         return f"needs --strategy {AUTO_STRATEGY}"
     return _compare_with_winner(variant.to_candidate(state, plan), winner.candidate)
 

@@ -240,14 +240,13 @@ def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) ->
 def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> PlaceInstance:
     """Return the command with the tensor strategy if it uses RDMA. Raises InfeasibleError for an unusable transport."""
     if command.transport == "rdma":
-        # --layers gives shares with the tensor strategy. Otherwise it gives layer counts, which imply a pipeline.
-        shares = command.layers if command.strategy == "tensor" else None
-        has_layer_counts = command.strategy != "tensor" and command.layers is not None
-        tensor_command = copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": shares})
-        if command.engine != "mlx" or command.strategy == "pipeline" or has_layer_counts:
-            reason = "--transport rdma requires the mlx engine and the tensor strategy"
-            raise InfeasibleError(reason, format_place_command(tensor_command))
-        return tensor_command
+        # Without `--strategy tensor`, `--layers` assigns whole layers to the nodes, which makes a pipeline.
+        layers_imply_pipeline = command.layers is not None and command.strategy != "tensor"
+        if command.engine == "mlx" and command.strategy != "pipeline" and not layers_imply_pipeline:
+            return copy_with(command, {"strategy": "tensor"})
+        layers = None if layers_imply_pipeline else command.layers
+        hint = format_place_command(copy_with(command, {"engine": "mlx", "strategy": "tensor", "layers": layers}))
+        raise InfeasibleError("--transport rdma requires the mlx engine and the tensor strategy", hint)
     if command.transport == "tls" and command.engine not in {"mlx", "llamacpp"}:
         hint = format_place_command(copy_with(command, {"engine": "mlx"}))
         raise InfeasibleError("--transport tls requires the mlx or llamacpp engine", hint)

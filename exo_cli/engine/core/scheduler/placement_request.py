@@ -126,15 +126,16 @@ def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
 
 
 def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
-    """Yield the (engine, format) pairs that the requested engine allows."""
+    """Yield the (engine, format) pairs that the requested engine allows.
+
+    A model that generates no text has a dedicated engine, such as `mlx-embedding`. The user need not know that name.
+    `--engine auto` selects the dedicated engine, and for a safetensors model so does `--engine mlx`.
+    """
     requested = request.command.engine
     for model_format in request.formats:
-        # A model that generates no text, such as an embedding model, has one dedicated engine.
         dedicated = dedicated_engine(model_format.card)
-        # The dedicated engine is built on MLX, except for a GGUF file, where it is llama.cpp.
-        dedicated_uses_mlx = model_format.card.source != "gguf"
-        allows_dedicated = requested == AUTO or (requested == "mlx" and dedicated_uses_mlx)
-        if dedicated and allows_dedicated:
+        is_safetensors = model_format.card.source != "gguf"
+        if dedicated and (requested == AUTO or (requested == "mlx" and is_safetensors)):
             yield dedicated, model_format
             continue
         for engine in model_format.engines:
@@ -145,16 +146,19 @@ def _list_pairs(request: PlacementRequest) -> Iterator[tuple[str, ModelFormat]]:
 def plan_variants(state: State, request: PlacementRequest) -> list[Outcome]:
     """Return the outcome of each variant for a new instance, the winner first.
 
-    If no variant has a plan, the first is the one whose error is the most useful.
+    A plan that lacks memory still competes. If no variant has any plan, the most useful error comes first.
     """
     outcomes = [_plan_variant(state, variant) for variant in list_variants(state, request)]
-    n_fitting = sum(outcome.fitting_plan is not None for outcome in outcomes)
-    if n_fitting > 1:  # Compare the plans as they would be placed, since a default context may change their nodes.
+    n_fitting_in_memory = sum(outcome.fitting_plan is not None for outcome in outcomes)
+    if n_fitting_in_memory > 1:
+        # If the user set no context length, exo picks one. That may move a plan to other nodes, so do it first.
         outcomes = [outcome.with_default_context() for outcome in outcomes]
-    if candidates := [outcome.candidate for outcome in outcomes if outcome.candidate]:
-        best = choose_best(candidates)
-        return sorted(outcomes, key=lambda outcome: outcome.candidate is not best)  # Only moves the winner first.
-    return sorted(outcomes, key=lambda outcome: _rank_error(state, outcome))
+    candidate_plans = [outcome.candidate for outcome in outcomes if outcome.candidate]
+    if not candidate_plans:
+        return sorted(outcomes, key=lambda outcome: _rank_error(state, outcome))
+    best = choose_best(candidate_plans)
+    winner = next(outcome for outcome in outcomes if outcome.candidate is best)
+    return [winner, *(outcome for outcome in outcomes if outcome is not winner)]
 
 
 def plan_request(state: State, request: PlacementRequest) -> Plan | None:
@@ -163,9 +167,9 @@ def plan_request(state: State, request: PlacementRequest) -> Plan | None:
 
 
 def refuse_request(state: State, request: PlacementRequest) -> ExoError:
-    """Return the error of the variant that comes nearest to fitting. The request must have no plan that fits."""
-    nearest = plan_variants(state, request)[0]
-    if nearest.candidate:
+    """Build the error that explains why a request cannot be placed. The request must have no plan that fits."""
+    nearest = plan_variants(state, request)[0]  # The first outcome comes nearest to fitting.
+    if nearest.candidate:  # A candidate is a plan. No plan fits, so this plan must be short of memory.
         return rejection_to_error(reject_insufficient_memory(nearest.candidate.plan))
     assert nearest.error is not None, "an outcome has a plan or an error"
     return nearest.error

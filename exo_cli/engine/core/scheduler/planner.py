@@ -10,6 +10,7 @@ cluster state, which lags behind. A rank's ring endpoint is the address at which
 
 When an instance loses a node, the master may pause it: the instance and its runners are removed from the state, but the
 surviving processes stay loaded. If the node returns, the master resumes the instance by creating it again.
+The master rejects the reports of a runner that it does not know, which includes every runner during a pause.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -213,20 +214,17 @@ class PlannerView:
         return self.missing_model(instance, node_id) is None
 
     def missing_model(self, instance: Instance, node_id: str) -> str | None:
-        """Return the ID of the next model that a node must download (the instance's, then a component's), or None."""
+        """Return the ID of the next model whose files a node must download for an instance, or None if it has all."""
         if instance.uses_rpc and node_id != instance.node_ids[0]:
             return None  # In a llama.cpp RPC split, only rank 0 reads files.
-        progress = self.state.downloads.get(node_id, {}).get(instance.model_card.model_id)
-        shard = instance.weights_instance.shard_on_node(node_id)
-        needed_layers = shard.partial_layers if shard else None  # None stands for the whole model.
-        if progress is None or not progress.has_layers(needed_layers):
-            return instance.model_card.model_id
-        draft_and_adapter = instance.components[1:]  # The first component is the model itself.
-        for component in draft_and_adapter:
-            if node_id not in component.node_ids:
-                continue
-            if model_id := self.missing_model(component, node_id):
-                return model_id
+        main_model, *draft_and_adapter = instance.components  # Each component describes the shards of one model.
+        needed_components = [main_model, *(each for each in draft_and_adapter if node_id in each.node_ids)]
+        for component in needed_components:
+            progress = self.state.downloads.get(node_id, {}).get(component.model_card.model_id)
+            shard = component.shard_on_node(node_id)
+            needed_layers = shard.partial_layers if shard else None  # Without a shard, require the whole model (None).
+            if progress is None or not progress.has_layers(needed_layers):
+                return component.model_card.model_id
         return None
 
 
@@ -252,10 +250,11 @@ def _cancel_tasks(view: PlannerView) -> Iterator[Action]:
                 yield CancelTask(instance_id=task.instance_id, cancelled_task_id=task_id, runner_id=runner.runner_id)
 
 
-def _kill_runner(view: PlannerView) -> Iterator[Action]:
+def _shut_down_runners(view: PlannerView) -> Iterator[Action]:
+    """Yield a `Shutdown` for each local runner that must stop and has not been told to yet."""
     for runner in view.local.runners.values():
         if runner.pending_command != "Shutdown" and _should_shut_down(view, runner):
-            keeps_weights = _may_keep_weights(view, runner)
+            keeps_weights = _may_keep_weights(view, runner)  # This lets a restarted runner skip loading the model.
             yield Shutdown(
                 instance_id=runner.instance.instance_id, runner_id=runner.runner_id, keeps_weights=keeps_weights
             )
@@ -290,19 +289,18 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether a runner must stop, either permanently or to be restarted."""
     if not runner.is_placed(view.state):  # The instance was deleted or paused. A paused runner stays loaded.
         return not runner.is_paused(view.state)
-    is_rejected_by_master = runner.is_unknown
-    # The master rejects every report during a pause, so a runner that has resumed gets another chance to report.
-    if is_rejected_by_master and not runner.is_resumed(view.state):
-        return True
+    if runner.is_unknown and not runner.is_resumed(view.state):
+        return True  # The master does not know this runner, and no recent pause explains that.
     if isinstance(runner.status, RunnerFailed):
         return _may_remove_failed_runner(view.state, runner)
+    sibling_ids = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
+    has_failed_sibling = any(view.runner_status(sibling_id) == "RunnerFailed" for sibling_id in sibling_ids)
+    if has_failed_sibling or any(_has_sibling_left(view.state, runner, sibling_id) for sibling_id in sibling_ids):
+        return True  # The ranks must form a new process group.
+    return _should_restart_healthy_runner(view, runner)
 
-    siblings = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
-    if any(view.runner_status(sibling_id) == "RunnerFailed" for sibling_id in siblings):
-        return True
-    if _is_group_stale(view, runner, siblings):
-        return True
 
+def _should_restart_healthy_runner(view: PlannerView, runner: LocalRunner) -> bool:
     logged_runner = view.state.runners.get(runner.runner_id)
     if logged_runner is None or logged_runner.attempt != runner.attempt:
         return False  # The log says nothing about this process yet.
@@ -329,24 +327,21 @@ def _has_better_ring_link(view: PlannerView, runner: LocalRunner, logged_runner:
     return should_move_ring(view.state, runner.instance, runner.shard.rank, endpoint, is_idle=is_idle)
 
 
-def _is_group_stale(view: PlannerView, runner: LocalRunner, siblings: Sequence[str]) -> bool:
-    """Return whether a sibling exited or restarted after this runner started connecting, which would deadlock it."""
-    logged_runner = view.state.runners.get(runner.runner_id)
-    if runner.is_resumed(view.state):  # After a pause, a sibling that is missing from the state has yet to report.
-        siblings = [sibling_id for sibling_id in siblings if sibling_id in view.state.runners]
+def _has_sibling_left(state: State, runner: LocalRunner, sibling_id: str) -> bool:
+    """Return whether a sibling exited or restarted after `runner` began to connect, which would deadlock `runner`."""
     if runner.status_name not in _IN_GROUP_STATUSES:
         return False
-    for sibling_id in siblings:
-        sibling = view.state.runners.get(sibling_id)
-        if sibling is None or sibling.status.type == "RunnerShuttingDown":
-            return True  # The sibling has exited, or is about to.
-        # A sibling can also look idle or connecting because its reports lag, so check its attempt number too.
-        is_other_attempt = sibling.attempt != runner.group_attempts.get(sibling_id)
-        if is_other_attempt and sibling.status.type in _FORMING_STATUSES:
-            return True  # The sibling has restarted, and waits to form a new group.
-        if logged_runner is not None and _is_connecting_to_stale_group(idle=sibling, connecting=logged_runner):
-            return True  # This is true only for an idle sibling that started after this runner began to connect.
-    return False
+    sibling = state.runners.get(sibling_id)
+    if sibling is None:  # The sibling has exited, unless a pause has ended and the sibling has yet to report again.
+        return not runner.is_resumed(state)
+    if sibling.status.type == "RunnerShuttingDown":
+        return True
+    sibling_attempt_at_connect = runner.group_attempts.get(sibling_id)
+    if sibling.attempt != sibling_attempt_at_connect and sibling.status.type in _FORMING_STATUSES:
+        return True  # The sibling has restarted, and waits to form a new process group.
+    # Whatever its attempt number, an idle sibling never joins a runner that was connecting before the sibling started.
+    logged_runner = state.runners.get(runner.runner_id)
+    return logged_runner is not None and _is_connecting_to_stale_group(idle=sibling, connecting=logged_runner)
 
 
 def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
@@ -356,11 +351,14 @@ def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
     """
     if idle.status.type != "RunnerIdle" or connecting.status.type != "RunnerConnecting":
         return False
-    # Compare positions in the log. `since_index` is the index of the record that logged a runner's current status.
-    # A new runner takes the latest log index as its attempt number, so that number tells when `idle` started.
-    # Quick restarts can push the number higher, so cap it at the record before `idle`'s status was logged.
-    last_index_before_start = min(idle.attempt or 0, idle.since_index - 1)
-    return connecting.since_index <= last_index_before_start
+    return connecting.since_index <= _estimate_log_index_at_start(idle)  # Both are positions in the event log.
+
+
+def _estimate_log_index_at_start(runner: Runner) -> int:
+    """Estimate the latest log index at the time when a runner's process started, as the lower of two upper bounds."""
+    bound_from_attempt = runner.attempt or 0  # A node gives a new process its latest log index, or more, as `attempt`.
+    bound_from_status = runner.since_index - 1  # The process started before its status was logged at `since_index`.
+    return min(bound_from_attempt, bound_from_status)
 
 
 _FORMING_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting"})
@@ -412,7 +410,7 @@ def _connect_group(view: PlannerView) -> Iterator[Action]:
         is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
         if not is_idle or runner.shard.world_size == 1:
             continue
-        if _is_endpoint_unlogged(view.state, runner) or _has_sibling_in_stale_group(view, runner):
+        if _is_status_unlogged(view.state, runner) or _has_sibling_in_stale_group(view, runner):
             continue
         statuses = view.statuses(runner.instance)
         are_all_ranks_ready = all(status in _FORMING_STATUSES for status in statuses)
@@ -420,11 +418,11 @@ def _connect_group(view: PlannerView) -> Iterator[Action]:
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
-def _is_endpoint_unlogged(state: State, runner: LocalRunner) -> bool:
-    """Return whether the state may still lack an idle runner's ring endpoint, which all ranks need to connect."""
-    if runner.unacked_reports:
-        return True  # The endpoint is part of a status report that the master has not acknowledged yet.
-    # A pause removes the runner from the state until the runner has reported again.
+def _is_status_unlogged(state: State, runner: LocalRunner) -> bool:
+    """Return whether the master has yet to log a runner's status. The other ranks need the ring endpoint in it."""
+    if runner.unacked_reports > 0:
+        return True
+    # A pause erases the logged status, so a runner that has resumed must report its status again.
     return runner.is_resumed(state) and runner.runner_id not in state.runners
 
 
@@ -490,27 +488,29 @@ def _warm_up(view: PlannerView) -> Iterator[Action]:
 
 
 def _forward_tasks(view: PlannerView) -> Iterator[Action]:
-    """Send each active task, once, to its instance's local runner when all ranks are serving.
-
-    There is one exception, which `follows_through_pause` tests. If the instance is paused or has resumed, a serving
-    rank above 0 does not wait for the other ranks. It must run every task that rank 0 announces, to stay in step.
-    """
+    """Yield each active task that the local runner of its instance has not received yet, and is ready to receive."""
     for task_id, task in view.admitted.items():
         if task.task_status not in ACTIVE_TASK_STATUSES:
             continue
         for runner in view.local.runners.values():
             if runner.instance.instance_id != task.instance_id or task_id in runner.forwarded:
                 continue
-            is_ready = all(status in SERVING for status in view.statuses(runner.instance))
-            if is_ready or runner.follows_through_pause(view.state):
+            if _is_ready_for_tasks(view, runner):
                 yield task
+
+
+def _is_ready_for_tasks(view: PlannerView, runner: LocalRunner) -> bool:
+    if all(status in SERVING for status in view.statuses(runner.instance)):
+        return True
+    # A pause hides the other ranks from the state. A rank above 0 must still follow rank 0's tasks, to stay in step.
+    return runner.follows_through_pause(view.state)
 
 
 Rule = Callable[[PlannerView], Iterator[Action]]
 
 RULES: dict[str, Rule] = {
     "cancel tasks": _cancel_tasks,
-    "kill runner": _kill_runner,
+    "kill runner": _shut_down_runners,
     "create runner": _create_runner,
     "download model": _download_model,
     "connect group": _connect_group,

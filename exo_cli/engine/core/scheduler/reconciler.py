@@ -6,6 +6,7 @@ of one rank, and its attempt number changes when it restarts.
 
 When an instance loses a node, the master may pause it: the instance and its runners are removed from the state, but the
 surviving processes stay loaded. If the node returns, the master resumes the instance by creating it again.
+The master rejects the reports of a runner that it does not know, which includes every runner during a pause.
 """
 
 from collections.abc import Iterator
@@ -116,10 +117,9 @@ class DownloadTracker:
             return False
         download = state.downloads.get(self._local.node_id, {}).get(instance.model_card.model_id)
         if download is None or download.kind != DownloadKind.ONGOING:
-            return True  # The state does not show the download in progress yet, so assume that the shard needs it.
-        # The download may be for another instance's shard. `has_layers` tests the layers that are already on disk.
-        needed_layers = shard.partial_layers  # None stands for the whole model.
-        return not download.has_layers(needed_layers)
+            return True  # The running download has no progress report, so assume that layers are still missing.
+        # A download that is fetching layers for another instance may already have all the layers of this shard.
+        return not download.has_layers(shard.partial_layers)
 
     def prune(self, state: State) -> None:
         """Forget the backoff and progress of models without instances, and the backoff of newly placed models."""
@@ -186,29 +186,34 @@ class Reconciler:
         runner = self.local.runners.get(runner_id)
         if runner is None or runner.attempt != attempt:
             return []
-        has_changed = status.type != runner.status_name
-        is_shutting_down = runner.pending_command == "Shutdown"
+        is_new_status_type = status.type != runner.status_name
         runner.status = status
-        if is_shutting_down and isinstance(status, RunnerFailed):
-            runner.pending_command = None  # Ignore the failure, and let the planner repeat the shutdown.
-            return []
-        if has_changed and not is_shutting_down:
-            runner.pending_command = None  # The command has taken effect. A shutdown is pending until the runner exits.
+        if runner.pending_command == "Shutdown":  # A shutdown stays pending through status changes, except a failure.
+            if isinstance(status, RunnerFailed):
+                runner.pending_command = None  # Ignore the failure, and let the planner repeat the shutdown.
+                return []
+        elif is_new_status_type:
+            runner.pending_command = None  # Any other command has now taken effect.
+        self._apply_status_effects(runner, status, now)
+        self._track_ready_since(runner_id, status, now)
+        return self._report_or_debounce(runner_id, attempt, status, now)
 
+    def _apply_status_effects(self, runner: LocalRunner, status: RunnerStatus, now: float) -> None:
+        """Save an idle runner's endpoint, delay a failed runner's restart, or forget a runner that has exited."""
         if isinstance(status, RunnerIdle):
             runner.ring_endpoint = status.ring_endpoint
         elif isinstance(status, RunnerFailed):
             self.local.start_backoff.record_failure(runner.instance.instance_id, now)
         elif isinstance(status, RunnerShutdown):
-            del self.local.runners[runner_id]
-            self._reported_status.pop(runner_id, None)
+            del self.local.runners[runner.runner_id]
+            self._reported_status.pop(runner.runner_id, None)
 
-        # Time how long the runner has been stable. Handling a request does not interrupt that period.
+    def _track_ready_since(self, runner_id: str, status: RunnerStatus, now: float) -> None:
+        """Track since when a runner has been ready. Running a request does not interrupt that period."""
         if status.type == "RunnerReady":
             self._ready_since.setdefault(runner_id, now)
         elif status.type != "RunnerRunning":
             self._ready_since.pop(runner_id, None)
-        return self._report_or_debounce(runner_id, attempt, status, now)
 
     def _report_or_debounce(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
         """Return the report of a status, unless it is a minor change, which `tick` reports later if it lasts."""
@@ -234,16 +239,20 @@ class Reconciler:
         return ReportRunner(node_id=self.local.node_id, runner_id=runner_id, attempt=attempt, status=status)
 
     def settle_report(self, report: ReportRunner | ReportDownload, state: State) -> None:
-        """Stop counting a report as in flight, once the master has answered it and `state` reflects the result."""
+        """Record that the master has acknowledged a report. `state` must already reflect the result.
+
+        If the master has acknowledged all of a runner's reports but logged none, mark the runner as `is_unknown`.
+        """
         if isinstance(report, ReportDownload):
             self.downloads.settle_report(report)
             return
         runner = self.local.runners.get(report.runner_id)
-        if runner is not None and runner.attempt == report.attempt and runner.unacked_reports:
+        if runner is None or runner.attempt != report.attempt:
+            return  # The process that sent the report has exited.
+        if runner.unacked_reports > 0:
             runner.unacked_reports -= 1
             logged_runner = state.runners.get(report.runner_id)
             is_logged = logged_runner is not None and logged_runner.attempt == runner.attempt
-            # If the master has answered every report and logged none, it has rejected this runner.
             runner.is_unknown = runner.unacked_reports == 0 and not is_logged
 
     def unsettle_report(self, report: ReportRunner) -> None:
@@ -361,13 +370,11 @@ class Reconciler:
         if runner is None:
             return False
         if runner.follows_through_pause(state):
-            return True  # This is a rank above 0 of a paused or resumed instance. Rank 0 decides when the task ends.
+            return True  # A rank above 0 follows rank 0 during a pause, so rank 0 decides when the task ends.
         pause = find_pause(state, runner.instance)
-        if pause is None or pause.reason is not PendingReason.REJOINING:
-            return False
-        # The instance kept serving through a partition, and is paused only until its nodes have rejoined the cluster.
-        # No rank was lost, so the task can finish. `is_paused` checks that this node's process also stays loaded.
-        return runner.is_paused(state)
+        # When a partition heals, an intact instance is paused while its nodes rejoin the cluster. Its tasks can finish.
+        is_instance_intact = pause is not None and pause.reason is PendingReason.REJOINING
+        return is_instance_intact and runner.is_paused(state)  # A runner that has to exit does not count as paused.
 
     def _find_local_runner(self, instance_id: str) -> LocalRunner | None:
         runners = self.local.runners.values()
@@ -487,15 +494,11 @@ class Reconciler:
 
 def _should_report_as_missing(runner: LocalRunner, state: State, protocol_version: int) -> bool:
     """Return whether a local runner must report its status again because the cluster state lacks the runner."""
-    is_rejected_by_master = runner.is_unknown
-    if is_rejected_by_master:
-        # The master rejects every report during a pause, so a runner that has resumed tries again.
-        # The planner shuts down any other rejected runner.
-        return runner.is_resumed(state)
-    if runner.runner_id in state.runners:
-        return False
-    if runner.is_resumed(state):
-        return True
+    is_in_state = runner.runner_id in state.runners
+    if runner.is_resumed(state):  # The pause removed the runner from the state, so the master may not know the runner.
+        return runner.is_unknown or not is_in_state
+    if is_in_state or runner.is_unknown:
+        return False  # The planner shuts down any other runner that the master has rejected as unknown.
     if protocol_version < _REPORT_MISSING_PROTOCOL:
         return False  # Older versions reported only resumed runners, and replays of their recordings must do the same.
     is_exiting = runner.pending_command == "Shutdown" or runner.status_name in _ENDING

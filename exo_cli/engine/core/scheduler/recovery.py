@@ -306,23 +306,8 @@ def _replace_if_gpu_overflows(state: State, instance: Instance, replan: Replanne
     """
     if not _is_replaceable(state, instance):
         return None
-    limits = list[MemoryLimit]()
-    ledger_without_instance = Ledger(without_instances(state, [instance]))
-    for shard in instance.shards:
-        available_by_gpu = ledger_without_instance.budget(shard.node_id)
-        excess_by_gpu = count_excess_bytes(state, shard)  # Empty if the engine does not report its buffers.
-        for reservation, excess_bytes in zip(shard.devices, excess_by_gpu, strict=False):
-            available_bytes = available_by_gpu.get(reservation.device_id, 0)
-            used_bytes = reservation.memory_bytes + excess_bytes
-            if reservation.memory_bytes <= available_bytes < used_bytes:
-                # Leave room for the same excess: after reserving 10 GB and using 12 GB, reserve 8 GB to use 10 GB.
-                new_reservation_bytes = max(0.0, reservation.memory_bytes - excess_bytes)
-                fraction_of_current_use = new_reservation_bytes / used_bytes
-                limit = _derive_limit(state, instance, (shard, reservation.device_id), fraction_of_current_use)
-                limits.append(limit.model_copy(update={"model_id": instance.model_card.model_id}))
-    if not limits:
-        return None
-    plan = _plan_within(state, instance, limits, replan)
+    limits = _list_overflow_limits(state, instance)
+    plan = _plan_within(state, instance, limits, replan) if limits else None
     if plan is None:
         return None
     event = RecoveryDecided(
@@ -333,3 +318,25 @@ def _replace_if_gpu_overflows(state: State, instance: Instance, replan: Replanne
         limits=tuple(limits),
     )
     return Recovery(event, plan)
+
+
+def _list_overflow_limits(state: State, instance: Instance) -> list[MemoryLimit]:
+    """Return a memory limit for each GPU that has room for an instance's reservation, but not for its actual use.
+
+    The old reservation is known to fit, so the limit makes the next plan's actual use equal to that reservation.
+    For example, an instance reserved 10 GB and uses 2 GB more. The next plan may reserve 8 GB, and will then use 10 GB.
+    """
+    limits = list[MemoryLimit]()
+    ledger_without_instance = Ledger(without_instances(state, [instance]))
+    for shard in instance.shards:
+        available_by_gpu = ledger_without_instance.budget(shard.node_id)
+        excess_by_gpu = count_excess_bytes(state, shard)  # Empty if the engine does not report its buffers.
+        for reservation, excess_bytes in zip(shard.devices, excess_by_gpu, strict=False):
+            used_bytes = reservation.memory_bytes + excess_bytes
+            if reservation.memory_bytes <= available_by_gpu.get(reservation.device_id, 0) < used_bytes:
+                allowed_bytes = max(0.0, reservation.memory_bytes - excess_bytes)
+                gpu_pool = (shard, reservation.device_id)
+                # `_derive_limit` takes a fraction of what the ledger counts for the instance, which is `used_bytes`.
+                limit = _derive_limit(state, instance, gpu_pool, fraction=allowed_bytes / used_bytes)
+                limits.append(limit.model_copy(update={"model_id": instance.model_card.model_id}))
+    return limits

@@ -74,8 +74,8 @@ class MigrationPolicy:
         self._timeout_seconds = MAX_WAIT_SECONDS if timeout_seconds is None else timeout_seconds
         self.interruptions = 0
         self._interruptions_in_a_row = 0
-        self._n_crash_retries = 0
-        self._n_tokens = 0
+        self._has_retried_after_crash = False
+        self._max_progress = 0
         self.cause: MigrationCause | None = None
         self._last_error_at = 0.0
         self._waiting_since: float | None = None
@@ -85,30 +85,30 @@ class MigrationPolicy:
     def start(self, state: State, instance: Instance) -> None:
         """Record that the request is being sent to `instance`."""
         if self.cause == "runner_failed":
-            self._n_crash_retries += 1
+            self._has_retried_after_crash = True
         self.instance = instance
         self.cause = None
         self._runner_attempts = _read_runner_attempts(state, instance)
         self._incarnations = _read_incarnations(state, instance)
 
     def interrupt(self, code: str, now: float, progress: int = 0) -> None:
-        """Record that the attempt ended with an error. `progress` is the request's token count over all attempts."""
-        self.cause = CAUSE_BY_ERROR_CODE[code]  # None if the instance refused to admit the request.
+        """Record that an attempt ended with the error `code`, so that the request now waits for an instance.
+
+        `progress` counts the tokens processed so far. An increase resets the count of interruptions in a row.
+        """
+        self.cause = CAUSE_BY_ERROR_CODE[code]
         self._last_error_at = now
-        if progress > self._n_tokens:  # This attempt got further than all earlier attempts.
-            self._n_tokens = progress
+        if progress > self._max_progress:
+            self._max_progress = progress
             self._interruptions_in_a_row = 0
-
-        if self.cause is None:  # A refusal is not counted as an interruption, and does not restart the wait.
-            if self._waiting_since is None:
-                self._waiting_since = now
-            return
-        self.interruptions += 1
-        self._interruptions_in_a_row += 1
-        self._waiting_since = now
-
-        is_first_crash = self.cause == "runner_failed" and self._n_crash_retries == 0
-        if is_first_crash:  # Remember where to retry. A second crash gets no retry.
+        was_admitted = self.cause is not None  # Only a request that had started running has a cause of interruption.
+        if was_admitted:
+            self.interruptions += 1
+            self._interruptions_in_a_row += 1
+        if was_admitted or self._waiting_since is None:  # A request that was refused continues its earlier wait.
+            self._waiting_since = now
+        is_first_crash = self.cause == "runner_failed" and not self._has_retried_after_crash
+        if is_first_crash:
             self._crashed_placement = self.instance.placement_id
 
     def decide(
@@ -139,15 +139,16 @@ class MigrationPolicy:
         return decision
 
     def _check_deletion(self, state: State, now: float) -> Abort | None:
-        """Return `Abort` if a user deleted the instance, or must be assumed to have done so."""
+        """Return `Abort` if a user deleted the instance, or if the state fails to show in time who deleted it."""
         instance_id = self.instance.instance_id
-        # Only the state says who deleted an instance. If the state does not show the deletion in time, assume a user.
-        is_state_overdue = self._is_deletion_missing_from(state) and now - self._last_error_at >= SETTLE_SECONDS
-        if is_deleted_by_user(state, instance_id, self.instance.placement_id) or is_state_overdue:
+        # An `instance_deleted` error does not say who deleted the instance. The state does, once it confirms the error.
+        state_should_have_caught_up = now - self._last_error_at >= SETTLE_SECONDS
+        is_confirmation_overdue = self._is_deletion_error_unconfirmed(state) and state_should_have_caught_up
+        if is_deleted_by_user(state, instance_id, self.instance.placement_id) or is_confirmation_overdue:
             return Abort(f"instance {instance_id} was deleted", is_deleted=True)
         return None
 
-    def _is_deletion_missing_from(self, state: State) -> bool:
+    def _is_deletion_error_unconfirmed(self, state: State) -> bool:
         """Return whether the error said that the instance was deleted, but the lagging state still lists it."""
         return self.cause == "instance_deleted" and self.instance.instance_id in state.instances
 
@@ -160,11 +161,11 @@ class MigrationPolicy:
         return None
 
     def _find_reason_not_to_resume(self, state: State, now: float, suspects: Collection[str]) -> Wait | Abort | None:
-        """Return `Wait` while the error's cause is unclear, `Abort` after a second crash, or None if neither holds."""
+        """Return `Abort` after a second crash, `Wait` while it is too early to rule out an abort, and else None."""
         wait_for_status = Wait(f"waiting for the status of {self.instance.instance_id}")
-        if self._is_deletion_missing_from(state):
-            return wait_for_status
-        is_second_crash = self.cause == "runner_failed" and self._n_crash_retries > 0
+        if self._is_deletion_error_unconfirmed(state):
+            return wait_for_status  # The attempt ended with `instance_deleted`. The state will show if a user did that.
+        is_second_crash = self.cause == "runner_failed" and self._has_retried_after_crash
         if not is_second_crash:
             return None
         # If the model is split across nodes, the crash may still turn out to be the result of a lost node.
@@ -199,7 +200,7 @@ class MigrationPolicy:
     @property
     def _may_have_caused_crash(self) -> bool:
         """Whether the request was in a runner that crashed."""
-        return self.cause == "runner_failed" or self._n_crash_retries > 0
+        return self.cause == "runner_failed" or self._has_retried_after_crash
 
     def _protect_healthy_replicas(self, candidates: list[_Candidate]) -> list[_Candidate]:
         """Keep only the candidates of the placement that crashed, unless two other replicas are ready.
@@ -212,25 +213,22 @@ class MigrationPolicy:
         return candidates if n_others_ready >= 2 else crashed
 
     def _wait_for_placement(self, state: State, min_context: int, waited_seconds: float) -> Wait | Abort:
-        """Wait for an equivalent placement that has lost its instance, but may soon have one again. Else abort.
+        """Wait if an equivalent instance was lost, but may soon be replaced or come back. Otherwise abort.
 
-        Such a placement is being rescheduled, or is paused, which means that it waits for a lost node to return.
+        A placement is pending while it has no instance. Its `instance` field then describes the instance that was lost.
         """
-        pending = [
-            placement
-            for placement in state.pending_placements.values()
-            if self._is_equivalent(placement.instance, min_context)
-        ]
+        all_pending = state.pending_placements.values()
+        pending = [placement for placement in all_pending if self._is_equivalent(placement.instance, min_context)]
         if any(placement.reason is PendingReason.RESCHEDULING for placement in pending):
-            return Wait(f"rescheduling {self.instance.served_card.model_id}")
+            return Wait(f"rescheduling {self.instance.served_card.model_id}")  # The master will decide in a moment.
+        # A paused placement waits for a lost node. That node may never return, so the request's timeout applies.
         paused = next((placement for placement in pending if placement.is_paused), None)
         if paused and waited_seconds < self._timeout_seconds:
             return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
-        # `is_unplaced` lets the caller start the request over on any instance of the model.
-        # A request that may have caused a crash must not start over, because it could crash a healthy replica.
-        is_unplaced = not self._may_have_caused_crash and self.instance.instance_id not in state.instances
-        return Abort(reason, is_unplaced=is_unplaced)
+        if self._may_have_caused_crash:
+            return Abort(reason)  # `is_unplaced` would let the request start over and crash a healthy replica.
+        return Abort(reason, is_unplaced=self.instance.instance_id not in state.instances)
 
     def _is_equivalent(self, instance: Instance, min_context: int) -> bool:
         return _model_identity(instance) == _model_identity(self.instance) and instance.context_tokens >= min_context

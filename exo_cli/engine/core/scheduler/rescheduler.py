@@ -67,14 +67,14 @@ def _reconcile_instances(state: State, command: ReconcilePlacement, command_id: 
     """
     instances = placement_instances(state, command.placement_id)
     for instance in instances:
-        if recovery := decide_recovery(state, instance, _plan_after_failure, is_retry_due=command.is_retry_due):
+        if recovery := decide_recovery(state, instance, replan=_plan_after_failure, is_retry_due=command.is_retry_due):
             return _recovery_events(state, instance, recovery, command_id)
     if len(instances) != 1:  # The placement has ended, or is already being moved.
         return ()
     [instance] = instances
     if instance.placement is None:
         return (_adopt_placement(state, instance),)
-    plan = _plan_move(state, instance, is_link_repair_overdue=command.allow_download)
+    plan = _plan_move(state, instance, allow_download_after_link_loss=command.allow_download)
     return _move_events(state, instance, plan, command_id) if plan else ()
 
 
@@ -96,7 +96,7 @@ def _recovery_events(state: State, instance: Instance, recovery: Recovery, comma
     return (event, *_move_events(state, failed, plan, command_id))
 
 
-def _plan_move(state: State, instance: Instance, *, is_link_repair_overdue: bool) -> Plan | None:
+def _plan_move(state: State, instance: Instance, *, allow_download_after_link_loss: bool) -> Plan | None:
     """Plan the replacement of an instance that cannot serve where it is. Return None if it can, or nothing fits."""
     vacated_state = without_instances(state, [instance])
 
@@ -106,7 +106,7 @@ def _plan_move(state: State, instance: Instance, *, is_link_repair_overdue: bool
 
     broken_links = {*find_broken_links(state, state.nodes)}
     if _must_leave_broken_link(instance, broken_links):  # The link gets time to recover before a large download starts.
-        return replan(allow_large_download=is_link_repair_overdue)
+        return replan(allow_large_download=allow_download_after_link_loss)
     if _has_lost_device(state, instance):  # The nodes are still there, so a plan can use the files that they have.
         return replan(allow_large_download=False)
     if _is_out_of_disk(state, instance):  # The model still has to be downloaded in any case.
@@ -121,16 +121,14 @@ def _plan_move(state: State, instance: Instance, *, is_link_repair_overdue: bool
 def _reconcile_pending(
     state: State, pending: PendingPlacement, command: ReconcilePlacement, command_id: str
 ) -> tuple[Event, ...]:
-    """Resume a pending placement's lost instance, or wait for its nodes, or delete the placement, or reschedule it."""
-    # `follow_hosts` returns `pending.instance` itself, or an updated copy if a host has rejoined under a new node ID.
-    lost = follow_hosts(state, pending)
-    has_same_node_ids = lost is pending.instance
+    """Return the events that resume a pending placement's lost instance, or else reschedule or delete the placement."""
+    lost = follow_hosts(state, pending)  # This is the lost instance, with the new node ID of any reinstalled host.
+    has_same_node_ids = lost == pending.instance
     has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
     if has_all_nodes and has_same_node_ids and _can_resume(state, pending):
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
-    is_awaiting_rejoin = pending.reason is PendingReason.REJOINING and not has_all_nodes
-    if is_awaiting_rejoin and not command.is_rejoin_overdue:
-        return ()  # The instance kept serving during a network partition, so its nodes get time to rejoin.
+    if pending.reason is PendingReason.REJOINING and not has_all_nodes and not command.is_rejoin_overdue:
+        return ()  # A network partition has just healed, so give the instance's other nodes time to rejoin.
     if not _get_placement(lost).reschedule:  # `--no-reschedule` forbids a replacement.
         return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
     # A pause ends when its time is up, or when all nodes are back and the instance still could not resume.
@@ -141,17 +139,20 @@ def _reconcile_pending(
 def _reschedule(
     state: State, pending: PendingPlacement, lost: Instance, command_id: str, *, allow_download: bool, ends_pause: bool
 ) -> tuple[Event, ...]:
-    """Return the events that replace a lost instance. If that is blocked, return an event only if something changed."""
+    """Return the events that replace a lost instance, or else a `PlacementBlocked` event for any new obstacle.
+
+    Set `ends_pause` to give up on resuming the lost instance. A `PlacementBlocked` event then logs that decision too.
+    """
     # A paused instance may still resume with its full context, so do not accept a shorter context during the pause.
     stays_paused = pending.is_paused and not ends_pause
-    outcome = _plan_to_fit(state, lost, allow_download=allow_download, may_shorten=not stays_paused)
-    if isinstance(outcome, Plan):
-        return creation_events(state, _build_replacement(lost, outcome, command_id))
-    blocked_event = outcome
-    has_new_obstacle = (blocked_event.reason, blocked_event.missing_bytes) != (pending.reason, pending.missing_bytes)
-    if has_new_obstacle or ends_pause:
-        return (copy_with(blocked_event, {"ends_pause": ends_pause}),)
-    return ()
+    plan_or_blocked = _plan_to_fit(state, lost, allow_download=allow_download, may_shorten_context=not stays_paused)
+    if isinstance(plan_or_blocked, Plan):
+        return creation_events(state, _build_replacement(lost, plan_or_blocked, command_id))
+    blocked: PlacementBlocked = plan_or_blocked
+    is_obstacle_logged = (blocked.reason, blocked.missing_bytes) == (pending.reason, pending.missing_bytes)
+    if is_obstacle_logged and not ends_pause:
+        return ()
+    return (copy_with(blocked, {"ends_pause": ends_pause}),)
 
 
 def _can_resume(state: State, pending: PendingPlacement) -> bool:
@@ -163,14 +164,14 @@ def _can_resume(state: State, pending: PendingPlacement) -> bool:
 
 
 def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
-    """Replace a pending placement's instance at a user's request, without the download grace period, or reject."""
-    lost = follow_hosts(state, pending)
-    plan = _plan_to_fit(state, lost, allow_download=True, may_shorten=True)
+    """Replace a pending placement's instance at a user's request, or return a rejection if no plan fits."""
+    lost = follow_hosts(state, pending)  # This is the lost instance, with the new node ID of any reinstalled host.
+    plan = _plan_to_fit(state, lost, allow_download=True, may_shorten_context=True)
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(lost, plan, command_id))
     reason = describe_pending_reason(plan.reason, plan.missing_bytes)
     message = f"cannot reschedule {pending.instance.served_card.model_id}: {reason}"
-    return Rejection("infeasible", message, "exo node list", ExitCode.INFEASIBLE)
+    return Rejection(code="infeasible", reason=message, hint="exo node list", exit_code=ExitCode.INFEASIBLE)
 
 
 def _get_placement(instance: Instance) -> Placement:
@@ -199,18 +200,19 @@ def _has_lost_device(state: State, instance: Instance) -> bool:
 
     A serving instance stays, because a driver may fail to list a GPU for a moment.
     """
-    for shard in instance.shards:
-        if not shard.devices or shard.node_id not in state.nodes:
-            continue
-        devices = state.nodes[shard.node_id].facts.devices
-        if shard.offload is None:  # An MLX shard, whose devices have no llama.cpp name.
-            offered: set[tuple[str, str | None]] = {(device.device_id, None) for device in devices if device.runs_mlx}
-        else:
-            offered = {(device.device_id, device.llamacpp_name) for device in devices}
-        needed = {(device.device_id, device.llamacpp_name) for device in shard.devices}
-        if needed - offered:
-            return not is_serving(state, instance)
-    return False
+    return any(_needs_missing_gpu(state, shard) for shard in instance.shards) and not is_serving(state, instance)
+
+
+def _needs_missing_gpu(state: State, shard: Shard) -> bool:
+    """Return whether a shard has reserved a GPU that its node no longer offers to the shard's engine."""
+    if not shard.devices or shard.node_id not in state.nodes:
+        return False
+    # Compare the GPUs by their ID and their name in llama.cpp. The reservations of an MLX shard have None as that name.
+    reserved = {(gpu.device_id, gpu.llamacpp_name) for gpu in shard.devices}
+    node_gpus = state.nodes[shard.node_id].facts.devices
+    if shard.offload is not None:  # Only a llama.cpp shard has an offload plan.
+        return not reserved.issubset((gpu.device_id, gpu.llamacpp_name) for gpu in node_gpus)
+    return not reserved.issubset((gpu.device_id, None) for gpu in node_gpus if gpu.runs_mlx)
 
 
 def _is_out_of_disk(state: State, instance: Instance) -> bool:
@@ -239,6 +241,11 @@ def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     return False
 
 
+def _is_blocked_from_loading(state: State, instance: Instance) -> bool:
+    lacks_files = _is_stuck_downloading(state, instance) or _is_out_of_disk(state, instance)
+    return lacks_files or _has_lost_device(state, instance)
+
+
 def _plan_on_original_nodes(state: State, instance: Instance) -> Plan | None:
     """Plan an instance on its original nodes, if they have returned."""
     plan = _plan_same_layout(state, instance, _get_placement(instance).original_shards or ())
@@ -264,12 +271,13 @@ def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) 
 # Planning
 
 
-def _plan_to_fit(state: State, lost: Instance, *, allow_download: bool, may_shorten: bool) -> Plan | PlacementBlocked:
+def _plan_to_fit(
+    state: State, lost: Instance, *, allow_download: bool, may_shorten_context: bool
+) -> Plan | PlacementBlocked:
     """Plan a replacement with the placement's full context, or return what blocks it.
 
-    If memory is short, exo chose the context and `may_shorten` is set, use the longest context that fits.
+    With `may_shorten_context`, fall back on the longest context that fits in memory, unless the user set the length.
     """
-    default_tokens = _get_placement(lost).default_context_tokens  # It is set only if exo chose the context.
 
     def plan_with(context_tokens: int) -> Plan | PlacementBlocked:
         resized = copy_with(lost, {"context_tokens": context_tokens})
@@ -278,15 +286,20 @@ def _plan_to_fit(state: State, lost: Instance, *, allow_download: bool, may_shor
     def is_short_of_memory(plan: Plan | PlacementBlocked) -> bool:
         return isinstance(plan, PlacementBlocked) and plan.reason is PendingReason.INSUFFICIENT_MEMORY
 
-    plan = plan_with(default_tokens or lost.context_tokens)
-    if default_tokens and may_shorten and is_short_of_memory(plan):
-        lengths = _list_shorter_contexts(state, lost, default_tokens)
-        if lengths:
-            first_too_long = bisect_left(lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
-            if first_too_long == 0:  # None fits. The shortest tells how much memory is missing.
-                return plan_with(lengths[0])
-            return plan_with(lengths[first_too_long - 1])
-    return plan
+    full_tokens = _get_placement(lost).default_context_tokens
+    if not full_tokens:  # There is no default length, because the user set the length.
+        return plan_with(lost.context_tokens)
+    full_plan = plan_with(full_tokens)
+    if not may_shorten_context or not is_short_of_memory(full_plan):
+        return full_plan
+    ascending_lengths = _list_shorter_contexts(state, lost, full_tokens)
+    if not ascending_lengths:
+        return full_plan
+    # Bisect for the first length that is short of memory. All the lengths before it fit.
+    n_fitting = bisect_left(ascending_lengths, True, key=lambda length: is_short_of_memory(plan_with(length)))
+    if n_fitting == 0:
+        return plan_with(ascending_lengths[0])  # The result says how much memory even the shortest context lacks.
+    return plan_with(ascending_lengths[n_fitting - 1])
 
 
 def _list_shorter_contexts(state: State, lost: Instance, original_tokens: int) -> list[int]:
@@ -379,12 +392,13 @@ def _build_file_location_hint(lost: Instance) -> Scope:
 def _plan_same_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan | Rejection:
     """Plan an instance with the options of `lost`, and with the same nodes and split as `shards`."""
     strategy = lost.strategy
-    if _get_placement(lost).is_auto:  # The original instance may have had another strategy.
-        is_tensor_split = len(shards) > 1 and shards[0].partial_layers is None  # Each rank has all layers.
+    if _get_placement(lost).is_auto:  # With `--strategy auto`, `shards` may use another strategy than `lost` does.
+        # A pipeline gives each rank only some of the layers. A tensor split gives each rank a slice of every layer.
+        is_tensor_split = len(shards) > 1 and len(shards[0].layers) == shards[0].n_layers
         strategy = "tensor" if is_tensor_split else "pipeline"
     node_ids = tuple(shard.node_id for shard in shards)
-    layers = split_counts(strategy, shards)
-    constraints = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers}
+    layers_option = split_counts(strategy, shards)  # This is the value of `--layers` that reproduces the split.
+    constraints = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers_option}
     return choose_plan(state, copy_with(replacement_command(lost), constraints), _build_file_location_hint(lost))
 
 
@@ -396,7 +410,7 @@ class RescheduleTracker:
 
     def __init__(self) -> None:
         # When each pending placement was first seen. The key is (the lost instance's ID, the time of the loss).
-        self._pending_since: dict[tuple[str, datetime | None], float] = {}
+        self._first_seen_by_loss: dict[tuple[str, datetime | None], float] = {}
         # When each instance was first seen to depend on a broken network link. The key is the instance's ID.
         self._broken_link_since: dict[str, float] = {}
         # When each runner failure was first seen. The key is the failure's index in the event log.
@@ -435,18 +449,15 @@ class RescheduleTracker:
             yield ReconcilePlacement(placement_id=instance.placement_id, is_retry_due=is_retry_due)
 
     def _list_candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
-        """Return a command for each placement that may need one: misplaced, failed, on a broken link or pending."""
-        commands = [
-            ReconcilePlacement(placement_id=instance.placement_id)
-            for instance in state.instances.values()
-            if instance.placement is None
-            or _is_stuck_downloading(state, instance)
-            or _is_out_of_disk(state, instance)
-            or _has_lost_device(state, instance)
-        ]
+        """Return a command for each placement that may have to be updated, moved, recovered or rescheduled."""
+        commands = list[ReconcilePlacement]()
+        for instance in state.instances.values():
+            needs_placement_record = instance.placement is None  # An instance from an old log has only a placement ID.
+            if needs_placement_record or _is_blocked_from_loading(state, instance):
+                commands.append(ReconcilePlacement(placement_id=instance.placement_id))
         commands += self._list_recoveries(state, now)
         commands += self._list_on_broken_links(state, now)
-        commands += self._list_pending(state, now)
+        commands += self._update_pending_timers(state, now)
         return commands
 
     def _list_on_broken_links(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
@@ -461,16 +472,17 @@ class RescheduleTracker:
                 allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
                 yield ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download)
 
-    def _list_pending(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
-        """Yield a command for each pending placement, which says which of its timeouts have passed."""
-        previous_pending_since = self._pending_since
-        self._pending_since = {}
+    def _update_pending_timers(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
+        """Update the timer of each pending placement, and yield a command that says which timeouts have passed."""
+        previous_first_seen = self._first_seen_by_loss
+        self._first_seen_by_loss = {}
         for placement_id, pending in state.pending_placements.items():
-            key = (pending.instance.instance_id, pending.since)
+            # Each loss of an instance gets a new timer. `pending.since` is a wall-clock time, and `now` is monotonic.
+            loss_key = (pending.instance.instance_id, pending.since)
+            first_seen = previous_first_seen.get(loss_key, now)
+            self._first_seen_by_loss[loss_key] = first_seen
+            pending_seconds = now - first_seen
             keep_alive_seconds = pending.instance.keep_alive_seconds
-            since = previous_pending_since.get(key, now)
-            self._pending_since[key] = since
-            pending_seconds = now - since
             yield ReconcilePlacement(
                 placement_id=placement_id,
                 allow_download=pending_seconds >= DOWNLOAD_GRACE_SECONDS,

@@ -125,26 +125,32 @@ def _simulate(
 def _select_evictions(
     state: State, request: PlacementRequest, obsolete: Sequence[Instance], baseline: Plan
 ) -> tuple[Instance, ...]:
-    """Return the fewest evictions that allow a plan about as good as `baseline`, else any plan, else no evictions."""
+    """Return a minimal set of the `obsolete` instances to evict before a request is placed.
 
-    def plan_without(evicted: Sequence[Instance]) -> Plan | None:
-        return plan_request(without_instances(state, evicted), request)
+    Aim for a plan about as good as `baseline`. Failing that, aim for any plan that fits. If none fits, evict nothing.
+    """
 
-    def count_colocated_replicas(plan: Plan) -> int:
-        return plan.problem.measure_sharing(plan.node_ids).matching
+    def allows_good_plan(evicted: Sequence[Instance]) -> bool:
+        plan = plan_request(without_instances(state, evicted), request)
+        return plan is not None and _matches_baseline(plan, baseline)
 
-    def matches_baseline(evicted: Sequence[Instance]) -> bool:
-        plan = plan_without(evicted)
-        return (
-            plan is not None
-            and plan.problem.card.model_id == baseline.problem.card.model_id
-            and plan.context_tokens >= min(baseline.context_tokens, CONTEXT_DEFAULT)
-            and len(plan.shards) <= len(baseline.shards)
-            and is_nearly_as_good(plan, baseline)
-            and count_colocated_replicas(plan) <= count_colocated_replicas(baseline)
-        )
+    def allows_any_plan(evicted: Sequence[Instance]) -> bool:
+        return plan_request(without_instances(state, evicted), request) is not None
 
-    evicted = find_minimal_evictions(obsolete, matches_baseline)
-    if evicted is None:
-        evicted = find_minimal_evictions(obsolete, lambda instances: plan_without(instances) is not None)
-    return evicted or ()
+    for is_enough in (allows_good_plan, allows_any_plan):
+        if (evictions := find_minimal_evictions(obsolete, is_enough)) is not None:
+            return evictions
+    return ()
+
+
+def _matches_baseline(plan: Plan, baseline: Plan) -> bool:
+    """Return whether a plan matches `baseline` in its model, context, node count, GPU use and spread of replicas."""
+    has_same_model = plan.problem.card.model_id == baseline.problem.card.model_id
+    # A default context starts at `CONTEXT_DEFAULT` tokens and is extended later. Only `baseline` has been extended yet.
+    has_enough_context = plan.context_tokens >= min(baseline.context_tokens, CONTEXT_DEFAULT)
+    has_no_more_nodes = len(plan.shards) <= len(baseline.shards)
+    if not (has_same_model and has_enough_context and has_no_more_nodes and is_nearly_as_good(plan, baseline)):
+        return False  # `is_nearly_as_good` compares how much of the model is on GPUs.
+    n_replicas_on_plan_hosts = plan.problem.measure_sharing(plan.node_ids).matching
+    n_replicas_on_baseline_hosts = baseline.problem.measure_sharing(baseline.node_ids).matching
+    return n_replicas_on_plan_hosts <= n_replicas_on_baseline_hosts

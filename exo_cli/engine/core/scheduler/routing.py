@@ -168,13 +168,15 @@ class RoutingTable:
         }
         return Counter((logged | self._in_flight).values())
 
-    def _estimate_demand(self, request: GenerationParams, key: bytes) -> _Demand:
-        """Estimate a request's prompt and output tokens, and digest the prefixes that a replica may have cached."""
+    def _estimate_demand(self, request: GenerationParams, hmac_key: bytes) -> _Demand:
+        """Estimate a request's prompt and output tokens. For a chat, also hash its prefixes with `hmac_key`."""
+        if isinstance(request, ChatParams):
+            return self._estimate_chat_demand(request, hmac_key)
         if isinstance(request, EmbeddingParams):
-            return _Demand(prompt_tokens=1 + sum(map(len, request.inputs)) // _CHARS_PER_TOKEN)
-        if not isinstance(request, ChatParams):
-            return _Demand(prompt_tokens=1, output_tokens=_DEFAULT_OUTPUT_TOKENS)
-        return self._estimate_chat_demand(request, key)
+            n_chars = sum(map(len, request.inputs))
+            return _Demand(prompt_tokens=1 + n_chars // _CHARS_PER_TOKEN)  # Even the shortest input counts as a token.
+        # What remains is an image request. It has no size in tokens, so all image requests get the same nominal size.
+        return _Demand(prompt_tokens=1, output_tokens=_DEFAULT_OUTPUT_TOKENS)
 
     def _estimate_chat_demand(self, request: ChatParams, hmac_key: bytes) -> _Demand:
         """Estimate a chat's prompt tokens from its characters, and its output tokens from recent requests."""
@@ -246,17 +248,18 @@ def prefer_unimpaired(
     """Return the least impaired replicas: the healthy ones, else those that are only degraded, else all."""
     conditions = [condition for condition in conditions if not _is_tolerable(state, condition, request)]
 
-    def rate_impairment(replica: Instance) -> int:
-        """Return 0 if no health condition affects a replica, 1 if all only call for avoiding it, and else 2."""
-        impacts = (impact_of(condition) for condition in conditions if affects(condition, [replica]))
-        return max((1 if impact is Impact.AVOID else 2 for impact in impacts), default=0)
+    def rate_impairment(replica: Instance) -> tuple[bool, bool]:
+        impacts = [impact_of(condition) for condition in conditions if affects(condition, [replica])]
+        is_impaired = bool(impacts)
+        is_worse_than_degraded = any(impact is not Impact.AVOID for impact in impacts)  # `AVOID` means only degraded.
+        return is_worse_than_degraded, is_impaired
 
     least = min(map(rate_impairment, replicas))
     return [replica for replica in replicas if rate_impairment(replica) == least]
 
 
 def _is_tolerable(state: State, condition: Condition, request: GenerationParams) -> bool:
-    """Return whether routing may ignore a health condition, which it may only for a throttled CPU.
+    """Return whether routing may ignore a health condition for a request. Only CPU throttling can be ignored.
 
     A background job ignores throttling, because a slow replica still adds throughput. Other requests ignore it once the
     node's speed has been measured since the throttling began, because the predictions then account for it.
@@ -265,9 +268,11 @@ def _is_tolerable(state: State, condition: Condition, request: GenerationParams)
         return False
     if is_background(request.client_id):
         return True
-    new_speeds = (speed for speed in state.speeds if condition.since and speed.last_at > condition.since)
-    remeasured_node_ids = (processor.node_id for speed in new_speeds for processor in speed.basis.processors)
-    return condition.node_id in remeasured_node_ids
+    if condition.since is None:
+        return False  # It is unknown when the throttling began, so no measurement is known to be newer.
+    new_measurements = [measurement for measurement in state.speeds if measurement.last_at > condition.since]
+    measured_processors = [processor for measurement in new_measurements for processor in measurement.basis.processors]
+    return any(processor.node_id == condition.node_id for processor in measured_processors)
 
 
 def _round_seconds(seconds: float) -> float:

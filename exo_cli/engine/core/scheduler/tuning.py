@@ -8,7 +8,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import TuningSaved
-from exo_cli.engine.core.instance import Instance, Placement, TunableOptions
+from exo_cli.engine.core.instance import Instance, Placement, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.draft import validate_draft
@@ -42,10 +42,12 @@ class Profile:
     @property
     def seconds(self) -> list[float]:
         """The time that a typical request would take at the rates of each run."""
-        n_copied = COPIED_FRACTION * TYPICAL_OUTPUT_TOKENS
+        # Part of a typical output is copied from the prompt, as in an edit of a text. That part runs at the edit rate.
+        n_copied_tokens = COPIED_FRACTION * TYPICAL_OUTPUT_TOKENS
+        n_new_tokens = TYPICAL_OUTPUT_TOKENS - n_copied_tokens
         return [
-            TYPICAL_PROMPT_TOKENS / prefill + (TYPICAL_OUTPUT_TOKENS - n_copied) / decode + n_copied / edit
-            for prefill, decode, edit in zip(self.prefill, self.decode, self.edit, strict=True)
+            TYPICAL_PROMPT_TOKENS / prefill_rate + n_new_tokens / decode_rate + n_copied_tokens / edit_rate
+            for prefill_rate, decode_rate, edit_rate in zip(self.prefill, self.decode, self.edit, strict=True)
         ]
 
     @property
@@ -67,7 +69,7 @@ def list_trial_values(state: State, instance: Instance, key: str) -> list[object
         "processor": _list_processors,
         "threads": _list_threads,
         "batch_tokens": _list_batches,
-        "expert_cache": _list_expert_caches,
+        "expert_cache": _list_expert_cache_values,
         "draft": _list_drafts,
     }
     return list(listers_by_key[key](state, instance))
@@ -76,11 +78,11 @@ def list_trial_values(state: State, instance: Instance, key: str) -> list[object
 def _list_processors(state: State, instance: Instance) -> Iterator[object]:
     """Yield the other processor. Only a GPU that shares the RAM can be slower than the CPU."""
     shard = instance.shards[0]
-    if shard.offload and _has_processor_choice(state, instance.node_ids):
+    if shard.offload and _is_one_node_with_integrated_gpu(state, instance.node_ids):
         yield "cpu" if shard.devices else "gpu"
 
 
-def _has_processor_choice(state: State, node_ids: Collection[str]) -> bool:
+def _is_one_node_with_integrated_gpu(state: State, node_ids: Collection[str]) -> bool:
     """Return whether there is one node, on which llama.cpp has only integrated GPUs."""
     devices = [device for node_id in node_ids for device in state.nodes[node_id].facts.devices if device.llamacpp_name]
     return len(node_ids) == 1 and bool(devices) and all(device.is_integrated for device in devices)
@@ -121,20 +123,20 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
         yield from (size for size in _GPU_BATCH_TOKENS if min_size <= size <= max_size and size != current_size)
 
 
-def _list_expert_caches(_state: State, instance: Instance) -> Iterator[bool | None]:
-    """Yield at most one `expert_cache` value to try: None (the default) to drop the cache, or True to add one."""
+def _list_expert_cache_values(_state: State, instance: Instance) -> Iterator[bool | None]:
+    """Yield the opposite of an instance's `expert_cache` setting, if that is worth a trial."""
     shard, *other_shards = instance.shards
     layout = instance.model_card.gguf_layout
     if other_shards or layout is None or shard.offload is None:  # Only llama.cpp on a single node has an expert cache.
         return
     if shard.offload.expert_cache_bytes:
-        yield None
+        yield None  # The instance has a cache, so try the default, which is no cache.
         return
     if instance.expert_cache:  # The option is already on and produced no cache, so trying it again would be futile.
         return
-    # Only the layers after the last one with experts on the CPU can have their experts on the GPU.
-    last_cpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1)
-    if can_cache_experts(layout, n_gpus=len(shard.devices), first_expert_layer=last_cpu_expert_layer + 1):
+    # The CPU has the experts of the first layers, and the GPU has the rest. A cache is possible only if both have some.
+    first_gpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
+    if can_cache_experts(layout, len(shard.devices), first_gpu_expert_layer):
         yield True
 
 
@@ -174,21 +176,16 @@ def decide_save(state: State, command: SaveTuning) -> Decision:
 def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, str | None]:
     """Fill a command's unset options with the values that `exo bench --tune` saved for the nodes it would get.
 
-    Return the command, and a note for the user if there are such values. They are not applied if they would make the
-    draft invalid or change the nodes.
+    Return the command, and a note for the user if there are such values. The values are not applied if they would move
+    the model to other nodes, or select a speculative decoding method (`draft`) that the model does not support.
     """
-    model_and_engine = command.model_card.model_id, command.engine
-    tunings = [tuning for tuning in state.tunings if (tuning.model_id, tuning.engine) == model_and_engine]
-    if not tunings or find_existing_instance(state, command):  # An instance that is reused keeps its options.
-        return command, None
-    node_ids = _plan_node_ids(state, command)
-    saved = next((tuning for tuning in tunings if set(tuning.node_ids) == node_ids), None)
+    saved = _find_tuning(state, command)
     if saved is None:
         return command, None
-    # Take the saved values of the options that the command leaves unset.
+    node_ids = set(saved.node_ids)
     options = {key: value for key, value in saved.options if value is not None and getattr(command, key) is None}
-    if not _has_processor_choice(state, node_ids):
-        # The CPU may have beaten an integrated GPU, but that must not leave a newly added discrete GPU idle.
+    if not _is_one_node_with_integrated_gpu(state, node_ids):
+        # `processor` is tuned only on such a node. A saved "cpu" must not leave a newly added discrete GPU idle.
         options.pop("processor", None)
     if not options:
         return command, None
@@ -198,6 +195,16 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
     if is_draft_valid and _plan_node_ids(state, tuned) == node_ids:
         return tuned, f"using {flags} from exo bench --tune"
     return command, f"not using {flags} from exo bench --tune, which would not fit on the same nodes now"
+
+
+def _find_tuning(state: State, command: PlaceInstance) -> Tuning | None:
+    """Return the tuning that was saved for a command's model and engine on the nodes that it would get, if any."""
+    model_and_engine = command.model_card.model_id, command.engine
+    tunings = [tuning for tuning in state.tunings if (tuning.model_id, tuning.engine) == model_and_engine]
+    if not tunings or find_existing_instance(state, command):  # An instance that is reused keeps its options.
+        return None
+    node_ids = _plan_node_ids(state, command)
+    return next((tuning for tuning in tunings if set(tuning.node_ids) == node_ids), None)
 
 
 def _plan_node_ids(state: State, command: PlaceInstance) -> set[str]:

@@ -48,29 +48,29 @@ class InputEncoder(ABC):
     def encode(self, params: EmbeddingParams) -> list[TokenizedInput]:
         """Tokenize each input of a request, paired with the query for reranking.
 
-        Token IDs from the model's tokenizer are used directly. Those from OpenAI's are replaced by their decoded text.
-        Raises EngineError for an unknown prompt, an empty input, or a long one that may not be truncated.
+        Raises EngineError for an unknown `prompt_name`, an empty input, or a long input that may not be truncated.
         """
-        prompt = self._get_prompt(params.prompt_name or self._default_prompt_name)
+        instruction_prefix = self._get_prompt(params.prompt_name or self._default_prompt_name)
         query: str | None = None
         is_query_cut = False
         if params.query is not None:
-            query, is_query_cut = self._prepare_query(prompt + params.query)
+            query, is_query_cut = self._prepare_query(instruction_prefix + params.query)
         inputs = list[TokenizedInput]()
         for item in params.inputs:
             if isinstance(item, TokenInput) and self._uses_model_tokenizer(item):
                 inputs.append(self._encode_token_ids(list(item.token_ids), params))
                 continue
-            original = item if isinstance(item, str) else (item.text or "")
-            encoded = self._encode_document(original, prompt, query)
+            # Any other token IDs come from OpenAI's tokenizer. They arrive with their decoded text in `item.text`.
+            text = item if isinstance(item, str) else (item.text or "")
+            encoded = self._encode_document(text, instruction_prefix, query)
             is_truncated = encoded.is_truncated or is_query_cut
             if is_truncated and not params.truncate:
-                message = f"input {original[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
+                message = f"input {text[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
                 raise EngineError(message, "context_overflow")
             if not encoded.token_ids:
-                raise EngineError(f"the input {original[:40]!r} has no tokens", "bad_request")
+                raise EngineError(f"the input {text[:40]!r} has no tokens", "bad_request")
             inputs.append(encoded._replace(is_truncated=is_truncated, is_decoded=isinstance(item, TokenInput)))
-        check_tokens("input", (max(item.token_ids) for item in inputs), self._vocab_size)
+        check_tokens("input", (max(tokenized.token_ids) for tokenized in inputs), self._vocab_size)
         return inputs
 
     def _encode_document(self, document: str, prompt: str, query: str | None) -> TokenizedInput:

@@ -24,7 +24,7 @@ _TOKEN_BYTES, _HEADER_BYTES = 32, 4096
 
 
 def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, files: Sequence[Path]) -> SlotPool:
-    """Return the slot pool, with its RAM and disk tiers, for a server that has loaded `files`. Needs a GGUF layout."""
+    """Return the slot pool, with its RAM and disk tiers, for a server that has loaded `files`."""
     settings = backend.settings
     plan = settings.plan
     memory = GgufMemory.for_plan(config.instance, card, plan)
@@ -35,18 +35,18 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
         log_note("llama.cpp manages the prefix cache by itself", cause)
         if config.prefixes_folder is not None:
             report_fallback(FallbackKind.SAVED_PREFIXES, cause, Hint.advice("update llama.cpp"))
-        return SlotPool(SlotTable(shape, limit_bytes=0), None)
+        return SlotPool(SlotTable(shape, limit_bytes=0), files=None)
 
     disk = None
     if config.prefixes_folder is not None:
         # Saved states are valid only for the same build and cache type, so these select the directory.
         state_format = [backend.client.call("/props").get("build_info"), settings.cache_type]
-        if _has_long_rope(settings.model_path):
+        if _has_long_rope(settings.model_path):  # The cache's size selects the RoPE factors, which affect saved keys.
             state_format.append(plan.cache_tokens)
         directory = config.prefixes_folder / fingerprint_server(files, state_format)
         disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=shape.is_trimmable)
 
-    # Saved states may also use the RAM that the plan reserves for checkpoints which the server does not keep.
+    # The plan reserves RAM for `n_checkpoints` per slot, but the server may keep fewer. Saved states get the spare RAM.
     n_unused_checkpoints = plan.n_slots * (plan.n_checkpoints - settings.n_server_checkpoints)
     limit_bytes = plan.prompt_cache_bytes + n_unused_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
     slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=shape.is_trimmable)
