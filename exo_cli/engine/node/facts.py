@@ -88,11 +88,11 @@ class FactsProbe:
 
 
 def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerProcess]:
-    """Yield a placeholder runner for each GPU shard that a neighbor (another node on this host) runs.
+    """Yield a stand-in for each GPU runner of the other nodes on this host, for this node's memory monitor.
 
-    If a neighbor cannot measure its runner's VRAM, that VRAM would count twice: as the shard's reservation, and as use
-    by other programs in this node's report. A placeholder prevents that by naming the affected GPUs, if there are any.
-    For a named GPU, the memory monitor reports the free VRAM from before the runner loaded.
+    A stand-in lists only the GPUs on which its node cannot attribute VRAM use to the runner, so it may list none.
+    For a listed GPU, the monitor reports the free VRAM from before the runner loaded. Otherwise the runner's VRAM
+    would be subtracted twice: once from the reported free VRAM, and again by the scheduler as the shard's reservation.
     """
     host = state.nodes[node_id].facts.host if node_id in state.nodes else None
     if host is None:
@@ -105,11 +105,10 @@ def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerPr
         facts = state.nodes[shard.node_id].facts
         if facts.host is None or facts.host.host_id != host.host_id:
             continue
-        # The shard does use VRAM. If the neighbor reports none for a discrete GPU, the neighbor cannot measure it.
-        unmeasured = {device.device_id for device in facts.devices if not device.runner_bytes and not device.shares_ram}
-        device_ids = [part.device_id for part in shard.devices if part.device_id in unmeasured]
-        # The placeholder has no process of its own and reserves no bytes. Only its device IDs matter.
-        yield RunnerProcess(pid=None, device_bytes=dict.fromkeys(device_ids, 0))
+        # The shard does use VRAM, so a discrete GPU without `runner_bytes` means that the use is unattributed.
+        unattributed_ids = {gpu.device_id for gpu in facts.devices if not gpu.runner_bytes and not gpu.shares_ram}
+        device_ids = [part.device_id for part in shard.devices if part.device_id in unattributed_ids]
+        yield RunnerProcess(pid=None, device_bytes=dict.fromkeys(device_ids, 0))  # Only the device IDs matter.
 
 
 class FactsReporter:
@@ -119,7 +118,7 @@ class FactsReporter:
         self._probe = probe
         self._event_loop = event_loop
         self._runner_pids = runner_pids
-        self._runners: dict[int, RunnerProcess] = {}
+        self._runners_by_pid: dict[int, RunnerProcess] = {}
 
     async def run(self) -> None:
         while True:
@@ -129,22 +128,23 @@ class FactsReporter:
 
     async def report(self) -> None:
         with suppress(OSError):  # e.g. too many open files; keep the previous facts
-            facts = await self._probe.probe(self._event_loop.replica.address, self._list_runners())
+            facts = await self._probe.probe(self._event_loop.replica.address, self._refresh_runners())
             await self._event_loop.enqueue(FactsChanged(facts))
 
-    def _list_runners(self) -> list[RunnerProcess]:
-        """List this node's runners with their memory reservations, then placeholders for other nodes on this host.
-
-        This node's entries are saved in `_runners`. A runner whose reservations become unknown keeps its saved entry.
-        """
+    def _refresh_runners(self) -> list[RunnerProcess]:
+        """Rebuild `_runners_by_pid`. Return those runners, then the GPU runners of the other nodes on this host."""
         replica = self._event_loop.replica
-        previous = self._runners
-        self._runners = {}
+        previous_by_pid = self._runners_by_pid
+        self._runners_by_pid = {}
         for runner_id, pid in self._runner_pids().items():
-            self._runners[pid] = self._read_reservations(runner_id, pid) or previous.get(pid) or RunnerProcess(pid)
-        return [*self._runners.values(), *list_unattributed_neighbors(replica.state, replica.node_id)]
+            runner = self._build_runner_with_reservations(runner_id, pid)
+            if runner is None:  # The state does not say how much memory is reserved, so keep the last known amounts.
+                runner = previous_by_pid.get(pid, RunnerProcess(pid))
+            self._runners_by_pid[pid] = runner
+        runners_of_other_nodes = list_unattributed_neighbors(replica.state, replica.node_id)
+        return [*self._runners_by_pid.values(), *runners_of_other_nodes]
 
-    def _read_reservations(self, runner_id: str, pid: int) -> RunnerProcess | None:
+    def _build_runner_with_reservations(self, runner_id: str, pid: int) -> RunnerProcess | None:
         """Return a runner with the GPU and host memory reserved for it, or None if the state does not say."""
         replica = self._event_loop.replica
         shard = replica.state.shard_of_runner(runner_id)

@@ -2,6 +2,7 @@
 
 Full memory and busy CPUs are normal while a model runs. The evidence is instead thrashing, a CPU quota or other
 programs that leave a fraction of what the node needs, and a model load that is blocked on very slow reads.
+A slow download is no evidence, because a healthy disk can take minutes to flush one while no I/O counter moves.
 """
 
 import os
@@ -117,7 +118,7 @@ class HostMonitor:
         """Describe any thrashing or macOS memory pressure in the last `seconds`, or return "" if there is none."""
         reads_weights = any(_reads_weights(runner) for runner, _ in runners)
         thrashing = self._find_thrashing(_list_node_and_runner_pids(runners), seconds, reads_weights=reads_weights)
-        return thrashing or self._find_macos_pressure(seconds, reads_weights=reads_weights)
+        return thrashing or self._find_macos_pressure(seconds, is_runner_reading_weights=reads_weights)
 
     def _find_cpu_problem(self, runners: _Runners, usage_by_pid: Mapping[int, ThreadUsage], seconds: float) -> str:
         """Describe a CPU quota that is too small or a runner that other programs starve, or return "" if neither."""
@@ -145,23 +146,23 @@ class HostMonitor:
                 return f"{subject} {symptom}"
         return ""
 
-    def _find_macos_pressure(self, seconds: float, *, reads_weights: bool) -> str:
+    def _find_macos_pressure(self, seconds: float, *, is_runner_reading_weights: bool) -> str:
         """Describe the memory pressure that macOS reports, or return "".
 
         A model that fills the RAM is enough for the warning level, so that level counts only together with paging.
+        Paging is not measured while a runner reads its weights, because macOS counts those reads as paging too.
         """
         level = macos_memory.pressure_level()
+        should_measure_paging = level == "warning" and not is_runner_reading_weights
         previous_bytes = self._paged_in_bytes
-        self._paged_in_bytes = None  # A rate needs two samples in a row, so any sample that skips it starts over.
+        self._paged_in_bytes = _read_paged_in_bytes() if should_measure_paging else None
         if level == "critical":
             return "macOS reports critical memory pressure"
-        if level != "warning" or reads_weights:  # macOS counts the first read of the weights as paging too.
+        if previous_bytes is None or self._paged_in_bytes is None:  # A rate needs two measurements in a row.
             return ""
-        with suppress(OSError, RuntimeError):
-            self._paged_in_bytes = int(psutil.swap_memory().sin)
-            rate = 0 if previous_bytes is None else (self._paged_in_bytes - previous_bytes) / seconds
-            if rate >= MIN_MACOS_PAGING_BYTES_PER_SECOND:
-                return f"macOS reports memory pressure, and pages in {format_bytes(round(rate))}/s"
+        rate = (self._paged_in_bytes - previous_bytes) / seconds
+        if rate >= MIN_MACOS_PAGING_BYTES_PER_SECOND:
+            return f"macOS reports memory pressure, and pages in {format_bytes(round(rate))}/s"
         return ""
 
     def _find_throttling(self, pids: Iterable[int], *, has_runners: bool) -> str:
@@ -186,6 +187,12 @@ class HostMonitor:
             if quota.cpus < MIN_CPU_SHARE * initial_cpus and is_throttling:
                 return f"a cgroup quota allows {quota.cpus:g} of the {initial_cpus} CPUs that the node started with"
         return ""
+
+
+def _read_paged_in_bytes() -> int | None:
+    with suppress(OSError, RuntimeError):
+        return int(psutil.swap_memory().sin)
+    return None
 
 
 def _list_node_and_runner_pids(runners: _Runners) -> tuple[int, ...]:
@@ -229,32 +236,29 @@ def _find_starvation(runners: Iterable[ThreadUsage], seconds: float) -> str:
     return ""
 
 
-def _find_slow_load(loading: Mapping[int, LocalRunner], usage: Mapping[int, ThreadUsage], seconds: float) -> str:
-    """Describe a load that is blocked on a slow disk, or return "" if there is none.
+def _find_slow_load(loading: Mapping[int, LocalRunner], deltas: Mapping[int, ThreadUsage], seconds: float) -> str:
+    """Describe a model load that is blocked on a slow disk, or return "" if there is none.
 
-    Both mappings are keyed by PID. `usage` has the growth of the counters during the last `seconds`, for each process
-    together with its descendants. The node's entry therefore includes its runners. I/O is taken from that entry,
-    because the node reads a model's headers before its runner does.
+    `loading` has the loading runners by PID. `deltas` has how much the counters of each process tree have grown in the
+    last `seconds`, by the PID of the tree's root.
     """
-    node_usage = usage.get(os.getpid(), ThreadUsage())
+    # Both the node and its runners read a model's files. The node's process tree includes the runners.
+    node_tree_delta = deltas.get(os.getpid(), ThreadUsage())
     # A file that is mapped from FUSE or the network counts as no I/O, but reading it makes the RSS grow.
-    rss_growth_bytes = node_usage.resident_bytes
-    read_rate = round(max(node_usage.io_bytes, rss_growth_bytes) / seconds)
-    if not node_usage.is_blocked or read_rate >= MIN_DISK_BYTES_PER_SECOND:
+    rss_growth_bytes = node_tree_delta.resident_bytes
+    read_rate = round(max(node_tree_delta.io_bytes, rss_growth_bytes) / seconds)
+    if not node_tree_delta.is_blocked or read_rate >= MIN_DISK_BYTES_PER_SECOND:
         return ""
-    max_waiting_cpu_seconds = COMPUTING_CPUS * seconds  # A runner that used more CPU was computing, not waiting.
     for pid, runner in loading.items():
-        if usage.get(pid, ThreadUsage()).cpu_seconds < max_waiting_cpu_seconds:
+        is_busy_computing = deltas.get(pid, ThreadUsage()).cpu_seconds >= COMPUTING_CPUS * seconds
+        if not is_busy_computing:
             card = runner.instance.model_card
             return f"it reads {format_bytes(read_rate)}/s while loading {card.path or card.model_id}"
     return ""
 
 
 def _is_loading(runner: LocalRunner) -> bool:
-    """Return whether a runner is loading its model or warming up.
-
-    A download does not count: a healthy disk can take minutes to flush it, during which no counter moves.
-    """
+    """Return whether a runner has been told to load its model, is loading it, or is warming up."""
     return runner.pending_command == "LoadModel" or runner.status_name in {"RunnerLoading", "RunnerWarmingUp"}
 
 

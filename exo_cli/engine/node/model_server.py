@@ -1,13 +1,12 @@
 """The serving side of peer-to-peer model transfer: cards, inventories, checksums and file chunks.
 
 Peers name a model and a revision, never a path. Only stored models and placed local models are served. The revision
-of a local model is the digest of its files, which *pinning* computes.
+of a local model is the digest of its files, which *pinning* computes. Requests carry any revision in `commit`.
 """
 
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import trio
@@ -37,10 +36,7 @@ from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.files import CONFIG, is_weight_file
 from exo_cli.engine.store.manifest import is_checksum, read_manifest
 from exo_cli.engine.store.models import ModelStore
-from exo_cli.engine.store.peer_transfer import (
-    ExternalSource,
-    TransferSource,
-)
+from exo_cli.engine.store.peer_transfer import ExternalSource, TransferSource
 
 MAX_LINK_FRACTION = 0.75
 _INVENTORY_WAIT_SECONDS = 1.0
@@ -64,13 +60,13 @@ class ModelServer:
         self._node_id = node_id
         self._state = state
         self._coordinators = coordinators
-        self._offered = dict[str, ModelCard]()
-        self._sources = dict[ModelKey, TransferSource]()
+        self._pinned_cards = dict[str, ModelCard]()
+        self._readers = dict[ModelKey, TransferSource]()
         self._next_upload_at = 0.0
 
     def offer(self, card: ModelCard) -> None:
         """Serve a model that this node has pinned. A peer may learn of its placement before this node does."""
-        self._offered[card.model_id] = card
+        self._pinned_cards[card.model_id] = card
 
     async def handle_request(self, source: str, body: ModelRequest) -> Message:
         """Answer a request from the node `source`."""
@@ -128,84 +124,90 @@ class ModelServer:
             return ModelCardResponse()
         return ModelCardResponse(card=card)
 
-    async def _get_inventory(self, source: str, request: GetModelInventory) -> ModelInventory:
-        """Tell the peer `source` how much of a model this node has, and whether this node is downloading the model.
-
-        In the response, `here` has the available bytes of each file, and `doing` is the download status. Unhashed files
-        are hashed first. If that takes a while, the response gives only the hashing progress.
-
-        If both nodes are waiting to download the model, the peer is noted, so that only one of them uses the hub.
-        """
-        key = (request.model_id, request.commit)
-        coordinator = self._coordinators.get(key)  # None unless this node is downloading the model.
-        download_status = coordinator.status if coordinator else "nothing"
+    async def _get_inventory(self, peer_id: str, request: GetModelInventory) -> ModelInventory:
+        """Tell a peer this node's download status for a model (`doing`), and its bytes of each file (`here`)."""
+        coordinator = self._coordinators.get((request.model_id, request.commit))  # None unless a download is running.
+        status = coordinator.status if coordinator else "nothing"
         layers = coordinator.layers if coordinator else None
         layer_range = (layers.start, layers.stop) if layers else None
-        if coordinator and request.waits:
-            coordinator.record_request(source)
+        if coordinator and request.waits:  # The peer wants the model too, and only one node should ask the hub for it.
+            coordinator.record_request(peer_id)
 
+        reader, files_to_hash = await self._open_reader(request.model_id, revision=request.commit)
+        if files_to_hash:
+            is_still_hashing, hashed_bytes = await self._wait_briefly_for_hashing(files_to_hash)
+            if is_still_hashing:  # Hashing has no status of its own. "fetching" makes the peer wait and ask again.
+                return ModelInventory(doing="fetching", hashed_bytes=hashed_bytes)
+            reader, _ = await self._open_reader(request.model_id, revision=request.commit)  # Load the new checksums.
+        if reader is None:
+            return ModelInventory(doing=status, layers=layer_range)
+        bytes_by_file = await trio.to_thread.run_sync(reader.available_bytes)
+        return ModelInventory(doing=status, layers=layer_range, manifest=reader.manifest_json, here=bytes_by_file)
+
+    async def _wait_briefly_for_hashing(self, files: list[Path]) -> tuple[bool, int]:
+        """Hash files in the background. Return whether that outlasted a short wait, and the bytes hashed so far."""
         hashed_bytes = 0
 
         def on_progress(read_bytes: int, _total_bytes: int) -> None:
             nonlocal hashed_bytes
             hashed_bytes = read_bytes
 
-        reader, files_to_hash = await self._open(key)
-        if files_to_hash:
-            with suppress(OSError), trio.move_on_after(_INVENTORY_WAIT_SECONDS) as scope:
-                await integrity.hash_files(self._store.checksums, files_to_hash, on_progress)
-            if scope.cancelled_caught:  # Report "fetching", so that the peer waits for the files and asks again.
-                return ModelInventory(doing="fetching", hashed_bytes=hashed_bytes)
-            reader, _ = await self._open(key)  # Reopen the copy, so that its manifest has the new checksums.
-        if reader is None:
-            return ModelInventory(doing=download_status, layers=layer_range)
-        sizes = await trio.to_thread.run_sync(reader.available_bytes)
-        return ModelInventory(doing=download_status, layers=layer_range, manifest=reader.manifest_json, here=sizes)
+        with suppress(OSError), trio.move_on_after(_INVENTORY_WAIT_SECONDS) as scope:  # Skip unreadable files.
+            await integrity.hash_files(self._store.checksums, files, on_progress)
+        return scope.cancelled_caught, hashed_bytes
 
-    async def _get_chunk(self, source: str, request: GetFileChunk) -> FileChunk:
+    async def _get_chunk(self, peer_id: str, request: GetFileChunk) -> FileChunk:
         """Read a chunk of a model file for a peer, and tell the peer how long to wait before its next request."""
-        received_at = trio.current_time()
-        key = (request.model_id, request.commit)
-        reader = self._sources.get(key)
+        requested_at = trio.current_time()
+        reader = self._readers.get((request.model_id, request.commit))
         if reader is None:
-            reader, _ = await self._open(key)
+            reader, _ = await self._open_reader(request.model_id, revision=request.commit)
         if reader is None:
-            return FileChunk()
+            return FileChunk()  # An empty chunk tells the peer that this node cannot serve the file.
         content = await trio.to_thread.run_sync(reader.read, request.file, request.start)
+        return FileChunk(content=content, wait_seconds=self._throttle_upload(peer_id, len(content), requested_at))
 
-        local_node = self._state().nodes.get(self._node_id)
-        edge = best_link(self._state(), source, self._node_id)
-        if local_node:
-            uses_side_link = edge and not edge.is_broken and edge.address not in local_node.facts.addresses
-            if uses_side_link:  # Only the advertised link must leave room for heartbeats.
-                return FileChunk(content=content)
-            if megabits := local_node.facts.link_megabits:
-                # Queue this chunk behind all other uploads, which together may use only part of the link.
-                bytes_per_second = megabits * 1e6 / 8 * MAX_LINK_FRACTION
-                self._next_upload_at = max(received_at, self._next_upload_at) + len(content) / bytes_per_second
-        delay_seconds = max(0.0, self._next_upload_at - trio.current_time())
-        return FileChunk(content=content, wait_seconds=min(MAX_THROTTLE_SECONDS, delay_seconds))
+    def _throttle_upload(self, peer_id: str, n_bytes: int, requested_at: float) -> float:
+        """Count an upload against the rate limit that all uploads share. Return the seconds that the peer must wait.
 
-    async def _open(self, key: ModelKey) -> tuple[TransferSource | None, list[Path]]:
+        The limit leaves room for heartbeats on the link of this node's advertised address. Other links have no limit.
+        """
+        node = self._state().nodes.get(self._node_id)  # None while this node is not a member of the cluster.
+        link = best_link(self._state(), peer_id, self._node_id)
+        if node and link and not link.is_broken and link.address not in node.facts.addresses:
+            return 0.0  # The peer uses one of the other links.
+        if node and node.facts.link_megabits:  # The link's speed is known.
+            bytes_per_second = node.facts.link_megabits * 1e6 / 8 * MAX_LINK_FRACTION
+            self._next_upload_at = max(requested_at, self._next_upload_at) + n_bytes / bytes_per_second
+        return min(MAX_THROTTLE_SECONDS, max(0.0, self._next_upload_at - trio.current_time()))
+
+    async def _open_reader(self, model_id: str, revision: str) -> tuple[TransferSource | None, list[Path]]:
         """Open and cache a reader for this node's copy of a model.
 
-        Return the reader, or None if no copy can be served, and the files that must be hashed before they are offered.
+        Return the reader, or None if no copy can be served. Also return the files that still need hashing.
         """
-        placed = (part.model_card for instance in desired_instances(self._state()) for part in instance.components)
-        cards = [*self._offered.values(), *placed]
-        pinned_card = next((card for card in cards if (card.model_id, card.digest) == key), None)
-        self._sources.pop(key, None)
-        open_copy = partial(self._open_pinned, pinned_card) if pinned_card else partial(self._open_commit, *key)
+        local_model_card = self._find_local_model_card(model_id, digest=revision)
+        self._readers.pop((model_id, revision), None)  # The copy may have changed since the last reader was opened.
         try:
-            reader, unhashed = await trio.to_thread.run_sync(open_copy)
+            if local_model_card:
+                reader, files_to_hash = await trio.to_thread.run_sync(self._open_local_model, local_model_card)
+            else:
+                reader, files_to_hash = await trio.to_thread.run_sync(self._open_commit, model_id, revision)
         except (OSError, ValueError) as error:
-            _LOG.warning("cannot share %s: %s", key[0], error)
+            _LOG.warning("cannot share %s: %s", model_id, error)
             return None, []
         if reader is not None:
-            self._sources[key] = reader
-        return reader, unhashed
+            self._readers[model_id, revision] = reader
+        return reader, files_to_hash
 
-    def _open_pinned(self, card: ModelCard) -> tuple[TransferSource | None, list[Path]]:
+    def _find_local_model_card(self, model_id: str, digest: str) -> ModelCard | None:
+        """Return the card with this ID and digest, if this node has pinned the model or the cluster has placed it."""
+        cards = list(self._pinned_cards.values())
+        for instance in desired_instances(self._state()):
+            cards += [part.model_card for part in instance.components]  # The weights, and any draft model or adapter.
+        return next((card for card in cards if card.model_id == model_id and card.digest == digest), None)
+
+    def _open_local_model(self, card: ModelCard) -> tuple[TransferSource | None, list[Path]]:
         """Open a local model: the user's original files if they match the digest, or else the replica from a peer.
 
         Return a reader, or None if there is neither, and the files that the caller should hash before opening again.
@@ -219,15 +221,13 @@ class ModelServer:
         return reader, files_to_hash
 
     def _list_files_to_hash(self, card: ModelCard) -> list[Path]:
-        """Return all files of the copies that may be a local model's original, or [] if all are already hashed.
+        """Return the files to hash in order to learn whether any copy of a local model matches the card's digest.
 
-        A copy can be recognized as the original only after its files are hashed.
+        Return [] if every file is hashed. Otherwise include the hashed files, so that they still count as progress.
         """
-        files = list[Path]()
-        for paths_by_name in self._store.pinned.candidates(card).values():
-            files += paths_by_name.values()
-        are_all_hashed = all(map(self._store.checksums.get, files))
-        return [] if are_all_hashed else files
+        files_by_copy = self._store.pinned.candidates(card)
+        files = [path for paths_by_name in files_by_copy.values() for path in paths_by_name.values()]
+        return [] if all(map(self._store.checksums.get, files)) else files
 
     def _open_commit(self, name: str, commit: str) -> tuple[TransferSource | None, list[Path]]:
         """Open a hub commit: a complete, undamaged copy outside exo's folders, or else exo's own download.
@@ -247,13 +247,16 @@ class ModelServer:
         return None, []
 
     def _open_external(self, folder: Path, name: str, commit: str) -> tuple[TransferSource, list[Path]] | None:
-        """Return a reader for another program's copy and its unhashed files, or None if its metadata was edited."""
+        """Open a copy that another program downloaded. Return a reader, and a list of the files that need hashing.
+
+        Return None if a metadata file was edited, because peers would then be told a wrong size for that file.
+        """
         checksums = self._store.checksums
         repository, _, _ = resolve_short_name(name).partition("@")
-        manifest = integrity.describe_folder(folder, repository, commit, code=True)
+        manifest = integrity.describe_folder(folder, repository, commit, code=True)  # List Python files too.
         files = {file: folder / file for file in manifest.files}
         metadata = [path for file, path in files.items() if not is_weight_file(file)]
         if integrity.find_damaged(checksums, folder, manifest, metadata):
-            return None  # An edited file would put a size in the manifest that the hub's file does not have.
-        manifest = integrity.fill_checksums(checksums, folder, manifest, save=False)
+            return None
+        manifest = integrity.fill_checksums(checksums, folder, manifest, save=False)  # Adds only cached checksums.
         return ExternalSource(folder, manifest, files), integrity.unhashed_files(folder, manifest)

@@ -46,7 +46,7 @@ from exo_cli.engine.store.hub.client import monotonic_progress
 from exo_cli.engine.store.lookup import file_selection
 from exo_cli.engine.store.manifest import parse_manifest
 from exo_cli.engine.store.models import HASH_WAIT_SECONDS, ModelStore, manual_copy_hint
-from exo_cli.engine.system.concurrency import run_with_background
+from exo_cli.engine.system.concurrency import run_with_background as run_until_either_returns
 
 HUB_HEAD_START_SECONDS = 4.0
 _LOG = logging.getLogger(__name__)
@@ -93,32 +93,33 @@ class SharingStore(ModelStore):
 
         The hub knows the latest commit, so peers are asked only once it has failed or used up its head start.
         """
-        cards = list[ModelCard]()
-        errors = list[ExoError]()
+        received_cards = list[ModelCard]()
+        hub_errors = list[ExoError]()
         hub_failed = trio.Event()
         read_hub_card = super()._remote_card
 
-        # These two tasks race: the first to return cancels the other.
         async def ask_hub() -> None:
+            """Return only if the hub supplies the card."""
             try:
-                cards.append(await read_hub_card(name))
+                received_cards.append(await read_hub_card(name))
             except ExoError as error:
-                errors.append(error)
+                hub_errors.append(error)
                 hub_failed.set()
-                await trio.sleep_forever()  # Returning would cancel the query to the peers.
+                await trio.sleep_forever()  # This is cancelled when `ask_peers` returns.
 
         async def ask_peers() -> None:
-            with trio.move_on_after(HUB_HEAD_START_SECONDS):  # Give the hub its head start.
+            """Return once a peer supplies the card, or once the peers and the hub have all failed."""
+            with trio.move_on_after(HUB_HEAD_START_SECONDS):
                 await hub_failed.wait()
             if card := await self._peer_card(name):
-                cards.append(card)
-            else:
-                await hub_failed.wait()  # Returning now would cancel the hub's request, which may still succeed.
+                received_cards.append(card)
+            else:  # No peer has the card, but the hub may still answer.
+                await hub_failed.wait()
 
-        await run_with_background(ask_hub, ask_peers)
-        if not cards:
-            raise errors[0]
-        return cards[0]
+        await run_until_either_returns(ask_hub, ask_peers)
+        if not received_cards:
+            raise hub_errors[0]
+        return received_cards[0]
 
     async def _peer_card(self, name: str) -> ModelCard | None:
         """Return a peer's card for `name`, preferring a placed revision, or None. Raises if a peer is still hashing."""
@@ -198,13 +199,12 @@ class SharingStore(ModelStore):
     async def fetch(
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
-        """Download the needed files from peers where available, and the rest from the hub."""
-        if card.revision is None:  # Peers identify a model's files by its revision.
-            return await super().fetch(card, on_progress, layers)
+        """Download the needed files from peers where available, and the rest from the hub with `super().fetch`."""
         is_local_model = card.digest is not None
-        # Peers never transfer a model's custom Python code. Their weights are useless unless the hub supplies the code.
-        can_get_code_from_hub = self._trusts_code and not is_local_model
-        if card.own_code and not can_get_code_from_hub:
+        # `own_code` means that the model needs custom Python code. Only the hub supplies such code, and peers never do.
+        lacks_needed_code = bool(card.own_code) and (is_local_model or not self._trusts_code)
+        # Skip the peers if there is no revision to ask them for, or if the model could not run even with their files.
+        if card.revision is None or lacks_needed_code:
             return await super().fetch(card, on_progress, layers)
         key = (card.model_id, card.revision)
         on_progress = monotonic_progress(on_progress)
@@ -220,11 +220,16 @@ class SharingStore(ModelStore):
         self._coordinators[key] = coordinator
         try:
             if await trio.to_thread.run_sync(self.find, card, layers) is None:
-                selection = file_selection(card, layers)
                 await PeerDownloader(
-                    self, card, selection, coordinator, self._request_peer, self._peer_addresses, on_progress
+                    store=self,
+                    card=card,
+                    need=file_selection(card, layers),
+                    coordinator=coordinator,
+                    request_peer=self._request_peer,
+                    addresses=self._peer_addresses,
+                    on_progress=on_progress,
                 ).run()
-                # Tell peers whether this node now fetches the rest from the hub, or does nothing more to get the files.
+                # Peers see this status. "fetching" means downloading from the hub, and "nothing" means not downloading.
                 coordinator.status = "nothing" if is_offline else "fetching"
             return await super().fetch(card, on_progress, layers)
         finally:
@@ -258,14 +263,15 @@ class SharingStore(ModelStore):
         host = self._node_name(origin_id)
         if not isinstance(response, ModelInventory):  # Only a node that shares its models answers with an inventory.
             return _NoSource(f"{host} was started with --no-share", manual_copy_hint(card), is_permanent=True)
-        is_hashing_or_downloading = response.doing != "nothing"
-        if is_hashing_or_downloading:
-            return None  # A retry may succeed.
+        if response.doing != "nothing":  # The origin is still hashing or downloading the files, so a retry may succeed.
+            return None
         hint = _place_again_hint(card)
-        if (manifest := parse_manifest(response.manifest)) is None:
+        manifest = parse_manifest(response.manifest)
+        if manifest is None:  # A node sends a manifest only if it can open a copy that matches the model's digest.
             return _NoSource(f"the files on {host} have changed or cannot be shared", hint, is_permanent=True)
-        available_bytes = response.here
-        unavailable = [name for name, size in manifest.files.items() if available_bytes.get(name) != size]
+        # A node offers 0 bytes of a symlink that may expose a private file, so such a link looks like a missing file.
+        offered_bytes_by_file = response.here
+        unavailable = [name for name, size in manifest.files.items() if offered_bytes_by_file.get(name) != size]
         if unavailable:
             reason = f"{unavailable[0]} on {host} is missing or is a symlink to another file"
             return _NoSource(reason, hint, is_permanent=True)

@@ -21,12 +21,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Submission
-from exo_cli.engine.core.protocol.messages import (
-    CommandResult,
-    Envelope,
-    InvalidMessageError,
-    Message,
-)
+from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.reconciler import EndTask
@@ -44,7 +39,6 @@ from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.node.bootstrap import (
     build_log_footer,
     create_replica,
-    has_dynamic_address,
     open_log,
     open_transport,
     parse_address_option,
@@ -158,7 +152,7 @@ class Node:
         else:
             self.store = ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         self.condition_board = ConditionBoard(self.node_id)
-        self._server = ServerSupervisor(build_server_argv(options, paths)) if options.serves_http else None
+        self._http_supervisor = ServerSupervisor(build_server_argv(options, paths)) if options.serves_http else None
         self._stop = ShutdownTrigger()
         self._facts_probe = FactsProbe(
             self.name, options, paths, secret=lambda: self.secret, stopping=self._stop.requested
@@ -271,24 +265,25 @@ class Node:
         return dispatcher
 
     async def _start_services(self, dispatcher: RequestDispatcher) -> None:
-        """Accept peers, start the replica and the background tasks, and then accept clients."""
+        """Start serving peers, then the replica and background tasks, then clients, then the monitors."""
         nursery = self._nursery
-        event_loop = self.event_loop
+        event_loop = self.event_loop  # This drives the replica, the node's copy of the cluster's state machine.
         await nursery.start(partial(self.transport.serve, dispatcher.handle_control, dispatcher.handle_data))
-        await event_loop.start()
-        replica_tasks = (event_loop.run, event_loop.listen, self.discovery.run, self._tick)
-        background_tasks = (self._facts_reporter.run, self._link_prober.run, self._stop.watch_signals)
-        for task in (*replica_tasks, *background_tasks):
+        await event_loop.start()  # Perform the replica's startup actions.
+        nursery.start_soon(event_loop.run)  # Feed queued inputs to the replica.
+        nursery.start_soon(event_loop.listen)  # Queue the messages that peers publish.
+        periodic_tasks = (self.discovery.run, self._tick, self._facts_reporter.run, self._link_prober.run)
+        for task in (*periodic_tasks, self._stop.watch_signals):
             nursery.start_soon(task)
-        await nursery.start(self.control.serve)
-        if self._server is not None:
-            nursery.start_soon(self._server.run)
-        if self.options.solo:
+        await nursery.start(self.control.serve)  # Serve the CLI's RPC requests.
+        if self._http_supervisor is not None:
+            nursery.start_soon(self._http_supervisor.run)
+        if self.options.solo:  # A solo node has no peers or on-disk event log, and stops with its last client.
             nursery.start_soon(self._stop.watch_clients, self.control)
         else:
             nursery.start_soon(run_monitor, LogMonitor(self.paths.log, event_loop, self.condition_board).run)
-            follows_address = has_dynamic_address(self.options, self.secret)
-            nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=follows_address).run)
+            has_dynamic_address = self._facts_probe.has_dynamic_address
+            nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=has_dynamic_address).run)
 
     def _start_process_monitors(self) -> None:
         nursery = self._nursery
@@ -357,7 +352,7 @@ class Node:
 
     @property
     def http_server(self) -> rpc.Server | None:
-        return self._server.item if self._server else None
+        return self._http_supervisor.item if self._http_supervisor else None
 
     @property
     def routing_table(self) -> RoutingTable:

@@ -16,13 +16,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.models.gguf_header import Header, ShortHeaderError, parse_header
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file
-from exo_cli.engine.core.protocol.messages import (
-    FileChunk,
-    GetFileChunk,
-    GetModelInventory,
-    Message,
-    ModelInventory,
-)
+from exo_cli.engine.core.protocol.messages import FileChunk, GetFileChunk, GetModelInventory, Message, ModelInventory
 from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator, PeerInventory
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.gguf_reader import MAX_HEADER_BYTES
@@ -82,7 +76,11 @@ async def read_peer_headers(request_peer: RequestPeer, address: str, model_id: s
 
 @dataclass(slots=True)
 class PeerDownloader:
-    """Downloads the needed files of a model from peers. `addresses()` maps their node IDs to addresses."""
+    """Downloads the needed files of a model from peers. `addresses()` maps their node IDs to addresses.
+
+    A manifest lists files with their sizes and checksums. `_full_manifest` covers the whole model. `_needed_manifest`
+    covers only the files that `need` selects. Both are None until a manifest is adopted from disk or from a peer.
+    """
 
     store: ModelStore
     card: ModelCard
@@ -124,52 +122,55 @@ class PeerDownloader:
             self._transfer = None
 
     async def _run_rounds(self) -> None:
-        """In each round, ask the peers what they have, and then download it, wait, or leave the rest to the hub."""
+        """Poll the peers and download what they have, until the files are complete or the hub must supply the rest."""
         while addresses := self.addresses():
-            local_sizes = await trio.to_thread.run_sync(self._read_local_sizes)
+            local_sizes = await trio.to_thread.run_sync(self._load_local_progress)
             if self._is_complete(local_sizes):
-                return  # Done: this node has every file that peers may supply.
+                return
             self.coordinator.begin_round()
             responses = await self._query_peers(addresses)
             if not responses:
-                return  # No peer answered, so fall back to the hub.
-            # No await between here and the decision, so that it reflects these responses.
+                return
             now = trio.current_time()
-            # Processing also adopts a peer's manifest if this node lacks one, which sets `_needed_manifest`.
             inventories = {node_id: self._process_inventory(body, local_sizes) for node_id, body in responses.items()}
             self.coordinator.update_inventories(inventories, now)
-            if self._select_sources(local_sizes):
+            peers_have_more_data = bool(self._select_sources(local_sizes))
+            if peers_have_more_data:
                 local_sizes = await self._download_files(addresses)
-            else:  # No peer has more data, but one may be about to fetch it from the hub.
-                missing = self._missing_files(local_sizes) if self._needed_manifest else ()
-                if self.coordinator.should_fetch_from_hub(now, missing):
-                    return  # It is this node's turn to use the hub.
+            elif self._should_use_hub(local_sizes, now):
+                return
             if not self._is_complete(local_sizes):
                 await trio.sleep(len(addresses) / _QUERIES_PER_SECOND)  # Each round queries every peer.
+
+    def _should_use_hub(self, local_sizes: Mapping[str, int], now: float) -> bool:
+        """Return whether this node should download from the hub, rather than wait for a peer to do so.
+
+        Do not await between polling the peers and this call, or their responses may be out of date.
+        """
+        if self._needed_manifest is None:  # The missing files are not known yet.
+            return self.coordinator.should_fetch_from_hub(now)
+        return self.coordinator.should_fetch_from_hub(now, self._missing_files(local_sizes))
 
     def _is_complete(self, local_sizes: Mapping[str, int]) -> bool:
         return self._needed_manifest is not None and not self._missing_files(local_sizes)
 
-    def _read_local_sizes(self) -> Mapping[str, int]:
-        """Return the downloaded bytes per file, adopting the manifest on disk if any. Empty without a manifest."""
+    def _load_local_progress(self) -> Mapping[str, int]:
+        """Adopt any manifest left on disk. Return the downloaded bytes of each needed file, or {} with no manifest."""
         if self._transfer is not None:
-            return self._transfer.offsets
+            return self._transfer.offsets  # A file's write offset equals its downloaded bytes.
         directory = self.store.download_folder(self.card)
         if manifest := read_manifest(directory):
-            self._accept_manifest(manifest)
+            self._adopt_manifest_if_unset(manifest)
         return resume_offsets(directory, self._needed_manifest) if self._needed_manifest else {}
 
-    def _accept_manifest(self, manifest: Manifest) -> bool:
-        """Adopt the first usable manifest of the card's model. Return whether this one's files can be downloaded."""
-        if not self._matches_card(manifest):
-            return False
-        if self._full_manifest is not None:
-            return True  # Even a peer that lacks the vision projector can supply the weights.
-        if self.need.projector and not manifest.projector_file:
-            return False
-        self._needed_manifest = manifest.select(self.need)
-        self._full_manifest = manifest
-        return True
+    def _adopt_manifest_if_unset(self, manifest: Manifest) -> None:
+        """Set `_full_manifest` and `_needed_manifest` from `manifest`, unless they are set or it is unsuitable."""
+        if self._full_manifest is not None or not self._matches_card(manifest):
+            return
+        lacks_needed_vision_projector = self.need.projector and not manifest.projector_file
+        if not lacks_needed_vision_projector:
+            self._needed_manifest = manifest.select(self.need)
+            self._full_manifest = manifest
 
     def _matches_card(self, manifest: Manifest) -> bool:
         repository, _, _ = resolve_short_name(self.card.model_id).partition("@")
@@ -193,35 +194,34 @@ class PeerDownloader:
         return {node_id: response for node_id, response in responses.items() if isinstance(response, ModelInventory)}
 
     def _process_inventory(self, response: ModelInventory, local_sizes: Mapping[str, int]) -> PeerInventory:
-        """Return what a peer has and needs of the model. Also adopt its manifest or checksums if this node lacks them.
+        """Adopt a peer's manifest or checksums if this node lacks them. Return what the peer offers and needs.
 
-        In `response`, `doing` is the peer's download status, and `here` is how many bytes the peer has of each file.
+        `progress_bytes` in the result counts what the peer has downloaded or hashed. Its growth rules out a stall.
         """
-        peer_status = response.doing
+        download_status = response.doing
         peer_bytes_by_file = response.here
         hashed_bytes = response.hashed_bytes or 0
         peer_manifest = parse_manifest(response.manifest)
-        if peer_manifest is None or not self._accept_manifest(peer_manifest):
-            return PeerInventory(peer_status, available_bytes={}, progress_bytes=hashed_bytes)
+        if peer_manifest is not None:
+            self._adopt_manifest_if_unset(peer_manifest)
+        if self._full_manifest is None or peer_manifest is None or not self._matches_card(peer_manifest):
+            return PeerInventory(download_status, available_bytes={}, progress_bytes=hashed_bytes)  # No usable files.
         self._adopt_missing_checksums(peer_manifest, local_sizes)
-        assert self._full_manifest is not None, "a manifest was accepted"
 
-        files_peer_needs = None  # None means unknown.
-        is_peer_downloading = peer_status != "nothing"  # The other statuses are "waiting" and "fetching".
-        if is_peer_downloading:
+        needed_files = None  # Only a peer that is downloading the model says which layers it needs.
+        if download_status in {"waiting", "fetching"}:
             peer_layers = range(*response.layers) if response.layers else None
-            files_peer_needs = frozenset(self._full_manifest.select(FileSelection(peer_layers)).files)
-        offered_bytes = usable_peer_bytes(self._full_manifest, peer_manifest, peer_bytes_by_file)
-        # This total shows that the peer is not stuck, so it includes the files that this node cannot use.
+            needed_files = frozenset(self._full_manifest.select(FileSelection(peer_layers)).files)
+        available_bytes = usable_peer_bytes(self._full_manifest, peer_manifest, peer_bytes_by_file)
         progress_bytes = sum(peer_bytes_by_file.values()) + hashed_bytes
-        return PeerInventory(peer_status, offered_bytes, files_peer_needs, progress_bytes=progress_bytes)
+        return PeerInventory(download_status, available_bytes, needed_files, progress_bytes)
 
     def _adopt_missing_checksums(self, peer_manifest: Manifest, local_sizes: Mapping[str, int]) -> None:
         """Copy from a peer's manifest the checksums that this node lacks for its incomplete files.
 
         Some mirrors of the hub publish no checksums, but a peer knows the checksum of each file that it has completed.
         """
-        assert self._full_manifest is not None, "a manifest was accepted"
+        assert self._full_manifest is not None, "the manifest must be known"
         merged = adopt_checksums(self._full_manifest, peer_manifest, self._missing_files(local_sizes))
         if merged != self._full_manifest:
             self._needed_manifest = merged.select(self.need)
@@ -242,13 +242,14 @@ class PeerDownloader:
 
     async def _download_files(self, addresses: Mapping[str, str]) -> Mapping[str, int]:
         """Download each missing file from its best source, and return the new local size of each file."""
-        assert self._full_manifest is not None, "sources imply a manifest"
-        assert self._needed_manifest is not None, "sources imply a manifest"
+        assert self._needed_manifest is not None, "the manifest must be known"
         if self._transfer is None:
+            assert self._full_manifest is not None, "the manifest must be known"
             directory = self.store.download_folder(self.card)
-            link_local_files = self.store.pinned.link_unchanged_files if self.card.digest else None
+            # A local model (one with a digest) can hard-link the files that it shares with its other versions on disk.
+            link_unchanged_files = self.store.pinned.link_unchanged_files if self.card.digest else None
             self._transfer = await trio.to_thread.run_sync(
-                TransferSink, directory, self._full_manifest, self.need, link_local_files
+                TransferSink, directory, self._full_manifest, self.need, link_unchanged_files
             )
             _LOG.info("downloading available files of %s from peers", self.card.model_id)
         for file, (node_id, offered_bytes) in self._select_sources(self._transfer.offsets).items():

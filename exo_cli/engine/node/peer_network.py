@@ -1,6 +1,9 @@
 """Peer messaging over every link: encodes envelopes, and applies the `RouteTable` to the transport."""
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 
 import trio
@@ -37,13 +40,13 @@ class PeerNetwork:
         self.routes = RouteTable()
         self._sequence = count()
         self.refusals: dict[str, ReportRefusal] = {}
-        self._refused_at: dict[str, float] = {}
+        self._refusal_times: dict[str, float] = {}
 
     @property
     def refused_protocols(self) -> dict[str, int]:
         """The protocol version of each peer that was recently refused for it."""
         since = trio.current_time() - _REFUSAL_SECONDS
-        return {key: refusal.protocol for key, refusal in self.refusals.items() if self._refused_at[key] > since}
+        return {key: refusal.protocol for key, refusal in self.refusals.items() if self._refusal_times[key] > since}
 
     def publish(self, publish: Publish) -> None:
         envelope = copy_with(self._replica.build_envelope(publish.message), {"sequence": next(self._sequence)})
@@ -80,97 +83,105 @@ class PeerNetwork:
                 self.refusals[node_id] = ReportRefusal(
                     node_id=node_id, protocol=protocol, own_protocol=PROTOCOL_VERSION
                 )
-                self._refused_at[node_id] = trio.current_time()
+                self._refusal_times[node_id] = trio.current_time()
 
     def _decode(self, payload: bytes) -> Envelope:
-        """Decode an envelope, and update `refusals`. Raises InvalidMessageError.
+        """Decode an envelope, and keep `refusals` up to date on whether its sender uses another protocol version.
 
-        A sender of another protocol version is added. It is removed once it publishes a message in this version.
+        Raises InvalidMessageError if the envelope is malformed or has another protocol version.
         """
         try:
             envelope = decode_peer_envelope(payload)
         except InvalidMessageError as error:
-            if error.sender:
-                self.record_refusal(*error.sender)
+            if error.sender:  # This is set only if the protocol version differs.
+                node_id, protocol_version = error.sender
+                self.record_refusal(node_id, protocol_version)
             raise
-        # A response proves nothing, because a newer node answers requests in this node's version.
-        is_published = envelope.sequence is not None
+        # A newer node answers requests in this node's version, so only a published message shows that versions match.
+        is_published = envelope.sequence is not None  # Requests and responses have no sequence number.
         if is_published:
             self.refusals.pop(envelope.source, None)
-            self._refused_at.pop(envelope.source, None)
+            self._refusal_times.pop(envelope.source, None)
         return envelope
 
     async def request_at(self, address: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
-        """Send a request over one link. Raises the errors of `request`."""
+        """Send a request to exactly this address, and return the response. Raises the errors of `request`.
+
+        `seconds` is the timeout. If `data` is true, use the peer's data socket instead of its control socket.
+        """
         payload = encode_envelope(self._replica.build_envelope(message))
         response = self._decode(await self._transport.request(address, payload, timeout_seconds=seconds, data=data))
-        self.learn(response)
+        self.learn(response)  # If the response is a handshake, remember the peer addresses that it lists.
         return response
 
     async def request(self, name: str, message: Message, seconds: float, *, data: bool = False) -> Envelope:
-        """Send a request to a peer over the best link that works. `name` is the address that the peer advertises.
+        """Send a request to a peer over the best link that works. A peer's `name` is the address that it advertises.
 
-        With `data`, use the peer's socket for long-running requests instead of its control socket.
+        If `data` is true, use the peer's data socket, which is for long-running requests, not its control socket.
 
         Raises:
             trio.BrokenResourceError, trio.TooSlowError: the peer is unreachable, or did not respond within `seconds`.
             InvalidMessageError: the response is malformed or uses another protocol.
         """
-        advertised_address = name
-        link_addresses = self.routes.candidates(self._replica.state, self._replica.node_id, advertised_address, message)
-        if not link_addresses:  # The route table leaves out only the addresses that lead back to this node.
+        addresses = self.routes.candidates(self._replica.state, self._replica.node_id, name, message)  # One per link.
+        if not addresses:  # The route table leaves out only the addresses that lead back to this node.
             raise trio.BrokenResourceError("this is the node's own address")
-        has_other_links = link_addresses != [advertised_address]
+        send_to = partial(self.request_at, message=message, seconds=seconds, data=data)
+        has_other_links = addresses != [name]
         if has_other_links and is_idempotent(message):  # A hedged request may arrive twice.
             with trio.fail_after(seconds):
-                return await self._hedge(advertised_address, link_addresses, message, seconds, data=data)
-        best_address = self.routes.select(advertised_address, link_addresses, trio.current_time())[0]
-        return await self.request_at(best_address, message, seconds, data=data)
+                return await _HedgedRequest(self.routes, name, addresses, send_to).run()
+        working_addresses = self.routes.select(name, addresses, trio.current_time())  # The best link comes first.
+        return await send_to(working_addresses[0])
 
-    async def _hedge(
-        self, advertised_address: str, link_addresses: list[str], message: Message, seconds: float, *, data: bool
-    ) -> Envelope:
-        """Send a hedged request: try another link whenever one fails or goes silent. Return the first response.
 
-        `link_addresses` are the peer's addresses, best link first. `data` selects its socket for long-running requests.
-        If no attempt succeeds, raise an InvalidMessageError if there was one, or else the error of the best link.
-        """
+@dataclass
+class _HedgedRequest:
+    """A request that tries another link to a peer whenever a link fails or goes silent. The first response wins."""
+
+    routes: RouteTable
+    advertised_address: str
+    link_addresses: list[str]  # The best link comes first.
+    send_to: Callable[[str], Awaitable[Envelope]]
+    _first_response: Envelope | None = None
+    _errors: dict[str, Exception] = field(default_factory=dict[str, Exception])  # By address.
+
+    async def run(self) -> Envelope:
+        """Return the first response. Without one, raise any InvalidMessageError, or else the best link's error."""
+        peer_id = self.routes.owner(self.advertised_address)
         started = set[str]()
-        responses = list[Envelope]()
-        errors_by_address = dict[str, Exception]()
-        peer_id = self.routes.owner(advertised_address)
-
-        async def attempt(address: str, all_attempts: trio.CancelScope) -> None:
-            """Try one link. Cancel `all_attempts` once there is a response or every link has failed."""
-            try:
-                response = await self.request_at(address, message, seconds, data=data)
-            except _LINK_ERRORS as error:
-                errors_by_address[address] = error
-            else:
-                # Any node at the advertised address will do, but another address must still lead to the same peer.
-                if address == advertised_address or response.source == peer_id:
-                    responses.append(response)
-                else:
-                    errors_by_address[address] = trio.BrokenResourceError(f"another node answers at {address}")
-            if responses or len(errors_by_address) == len(link_addresses):
-                all_attempts.cancel()
-
-        def select_links() -> list[str]:
-            """Return the links to try now. The result changes as links fail or stop delivering heartbeats."""
-            return self.routes.select(advertised_address, link_addresses, trio.current_time(), failed=errors_by_address)
-
         async with trio.open_nursery() as nursery:
-            while selected := select_links():
-                for address in selected:
+            while addresses := self._select_links():
+                for address in addresses:
                     if address not in started:
                         started.add(address)
-                        nursery.start_soon(attempt, address, nursery.cancel_scope)
+                        nursery.start_soon(self._try_link, address, peer_id, nursery.cancel_scope)
                 await trio.sleep(_RESELECT_SECONDS)
             # No link is left to try. Any attempt that still runs is on a silent link, so do not wait for it.
             nursery.cancel_scope.cancel()
-        if responses:
-            return responses[0]
-        for error in errors_by_address.values():
+        if self._first_response is not None:
+            return self._first_response
+        for error in self._errors.values():
             if isinstance(error, InvalidMessageError):
                 raise error
-        raise next(errors_by_address[address] for address in link_addresses if address in errors_by_address)
+        raise next(self._errors[address] for address in self.link_addresses if address in self._errors)
+
+    def _select_links(self) -> list[str]:
+        """Return the addresses to try now. The result changes as links fail or stop delivering heartbeats."""
+        now = trio.current_time()
+        return self.routes.select(self.advertised_address, self.link_addresses, now, failed=self._errors)
+
+    async def _try_link(self, address: str, peer_id: str | None, all_attempts: trio.CancelScope) -> None:
+        """Record one link's response or error. Cancel `all_attempts` once there is a response or all links failed."""
+        try:
+            response = await self.send_to(address)
+        except _LINK_ERRORS as error:
+            self._errors[address] = error
+        else:
+            # Any node may answer at the advertised address, but every other address must still lead to `peer_id`.
+            if address != self.advertised_address and response.source != peer_id:
+                self._errors[address] = trio.BrokenResourceError(f"another node answers at {address}")
+            elif self._first_response is None:
+                self._first_response = response
+        if self._first_response is not None or len(self._errors) == len(self.link_addresses):
+            all_attempts.cancel()

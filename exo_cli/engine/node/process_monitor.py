@@ -49,9 +49,9 @@ def find_mismatches(state: State, node_id: str, pids: Mapping[str, int]) -> Iter
 
 
 class ProcessMonitor:
-    """Reports lasting mismatches, and kills the processes that outlive their runner.
+    """Reports lasting mismatches as conditions (health alerts), and kills strays: processes that outlive their runner.
 
-    Those can only appear when a runner exits, so an idle node does not scan the process table.
+    Strays can only appear when a runner exits, so an idle node does not scan the process table.
     """
 
     def __init__(
@@ -92,15 +92,16 @@ class ProcessMonitor:
         kill_processes(stray for stray in self._strays if stray.process in previous_strays)
 
     def _list_conditions(self) -> Iterator[Condition]:
-        """Yield a condition for each stray and, if the state is current, for each runner that disagrees with it."""
+        """Yield an alert for each stray process, and each mismatch between the state and this node's processes."""
         replica = self._replica
         for stray in self._strays:
             detail = f"pid {stray.process.pid} does not exit after SIGKILL"
             yield self._board.build(ConditionKind.RUNNER_UNTRACKED, detail, subject=stray.runner_id)
         if not replica.has_current_state(trio.current_time()):
             return
-        queued = (submission.command for submission in replica.follower.outbox)
-        unlogged = {command.runner_id for command in queued if isinstance(command, ReportRunner)}
+        queued_commands = (submission.command for submission in replica.follower.outbox)
+        ids_with_queued_status = {command.runner_id for command in queued_commands if isinstance(command, ReportRunner)}
         for kind, runner_id, detail in find_mismatches(replica.state, replica.node_id, self._runner_pids()):
-            if runner_id not in unlogged:  # A status that is still queued means a bad link to the master instead.
-                yield self._board.build(kind, detail, subject=runner_id)
+            if runner_id in ids_with_queued_status:
+                continue  # The state is merely behind, because the master has not logged this runner's latest status.
+            yield self._board.build(kind, detail, subject=runner_id)

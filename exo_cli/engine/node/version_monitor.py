@@ -18,16 +18,16 @@ PEER_CHECK_SECONDS = 3.0
 
 async def watch_package(package: Package, board: ConditionBoard) -> None:
     """Report PACKAGE_CHANGED while the installed files are not those that this node started with."""
-    previous: str | None = None
+    previous_change: str | None = None
     while True:
         change = await trio.to_thread.run_sync(package.describe_change, abandon_on_cancel=True)
-        if change and previous:  # Require two checks in a row, since a reinstall removes the files for a moment.
+        if change and previous_change:  # Require two checks in a row, since a reinstall briefly removes the files.
             board.report("package", board.build(ConditionKind.PACKAGE_CHANGED, change))
         else:
-            board.report("package")
-        needs_confirmation = change and not previous
+            board.report("package")  # Reporting no conditions clears the previous report.
+        needs_confirmation = change and not previous_change
         await trio.sleep(REINSTALL_SECONDS if needs_confirmation else PACKAGE_CHECK_SECONDS)
-        previous = change
+        previous_change = change
 
 
 async def watch_peer_versions(

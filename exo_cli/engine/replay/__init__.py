@@ -93,14 +93,17 @@ def replay(
 def _fold_in_order(
     source: LogSource, query: ReplayQuery, at: int | str | None, skip_policy: SkipPolicy, *, check: bool, strict: bool
 ) -> tuple[LogFold, int | None]:
-    """Replay a log from its start. Return the fold, and the index of the record that it must have ended on, if any."""
-    server = source.remote  # None unless the log comes from a running upstream server.
-    if at is None and server is not None and server.index >= 0:  # The index is -1 before the first event.
-        at = server.index  # Stop at the state that the server reported, since its log may have grown.
+    """Replay a log from its start up to `at`, which is a record index, a timestamp, or None for the whole log.
+
+    Return the fold and `required_index`. If that index is not None, the caller must check that the fold ended there.
+    """
+    # `remote` is set if the log comes from a running upstream server. Its index is -1 before the first event.
+    if at is None and source.remote is not None and source.remote.index >= 0:
+        at = source.remote.index  # Stop at the state that the server reported, since its log may have grown.
     # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
     needs_checks = check or query.timeline or query.explain is not None
     fold = create_fold(source, check=needs_checks)
-    required_index = query.attach(fold, at)
+    required_index = query.attach(fold, at)  # This sets where the fold stops, and returns that index if `at` gave it.
     fold_source(fold, source, skip_policy, strict=strict)
     return fold, required_index
 
@@ -149,18 +152,20 @@ def _replay_from_sidecar(
     return _build_result(fold, query.build_report(fold_result, path), check=False, strict=strict)
 
 
-def _make_missing_record_error(path: str, fold: LogFold, at: int) -> NotFoundError:
-    """Build the error for the missing record `at`, which lies before the log's start, in a gap, or after its end."""
-    reached = fold.state.index
+def _make_missing_record_error(path: str, fold: LogFold, missing_index: int) -> NotFoundError:
+    """Build the error for a missing record, which lies before the log's start, after its end, or in a gap."""
+    state_index = fold.state.index
     has_applied_nothing = fold.first_index is None
-    if has_applied_nothing and reached > at:  # The log's base state is already past `at`.
-        return make_lookup_error(f"the log {path} begins at record {reached + 1}, after {at}", path)
-    if fold.is_done:  # The fold stopped itself on meeting a later index, so the log has a gap at `at`.
-        # If a record follows the gap, the fold stops short of `at`. If a snapshot follows it, the fold jumps past `at`.
-        stopped_before_gap = reached < at
-        location = f"after record {reached}" if stopped_before_gap else f"before {reached + 1}"
-        return make_lookup_error(f"the log {path} has no record {at}: it has a gap {location}", path, "--check")
-    return make_lookup_error(f"the log {path} has no record {at}; the last record is {reached}", path)
+    if has_applied_nothing and state_index > missing_index:  # The log's initial snapshot is already past the record.
+        return make_lookup_error(f"the log {path} begins at record {state_index + 1}, after {missing_index}", path)
+    message = f"the log {path} has no record {missing_index}"
+    has_read_whole_log = not fold.is_done  # `is_done` means that the fold stopped early, at a later index.
+    if has_read_whole_log:
+        return make_lookup_error(f"{message}; the last record is {state_index}", path)
+    if state_index < missing_index:
+        return make_lookup_error(f"{message}: it has a gap after record {state_index}", path, "--check")
+    # The fold has loaded a snapshot that follows the gap. The records continue right after that snapshot's index.
+    return make_lookup_error(f"{message}: it has a gap before {state_index + 1}", path, "--check")
 
 
 def _build_result(fold: LogFold, item: Replay, *, check: bool, strict: bool) -> Result[Replay]:

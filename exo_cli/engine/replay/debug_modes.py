@@ -360,12 +360,14 @@ def parse_timestamp(text: str | None) -> datetime | None:
 
 def _match_findings(log: InMemoryLog, query: str, names: Names) -> list[Finding]:
     """Return the findings of a log that `query` selects as `KIND`, `ID` or `KIND:ID`. A name may replace the ID."""
-    matches: list[Finding] = []
-    for finding in log.check_invariants(log.placed).sorted_by_index():
-        id_or_name = query.removeprefix(f"{finding.kind}:")
-        if query in {finding.kind, finding.id} or names.matches_id(id_or_name, finding.id):
-            matches.append(finding)
-    return matches
+
+    def is_match(finding: Finding) -> bool:
+        if query in {finding.kind, finding.id}:
+            return True
+        return names.matches_id(query.removeprefix(f"{finding.kind}:"), finding.id)  # `KIND:ID`, `KIND:NAME` or `NAME`
+
+    all_events = log.placed
+    return list(filter(is_match, log.check_invariants(all_events).sorted_by_index()))
 
 
 def _render_test(finding: Finding, log: InMemoryLog, indexed_events: Sequence[IndexedEvent]) -> str:
@@ -419,13 +421,13 @@ def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
     is_id_field = path.endswith(("master", "successor", "node_id", "model_id"))
 
     def predicate(state: State) -> bool:
+        # PATH may contain host and model names. `state.downloads` supplies the model IDs that those names can mean.
         path_with_ids = names.resolve_path(path, state.downloads)
-        actual = _resolve_path(state, path_with_ids)
-        # If VALUE is the host or model name of the ID in the state, compare as if the user had typed that ID.
-        is_name_of_actual = is_id_field and isinstance(actual, str) and names.matches_id(literal.strip('"'), actual)
-        expected = actual if is_name_of_actual else literal_value
+        actual = _get_value_at_path(state, path_with_ids)
+        if is_id_field and isinstance(actual, str) and names.matches_id(literal.strip('"'), actual):
+            return symbol in {"==", "<=", ">="}  # VALUE is a name for the ID in the state, so the two count as equal.
         try:
-            return bool(compare(actual, expected))
+            return bool(compare(actual, literal_value))
         except TypeError:
             return False  # the value is missing or not comparable
 
@@ -439,7 +441,7 @@ def _parse_literal(text: str) -> object:
         return text
 
 
-def _resolve_path(value: object, path: str) -> object:
+def _get_value_at_path(value: object, path: str) -> object:
     """Follow a dotted path through keys and public fields, or return None. A final `.count` gives a mapping's size."""
     while path:
         if isinstance(value, Mapping):

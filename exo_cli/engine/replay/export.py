@@ -33,9 +33,10 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.replay.query import resolve_negative_indexes
-from exo_cli.engine.replay.source import STANDARD_INPUT, LogSource, SkipPolicy, fold_source
+from exo_cli.engine.replay.source import LogSource, SkipPolicy, fold_source
 from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path
 
+_STANDARD_OUTPUT = "-"
 _MISMATCHED_HASH = "0" * 64
 _DEFAULT_HEADER = SegmentHeader(
     version=__version__, cluster_id="", node_id=UNKNOWN_AUTHOR.node, base_index=-1, base_term=0, state_hash="", state={}
@@ -71,7 +72,7 @@ def export_log(
 @contextmanager
 def _open_output(file: str) -> Iterator[BinaryIO]:
     """Open stdout for "-", or create a file, compressed if its name ends in .zst."""
-    if file == STANDARD_INPUT:
+    if file == _STANDARD_OUTPUT:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return
@@ -98,6 +99,11 @@ class ExportWriter:
     first: int | None
     n_records: int = 0
     has_header: bool = False
+
+    @property
+    def has_reached_range(self) -> bool:
+        """Whether the export has begun. If `first` is set, not even a header is written until that record arrives."""
+        return self.first is None or self.has_header
 
     def write_header(self, header: SegmentHeader, state: State, *, diverged: bool) -> None:
         """Write a segment header, redacted if required.
@@ -153,23 +159,18 @@ class ExportFold(LogFold):
             self._feed_header_or_footer(line, size)
 
     def _feed_header_or_footer(self, line: SegmentHeader | SegmentFooter, size: int) -> None:
-        """Apply a header or footer, which checks its state hash. Then export the line if it is in the export range."""
-        # Applying a header can itself end the range, and such a header must still be exported. So look before applying.
-        is_after_range = self.is_done
-        had_diverged = self.diverged
-        super().feed(line, size)
-        diverges_here = self.diverged and not had_diverged  # This line is the first whose state hash is wrong.
+        """Apply a segment's header or footer (its closing line), and export the line if it is in range."""
+        is_past_range = self.is_done  # An earlier line has reached the last index to export.
+        is_in_range = self._writer.has_reached_range and not is_past_range
+        had_hash_mismatch = self.diverged
+        super().feed(line, size)  # This sets `diverged` for good if the line's state hash is wrong.
+        is_first_hash_mismatch = self.diverged and not had_hash_mismatch
         if isinstance(line, SegmentHeader):
             self._last_header = line
-        # If the range has a start index, the writer writes nothing, not even a header, until that record arrives.
-        has_start_index = self._writer.first is not None
-        is_before_range = has_start_index and not self._writer.has_header
-        if is_before_range or is_after_range:
-            return
-        if isinstance(line, SegmentHeader):
-            self._writer.write_header(line, self.state, diverged=diverges_here)
-        else:
-            self._writer.write_closing(line, self.state, diverged=diverges_here)
+            if is_in_range:
+                self._writer.write_header(line, self.state, diverged=is_first_hash_mismatch)
+        elif is_in_range:
+            self._writer.write_closing(line, self.state, diverged=is_first_hash_mismatch)
 
 
 class UpstreamExportFold(UpstreamFold):

@@ -37,6 +37,7 @@ from exo_cli.engine.replay.remedies import choose_remedy, has_given_up
 from exo_cli.engine.store.catalogue import shorten_model_name
 
 CRASH_LOOP_FAILURES = 3
+_MIN_RECURRING_COUNT = 3
 MAX_REJECTIONS = 20
 # The context that a suggested query shows around an incident's first record.
 _RECORDS_BEFORE = 5
@@ -117,14 +118,15 @@ def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:
 def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> reports.Incident:
     """Convert an incident to its output form, with names for IDs, its recurrence pattern, effects and remedy."""
     pattern = measure_pattern(incident)
-    start = pattern.first
+    start = pattern.first  # If the fault recurred, `incident.start` may belong to a later occurrence.
     end = incident.end
     status = _classify_status(incident, start)
     model_ids, instance_ids = _list_affected_ids(incident)
     kind = _get_reported_kind(incident)
     if kind == "runner_crashed" and pattern.count >= CRASH_LOOP_FAILURES:
         kind = "crash_loop"
-    is_recurring = pattern.count >= CRASH_LOOP_FAILURES or bool(incident.occurrences)
+    is_merged_from_repeats = bool(incident.occurrences)  # Even two repeats are merged if they are close together.
+    is_recurring = is_merged_from_repeats or pattern.count >= _MIN_RECURRING_COUNT
     # A log without timestamps comes from upstream exo, where this CLI's commands do not apply.
     remedy = choose_remedy(incident, fold, names, is_recurring=is_recurring) if fold.timed else None
     command, advice = split_hint(remedy or "")
@@ -162,22 +164,17 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
 
 
 def _classify_status(incident: Incident, first_occurrence: Position) -> Literal["ongoing", "recovered", "ended"]:
-    """Classify an incident as "ongoing", "recovered", or "ended", which means over without a recovery.
-
-    If the fault recurred, `first_occurrence` may be earlier than `incident.start`.
-    """
+    """Classify an incident as "ongoing", "recovered", or "ended", which means over without a recovery."""
     if incident.end is None:
         return "ongoing"
-    if incident.end == first_occurrence:  # It had no duration, so there was nothing to recover from.
+    has_no_duration = incident.end == first_occurrence
+    machine_removed_at = incident.cleared if incident.is_retired else None
+    if has_no_duration or incident.end == machine_removed_at:
         return "ended"
-    # Retiring a machine (removing it for good) sets `cleared`. An incident that ends at that moment did not recover.
-    if incident.is_retired and incident.end == incident.cleared:
-        return "ended"
-    is_impairment = incident.condition is not None  # For example, a lossy link.
-    if is_impairment:  # The impairment is gone, whatever became of the models.
-        return "recovered"
-    no_model_came_back = all(outage.status in {"deleted", "superseded"} for outage in incident.outages)
-    return "ended" if incident.outages and no_model_came_back else "recovered"
+    is_impairment = incident.condition is not None  # For example, a lossy link. It recovers regardless of the models.
+    has_no_outages = not incident.outages
+    has_model_returned = any(outage.status not in {"deleted", "superseded"} for outage in incident.outages)
+    return "recovered" if is_impairment or has_no_outages or has_model_returned else "ended"
 
 
 def _list_affected_ids(incident: Incident) -> tuple[list[str], list[str]]:
@@ -212,14 +209,14 @@ def _describe_pattern(pattern: Pattern) -> reports.Pattern:
 
 def _describe_consequences(incident: Incident, names: Names) -> list[reports.Consequence]:
     """Describe each distinct fault that an incident caused, with the time of its first occurrence and its count."""
-    # Two kinds of incidents include the repeats of their root fault in their own count, so those are not listed again:
-    # an incident that was merged from several occurrences, and an impairment (`condition`).
-    counts_own_repeats = bool(incident.occurrences) or incident.condition is not None
+    faults = incident.consequences
+    is_merged_from_repeats = bool(incident.occurrences)
+    is_impairment = incident.condition is not None
+    if is_merged_from_repeats or is_impairment:
+        # Leave out the repeats of the root fault, because such an incident's own count already includes them.
+        faults = [fault for fault in faults if fault.signature != incident.signature]
     items: dict[tuple[str, ...], reports.Consequence] = {}
-    for fault in incident.consequences:
-        repeats_root_fault = fault.signature == incident.signature  # All repeats of a fault have the same signature.
-        if repeats_root_fault and counts_own_repeats:
-            continue
+    for fault in faults:
         new_item: reports.Consequence = {
             "kind": _get_reported_kind(fault),
             "at": format_rfc3339(fault.start.at),
@@ -229,7 +226,7 @@ def _describe_consequences(incident: Incident, names: Names) -> list[reports.Con
             "cause": names.substitute(fault.note or fault.cause),
             "count": 0,
         }
-        key = (*fault.signature, fault.peer_id)
+        key = (*fault.signature, fault.peer_id)  # The same fault on a link to another peer is not a repeat.
         item = items.setdefault(key, new_item)  # A repeat keeps the first occurrence's item, and adds to its count.
         item["count"] += fault.count
     return list(items.values())
@@ -279,24 +276,26 @@ def _describe_interruptions(incident: Incident) -> str:
 def _describe_absences(incident: Incident) -> Iterator[str]:
     """Yield a clause for each node that was lost, stopped or incompatible: whether it was retired or has rejoined.
 
-    A last clause names any other absent nodes that must rejoin before the incident can be known to have ended.
+    The end of an incident may be unknown until further nodes rejoin (`awaited_ids`). A last clause names those nodes.
     """
     faults = sorted(incident.faults, key=lambda fault: fault.detected.index)
     absences = [fault for fault in faults if fault.kind in ABSENCE_KINDS]
     last_absence_by_node = {fault.node_id: fault for fault in absences}
+    has_node_with_several_faults = len(absences) > len(last_absence_by_node)
     # A node with another version is first lost and then refused, which is one absence recorded as two faults.
-    has_repeat_absences = len(absences) > len(last_absence_by_node) and incident.kind != "version_mismatch"
+    was_any_node_absent_twice = has_node_with_several_faults and incident.kind != "version_mismatch"
     for node_id, fault in last_absence_by_node.items():
         if fault.is_retired:
             yield f"{node_id} was retired"
         elif fault.cleared is None:
             yield f"{node_id} has not rejoined"
-        elif has_repeat_absences:
+        elif was_any_node_absent_twice:
             yield f"{node_id} rejoined each time"
         else:
             yield f"{node_id} rejoined {_format_delay(incident.start, fault.cleared)}"
-    if awaited := ", ".join(node_id for node_id in incident.awaited_ids if node_id not in last_absence_by_node):
-        yield f"whether it has ended is unknown while {awaited} is away"
+    other_absent_ids = [node_id for node_id in incident.awaited_ids if node_id not in last_absence_by_node]
+    if other_absent_nodes := ", ".join(other_absent_ids):
+        yield f"whether it has ended is unknown while {other_absent_nodes} is away"
 
 
 def _measure_seconds(start: Position, end: Position | None) -> float | None:
@@ -347,7 +346,7 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
         at_option = ["--at", str(fold.state.index)] if stopped_before_log_end else []
         return ["--why", instance_id, *at_option]
     from_option = ["--from", str(max(0, incident.start.index - _RECORDS_BEFORE))]
-    if not _has_history_to_explain(incident, fold):  # Show the nearby records instead.
+    if not (_has_node_at_fault(incident) and _is_start_in_log(incident, fold)):  # Show the nearby records instead.
         return ["--events", *from_option, "--to", str(incident.start.index + _RECORDS_AFTER)]
     subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
     return ["--explain", subject, *from_option]
@@ -363,13 +362,16 @@ def _find_down_instance(incident: Incident, fold: LogFold) -> str | None:
     return None
 
 
-def _has_history_to_explain(incident: Incident, fold: LogFold) -> bool:
-    """Return whether a node or runner is at fault, and the log has the record at which the incident began."""
-    precedes_first_record = incident.start.index < (fold.first_index or 0)
-    # An incident that is known only from a state snapshot has no start time, even if the log's records have times.
-    is_from_snapshot = fold.timed and incident.start.at is None
-    has_no_node_at_fault = incident.kind in {"master_changed", "request_migrated"} or not incident.node_id
-    return not (precedes_first_record or is_from_snapshot or has_no_node_at_fault)
+def _has_node_at_fault(incident: Incident) -> bool:
+    return bool(incident.node_id) and incident.kind not in {"master_changed", "request_migrated"}
+
+
+def _is_start_in_log(incident: Incident, fold: LogFold) -> bool:
+    """Return whether the replayed log (`fold`) contains the record at which an incident began."""
+    records_have_timestamps = fold.timed
+    if records_have_timestamps and incident.start.at is None:
+        return False  # An incident without a start time was found in a state snapshot, not in a record.
+    return incident.start.index >= (fold.first_index or 0)
 
 
 def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:

@@ -2,6 +2,7 @@
 
 A sidecar holds state checkpoints, a posting list per entity, compressed blocks of rendered event rows, and findings. It
 is valid while the resolved path, size, mtime and inode of every log file are unchanged.
+A fold is a replay in progress. A checkpoint (`SeekPoint`) has all that a fold needs to resume in mid-log.
 """
 
 import hashlib
@@ -35,7 +36,7 @@ from exo_cli.engine.replay.source import LogSource, SkipPolicy
 VERSION = 11
 BLOCK_ROWS = 256
 MAX_SIDECARS = 8
-_RECORD_MAX = (1 << 63) - 1  # SQLite's largest integer
+_SQLITE_MAX_INTEGER = (1 << 63) - 1
 _STALE_TEMP_SECONDS = 3600.0  # older temporary files are considered abandoned
 _SCHEMA = """
 CREATE TABLE fact (name TEXT PRIMARY KEY, value TEXT);
@@ -138,17 +139,22 @@ class Sidecar:
         query = "SELECT record, latest, path, start, line, mark, state, incidents FROM checkpoint"
         order = " ORDER BY record DESC LIMIT 1"
         if record is not None:
-            db_row = self._db.execute(f"{query} WHERE record <= ?{order}", (min(record, _RECORD_MAX),)).fetchone()
+            cursor = self._db.execute(f"{query} WHERE record <= ?{order}", (min(record, _SQLITE_MAX_INTEGER),))
         elif time is not None:
-            db_row = self._db.execute(f"{query} WHERE latest <= ?{order}", (time,)).fetchone()
+            cursor = self._db.execute(f"{query} WHERE latest <= ?{order}", (time,))
         else:
-            db_row = self._db.execute(query + order).fetchone()
-        if db_row is None:
+            cursor = self._db.execute(query + order)
+        values = cursor.fetchone()
+        if values is None:
             return None
-        index, latest_time, path, offset, line_number, metadata, state, compressed_incidents = db_row
-        start = ScanPosition(os.fsdecode(path), offset, line_number, index)
-        incidents = IncidentTracker.load(self._decompressor.decompress(compressed_incidents))
-        return SeekPoint(start, latest_time, json.loads(metadata), self._decompress_json(state), incidents)
+        row = sqlite3.Row(cursor, values)
+        return SeekPoint(
+            start=ScanPosition(os.fsdecode(row["path"]), offset=row["start"], number=row["line"], record=row["record"]),
+            incidents=IncidentTracker.load(self._decompressor.decompress(row["incidents"])),
+            latest_time=row["latest"],
+            metadata=json.loads(row["mark"]),
+            state=self._decompress_json(row["state"]),
+        )
 
     def list_entities(self, entity_type: str) -> list[EntityKey]:
         """Return all entities of one type, in order of first appearance."""
@@ -246,14 +252,16 @@ class _Indexer:
         self.n_postings = 0
 
     def save_checkpoint(self, fold: LogFold, entry: ScannedLine) -> None:
-        """Save a checkpoint after a log line, at most once per record index."""
-        if fold.state.index == self.last_checkpoint_index:
+        """Save a checkpoint after `entry`, the log line that `fold` applied last. Save at most one per record index."""
+        record_index = fold.state.index
+        if record_index == self.last_checkpoint_index:
             return
-        self.last_checkpoint_index = fold.state.index
+        self.last_checkpoint_index = record_index
         path = str(Path(entry.path).resolve())
-        line_end = ScanPosition(path, offset=entry.offset + entry.size, number=entry.number, record=fold.state.index)
-        checkpoint = SeekPoint(line_end, self.latest_time, fold.checkpoint(), fold.state.dump(), fold.incidents)
-        self.sidecar.add_checkpoint(checkpoint)
+        line_end = ScanPosition(path, offset=entry.offset + entry.size, number=entry.number, record=record_index)
+        fold_metadata = fold.checkpoint()  # This has only the fold's counters and findings, not the cluster state.
+        cluster_state = fold.state.dump()
+        self.sidecar.add_checkpoint(SeekPoint(line_end, self.latest_time, fold_metadata, cluster_state, fold.incidents))
 
 
 def open_or_build_sidecar(source: LogSource, cache: Path) -> Sidecar | None:

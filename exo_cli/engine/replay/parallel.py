@@ -3,6 +3,7 @@
 The result is valid only if each partition ends at the index and state hash where the next begins. Otherwise the caller
 falls back to a sequential replay, which reports the problem. Incidents can span partitions, so workers spool their
 signals (the events that matter to incident tracking) and the parent correlates them in order.
+A fold is the object that replays log lines. Its checkpoint has its counters, and a torn tail is an incomplete record.
 """
 
 import json
@@ -126,18 +127,22 @@ def _relay_progress(progress_read_fd: int) -> None:
 
 
 def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker) -> LogFold:
-    """Restore the last partition's fold, with counters combined from all partitions."""
+    """Combine the results of `fold_partition` into one fold that has replayed the whole log.
+
+    The state and any torn tail come from the last partition. `incidents` has already seen every partition's signals.
+    """
     fold = LogFold()
     last_result = results[-1]
-    checkpoints = [result["mark"] for result in results]  # "mark" holds a worker's `LogFold.checkpoint()`.
-    first_indexes = [checkpoint["first_index"] for checkpoint in checkpoints if checkpoint["events"]]
+    checkpoints = [result["checkpoint"] for result in results]
+    first_indexes = [checkpoint["first_index"] for checkpoint in checkpoints if checkpoint["events"] > 0]
     last_times = [checkpoint["last_at"] for checkpoint in checkpoints if checkpoint["last_at"]]
-    merged_checkpoint = last_result["mark"] | {
-        "events": sum(checkpoint["events"] for checkpoint in checkpoints),
+    merged_checkpoint = last_result["checkpoint"] | {
+        "events": sum(checkpoint["events"] for checkpoint in checkpoints),  # The number of events applied.
         "first_index": first_indexes[0] if first_indexes else None,
         "last_at": last_times[-1] if last_times else None,
     }
-    fold.resume(load(last_result["state"]), merged_checkpoint, incidents)
+    final_state = load(last_result["state"])
+    fold.resume(final_state, merged_checkpoint, incidents)
     if (torn := last_result["torn_tail"]) is not None:
         fold.record_torn_tail(torn["path"], torn["offset"], torn["bytes"])
     return fold
@@ -146,36 +151,38 @@ def _merge_results(results: Sequence[dict[str, Any]], incidents: IncidentTracker
 def fold_partition(
     files: Sequence[Path], on_signal: SignalSink, *, is_first: bool, is_last: bool, tick: Callable[[], object]
 ) -> dict[str, Any] | None:
-    """Replay one partition of a log, and return its checkpoint (under "mark"), final state and any torn tail.
+    """Replay one partition of a log, and return its checkpoint, final state and any torn tail.
 
     Return None if the log violates an invariant, has a wrong state hash, or has an incomplete record before its end.
 
     Args:
-        files: The partition's segments. Unless it is the last partition, the next one's first segment follows them.
+        files: The partition's segments. Unless `is_last`, they are followed by the next partition's first segment.
         on_signal: Receives the events that matter to incident tracking.
         tick: Reports progress.
     """
     fold = LogFold()
-    # The first line is a header whose snapshot produces signals. The previous partition has already covered those.
+    # Ignore the signals of the first header, because the previous partition has already covered its snapshot.
     fold.on_signal = on_signal if is_first else _ignore_signal
-    for number, path in enumerate(files):
-        is_final_file = number == len(files) - 1
+    for path in files:
+        is_last_segment_of_log = is_last and path == files[-1]
+        belongs_to_next_partition = not is_last and path == files[-1]
         for entry in scan_log(path):
             if isinstance(entry, TornTail):
-                if not (is_final_file and is_last):  # Only the very end of the log may be incomplete.
+                if not is_last_segment_of_log:
                     return None
                 fold.record_torn_tail(entry.path, entry.offset, entry.bytes)
             elif isinstance(entry, ScannedLine):
                 fold.feed(entry.line, entry.size)
-                fold.on_signal = on_signal  # From the second line on, every partition passes its signals on.
+                if fold.on_signal is _ignore_signal:  # That line was the first header.
+                    fold.on_signal = on_signal
                 if entry.number % _TICK_RECORDS == 0:
                     tick()
-                if is_final_file and not is_last and isinstance(entry.line, SegmentHeader):
-                    break  # This is the next partition's header. Feeding it has verified this partition's final state.
+                if belongs_to_next_partition and isinstance(entry.line, SegmentHeader):
+                    break  # Only the header is needed. Feeding it has verified this partition's final state.
     result = fold.result()
     if result["findings"] or fold.diverged:
         return None
-    return {"mark": fold.checkpoint(), "state": result["state"], "torn_tail": fold.torn_tail}
+    return {"checkpoint": fold.checkpoint(), "state": result["state"], "torn_tail": fold.torn_tail}
 
 
 def _ignore_signal(_signal: Signal, _index: int, _at: datetime | None) -> None:

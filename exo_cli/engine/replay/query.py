@@ -1,7 +1,8 @@
 """Replay queries: entity histories, filtered events, statistics, timelines and planner explanations.
 
 A fold replays a log and passes each event to its observers. An entity is a node, model, instance, runner, task or
-download. A sidecar is the cached SQLite index of a large log.
+download. A sidecar is the cached SQLite index of a large log. A journal is a node's local diagnostic file, which notes
+rejections and failures that may never reach the log. A request is a generation task, and goes by its task ID.
 """
 
 import re
@@ -204,7 +205,7 @@ class ReplayQuery:
         return self._is_why_task or self.stats or self.timeline or self.on_event is not None or self.last is not None
 
     def load_history(self, sidecar: Sidecar, fold: LogFold) -> None:
-        """Load the entity history from a sidecar instead of observing every event."""
+        """Load the `--explain` history from a sidecar instead of observing every event."""
         if self._history is None:
             return
         indexes_by_entity = _find_record_indexes(sidecar, self._history.id_prefix, Names.of_fold(fold))
@@ -213,27 +214,27 @@ class ReplayQuery:
             for index in indexes:
                 if self._is_in_range(index):
                     entities_by_index.setdefault(index, []).append(entity)
-                else:
+                else:  # The range has no end when a sidecar is used. An error message may cite this earlier match.
                     self._last_match_before_range = max(index, self._last_match_before_range or 0)
-        # A long history is truncated, so add placeholders first and read only the rows that remain.
+        # `add_row` drops rows once a history gets long. Add cheap placeholders, then read only the rows that it kept.
         for index in sorted(entities_by_index):
             placeholder = cast("EventRow", {"index": index})
             self._history.add_row(entities_by_index[index], placeholder)
         self._history.fill_rows(sidecar.read_rows)
 
     def build_report(self, result: FoldResult, path: str) -> Replay:
-        """Add the incidents and the query's answers to the result of the attached fold. Raises NotFoundError."""
-        fold = self._fold
+        """Add the incidents and the query's answers to a finished replay's `result`, in place. Raises NotFoundError."""
+        report = cast("Replay", result)  # A `Replay` is a `FoldResult` with the keys that are added below.
+        first_index = self.first or 0
         period = Period(self.first, self.last, self.since, self.until)
-        incidents = describe_incidents(fold, path, period)
-        report = cast("Replay", result)
-        report["incidents"] = incidents
-        report["incidents_omitted"] = fold.incidents.count_omitted(self.first or 0)
-        report["hosts"] = fold.incidents.host_names
+        report["incidents"] = describe_incidents(self._fold, path, period)
+        tracker = self._fold.incidents  # The tracker remembers all host names, but only a limited number of incidents.
+        report["incidents_omitted"] = tracker.count_omitted(first_index)
+        report["hosts"] = tracker.host_names
         if self._history is not None:
             self._check_history_in_range(self._history, path)
             log_paths = (path, *self.peer_logs)
-            report["history"] = _build_history(self._history, fold, report, log_paths, first=self.first or 0)
+            report["history"] = _answer_explain(self._history, self._fold, report, log_paths, first_index)
         if self.why is not None:
             self._answer_why(self.why, report, path)
         if self._statistics is not None:
@@ -250,29 +251,30 @@ class ReplayQuery:
             )
 
     def _answer_why(self, subject: str, report: Replay, path: str) -> None:
-        """Add the `--why` answer to `report`. `subject` is first looked up as an instance or host, then as a task."""
+        """Add the `--why` answer to `report`. Look `subject` up as an instance or host first, then as a request."""
         causes, runner_verdicts = explain_causes(self._fold, subject, self.node or "", report["incidents"])
         report["causes"] = causes  # One for each matching instance or host.
-        report["why"] = runner_verdicts  # What each matching runner does next, or why it cannot proceed.
+        report["why"] = runner_verdicts  # Despite its name, this key only says what each runner does next or awaits.
         if causes:
             return
 
-        task_analyzer = self._requests  # None unless `subject` looks like a task ID.
-        if task_analyzer is None:
+        request_analyzer = self._requests  # None unless `subject` looks like the ID of a request.
+        if request_analyzer is None:
             location = f" on node {self.node!a}" if self.node else ""
             message = f"no placed or recently deleted instance matches {subject!a}{location}"
-            raise make_lookup_error(message, path, "--filter", "type=InstanceCreated", query=("--why", subject))
-        is_known_task = bool(task_analyzer.matches)
-        if is_known_task and self.node:
+            hint_options = ("--filter", "type=InstanceCreated")  # Suggest a replay that lists the log's instances.
+            raise make_lookup_error(message, path, *hint_options, query=("--why", subject))
+        if request_analyzer.matches and self.node:
             raise UsageError("--node cannot be used with --why TASK", "exo replay LOG --why TASK")
-        report["request"] = _build_request_report(task_analyzer, self.names, path)
+        report["request"] = _build_request_report(request_analyzer, self.names, path)  # Raises if no request matches.
 
     def build_timeline(self, report: Replay, path: str) -> Timeline:
-        """Return the timeline of a finished replay, with the incidents in its range."""
-        timeline = self._timeline.to_dict(report["findings"], read_journal_entries(path, "refused"), self._fold.state)
-        for lane in timeline["lanes"]:  # A lane is the row of one node, instance or runner. No ID means no name.
-            lane["host"] = lane["node_id"] and self.names.format_host(lane["node_id"])
-            lane["model"] = lane["model_id"] and shorten_model_name(lane["model_id"])
+        """Return the timeline of a finished replay, together with the findings and incidents of its `report`."""
+        rejections = read_journal_entries(path, "refused")  # The timeline marks each rejected report of a runner.
+        timeline = self._timeline.to_dict(report["findings"], rejections, self._fold.state)
+        for lane in timeline["lanes"]:  # A lane is the row of one node, instance or runner.
+            lane["host"] = lane["node_id"] and self.names.format_host(lane["node_id"])  # None for an instance's lane.
+            lane["model"] = lane["model_id"] and shorten_model_name(lane["model_id"])  # None for a node's lane.
         timeline["incidents"] = report["incidents"]
         timeline["incidents_omitted"] = report["incidents_omitted"]
         return timeline
@@ -329,14 +331,14 @@ def _parse_filter(text: str) -> tuple[str, str]:
 
 
 def _find_record_indexes(sidecar: Sidecar, query: str, names: Names) -> Mapping[EntityKey, Sequence[int]]:
-    """Return the indexes of the records that mention each entity that has `query` as its ID prefix or its name."""
-    postings = sidecar.find_postings(query)
+    """Find entities by ID prefix or by name. Map each entity to the indexes of the records that mention it."""
+    indexes_by_entity = sidecar.find_postings(id_prefix=query)
     for entity_type in NAMED_TYPES:
         for entity in sidecar.list_entities(entity_type):
             if names.matches(query, entity):
                 _, entity_id = entity
-                postings[entity] = sidecar.find_postings(entity_id)[entity]
-    return postings
+                indexes_by_entity[entity] = sidecar.find_postings(id_prefix=entity_id)[entity]
+    return indexes_by_entity
 
 
 def _build_request_report(analyzer: RequestAnalyzer, names: Names, path: str) -> RequestReport:
@@ -375,31 +377,33 @@ def _select_entities(history: EntityHistory, names: Names, path: str) -> list[En
     return entities
 
 
-def _build_history(history: EntityHistory, fold: LogFold, report: Replay, paths: Sequence[str], first: int) -> History:
-    """Build the answer to `--explain`: an entity's events, findings and incidents, and what its nodes noted locally.
+def _answer_explain(
+    collector: EntityHistory, fold: LogFold, report: Replay, log_paths: Sequence[str], first_index: int
+) -> History:
+    """Build the answer to `--explain`: an entity's events, findings, incidents, journal entries and runner output.
 
-    `paths` has the replayed log first, then those of other nodes. Beside each log are the output of the node's runners
-    and the node's journal, a diagnostic file. `first` is the record index from which `history` was collected.
+    `collector` has gathered the events from `first_index` on. `log_paths` has the replayed log, then other nodes' logs.
     """
     names = Names.of_fold(fold)
-    entities = _select_entities(history, names, paths[0])
-    _, entity_id = entities[0]  # They all have the same ID.
+    entities = _select_entities(collector, names, log_paths[0])
+    _, entity_id = entities[0]  # Each entity is a (type, ID) pair. The selected entities differ only in type.
     findings = [finding for finding in report["findings"] if finding_mentions(finding, entity_id)]
-    event_rows = history.get_rows(entity_id)
+    event_rows = collector.get_rows(entity_id)
     had_shutdown = _has_runner_shutdown(event_rows, entity_id)
 
-    # Search the journals for the rejections and failures that `event_rows` lacks.
+    # Find the journal entries that have no counterpart in `event_rows`. That requires the rows to be complete.
     related_ids = _expand_with_runner_ids(fold.state, entity_id)
-    complete_from_index = max(first, history.resume_index or 0)  # A long history omits rows before `resume_index`.
-    journals = (iter_unlogged_entries(path, related_ids, event_rows, complete_from_index) for path in paths)
-    runner_outputs = (tail_runner_log(path, entity_id) for path in paths)  # Empty except on the runner's own node.
+    index_after_omitted_rows = collector.resume_index or 0  # The collector drops the middle of a long history.
+    complete_from_index = max(first_index, index_after_omitted_rows)
+    journals = (iter_unlogged_entries(path, related_ids, event_rows, complete_from_index) for path in log_paths)
+    runner_outputs = (tail_runner_log(path, entity_id) for path in log_paths)  # Empty except on the runner's own node.
     return {
         "id": entity_id,
         "name": names.substitute(entity_id),
         "entity_types": [entity_type for entity_type, _ in entities],
         "records": event_rows,
-        "records_omitted": history.n_omitted,
-        "resume_index": history.resume_index,
+        "records_omitted": collector.n_omitted,
+        "resume_index": collector.resume_index,
         "final_state": describe_final_state(fold.state, entities[0], had_shutdown=had_shutdown),
         "findings": findings,
         "incidents": [entry for entry in report["incidents"] if incident_mentions(entry, entity_id)],

@@ -23,9 +23,8 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     if not (is_ongoing or may_recur):
         return None
     open_outages = [outage for outage in incident.outages if outage.end is None]
-    for remedy in _list_candidate_remedies(incident, open_outages, fold, names, is_recurring=is_recurring):
-        if remedy:
-            return remedy
+    if remedies := _list_candidate_remedies(incident, open_outages, fold, names, is_recurring=is_recurring):
+        return remedies[0]
     # Nothing specific applies. If the fault concerns a model's files, suggest downloading them.
     if not incident.model_id:
         return "exo status"
@@ -35,24 +34,24 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
 
 def _list_candidate_remedies(
     incident: Incident, outages: list[Outage], fold: LogFold, names: Names, *, is_recurring: bool
-) -> list[str | None]:
-    """List the remedies for an incident and its open outages, best first. Those that do not apply are None or empty."""
+) -> list[str]:
+    """List the remedies that apply to an incident and its open outages, best first."""
     has_given_up_on_any = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
-    # The best remedies bring a model back: placing a deleted model again, or fixing a failure whose cause is known.
+    # Best: place a deleted model again, or fix the known cause of a failed runner or download.
     remedies = [_suggest_placement(outage, fold) for outage in outages]
-    failed_outages = _list_outages_due_to_failure(incident, outages, fold)
-    remedies += [_suggest_failure_fix(outage, fold, allows_generic=False) for outage in failed_outages]
-    # Next, address the fault itself. Preventing its return would not revive an instance that the cluster gave up on.
+    fixable_outages = _omit_outages_caused_by_node_or_link(incident, outages, fold)
+    remedies += [_suggest_failure_fix(outage, fold, allows_generic=False) for outage in fixable_outages]
+    # Next: address the fault itself. Skip prevention if a model is no longer retried, since it would stay down anyway.
     if is_recurring and not has_given_up_on_any:
         remedies.append(_suggest_prevention(incident, fold, names))
     remedies += [fault.remedy for fault in incident.faults if fault.cleared is None]
-    # Last comes generic advice, such as a restart. A restart is needless while the cluster still retries by itself.
+    # Last: look for a fix again, now for every outage. Allow generic advice (a restart) once retries have stopped.
     remedies += [_suggest_failure_fix(outage, fold, allows_generic=has_given_up(outage, fold)) for outage in outages]
     remedies += [_suggest_last_resort(incident, outage, fold) for outage in outages]
-    return remedies
+    return [remedy for remedy in remedies if remedy]
 
 
-def _list_outages_due_to_failure(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
+def _omit_outages_caused_by_node_or_link(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
     """Return the outages that a failed runner or download is to blame for, rather than an impaired node or link."""
     has_active_impairment = incident.condition is not None and incident.cleared is None
     if has_active_impairment:
@@ -95,10 +94,9 @@ def _suggest_failure_fix(outage: Outage, fold: LogFold, *, allows_generic: bool)
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
     """Return a remedy that keeps a recurring fault from returning, or None if there is none."""
-    # An impairment (`condition`) comes with its own remedy. The exception is a runner's impairment that has cleared:
-    # its remedy, such as restarting the stalled runner, no longer applies.
-    is_cleared_runner_fault = bool(incident.runner_id) and incident.cleared is not None
-    if incident.condition is not None and not is_cleared_runner_fault:
+    has_own_remedy = incident.condition is not None  # A logged condition, such as a lossy link, comes with a remedy.
+    has_runner_recovered = bool(incident.runner_id) and incident.cleared is not None
+    if has_own_remedy and not has_runner_recovered:  # A remedy such as a restart is useless once the runner works.
         command, advice = split_hint(incident.remedy)
         return Hint(command, f"it keeps returning: {advice}")
     if (remedy := _suggest_root_cause_fix(incident, fold, names)) is not None:
@@ -107,10 +105,10 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
     if incident.kind == "files_damaged":
         verify_command = f"exo models verify {quote(incident.model_id)}"
         return Hint(verify_command, f"check the disk of {host}, and what else writes to it")
-    is_over = incident.end is not None
-    if incident.kind in RUNNER_KINDS or is_over:
-        return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
-    return None  # The caller goes on to the remedies of the ongoing faults and outages.
+    is_ongoing = incident.end is None
+    if is_ongoing and incident.kind not in RUNNER_KINDS:
+        return None  # Advice to read the logs would outrank the remedy for the ongoing fault.
+    return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
 
 
 def _suggest_root_cause_fix(incident: Incident, fold: LogFold, names: Names) -> str | None:

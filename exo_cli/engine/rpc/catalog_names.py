@@ -51,12 +51,14 @@ class ResolvedName(NamedTuple):
 
 
 async def find_entry(node: ModelHost, name: str) -> CatalogEntry | None:
-    """Return the catalog entry called `name` if it has two formats, unless a local model or GGUF file has that name."""
-    if (entry := load_catalog().get(name)) is None or entry.gguf is None:
+    """Return the catalog entry `name` if it has both an MLX and a GGUF format, and no local model has that name."""
+    entry = load_catalog().get(name)
+    if entry is None or entry.gguf is None:
         return None
 
     def is_local() -> bool:
-        is_local_folder = node.store.expand_name(name) == name  # Only such a folder keeps the name from expanding.
+        # `expand_name` turns a catalog name into a repository ID, but keeps the name if a local folder has that name.
+        is_local_folder = node.store.expand_name(name) == name
         return is_local_folder or bool(find_gguf_file(node.store.locations, name))
 
     return None if await trio.to_thread.run_sync(is_local) else entry
@@ -111,24 +113,24 @@ def without_other_models(state: State, model_ids: Collection[str]) -> State:
 
 
 async def add_related_formats(node: ModelHost, name: str, request: PlacementRequest) -> PlacementRequest:
-    """Add the model's other format and its smaller quantizations to a request that has a single format.
+    """Add a model's other format (MLX or GGUF) and its smaller quantizations to a request that has a single format.
 
     The planner chooses among a request's `formats`. Its `substitutes` are only suggested if the model does not fit.
     `name` is what the user typed: a catalog name, which allows either format, or the ID or path of one format.
     """
-    [own_format] = request.formats
-    model_id = own_format.card.model_id
+    [requested_format] = request.formats
+    model_id = requested_format.card.model_id
     entry = next((entry for entry in load_catalog().values() if model_id in entry.model_ids), None)
-    if entry is None:
+    if entry is None:  # The model is not in the catalog.
         return request
-    available_ids = await list_available(node, entry)
-    own_format = replace(own_format, is_stored=model_id in available_ids)
-    other_formats = [model for model in list_entry_formats(entry, available_ids) if model.card.model_id != model_id]
-    smaller = [model for relative in _list_smaller_entries(entry) for model in list_entry_formats(relative)]
-    user_gave_catalog_name = await find_entry(node, name) is not None
-    if user_gave_catalog_name:  # A request's `name` field is only for a catalog name.
-        return replace(request, formats=[own_format, *other_formats], name=name, substitutes=smaller)
-    return replace(request, formats=[own_format], substitutes=[*other_formats, *smaller])
+    stored_ids = await list_available(node, entry)
+    requested_format = replace(requested_format, is_stored=model_id in stored_ids)
+    other_formats = [each for each in list_entry_formats(entry, stored_ids) if each.card.model_id != model_id]
+    smaller_formats = [each for smaller in _list_smaller_entries(entry) for each in list_entry_formats(smaller)]
+    user_allows_either_format = await find_entry(node, name) is not None
+    if user_allows_either_format:
+        return replace(request, formats=[requested_format, *other_formats], name=name, substitutes=smaller_formats)
+    return replace(request, formats=[requested_format], substitutes=[*other_formats, *smaller_formats])
 
 
 def _list_smaller_entries(entry: CatalogEntry) -> list[CatalogEntry]:

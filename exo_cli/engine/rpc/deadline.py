@@ -25,6 +25,7 @@ class WaitDeadline:
         self.seconds = IDLE_TIMEOUT_SECONDS if seconds is None else seconds
         self.expires_at = trio.current_time() + self.seconds
         self._baselines = dict[tuple[str, str, str], int]()  # The values to exceed in order to count as progress.
+        self._last_downloaded_bytes = dict[tuple[str, str, str], int]()
         self._scope: trio.CancelScope | None = None
 
     def cancel_scope(self) -> trio.CancelScope:
@@ -39,10 +40,11 @@ class WaitDeadline:
         for instance in instances:
             for download in state.downloads_of(instance):
                 key = (download.node_id, download.model_id, download.kind)
-                self._advance(key, download.downloaded_bytes)  # Extends the deadline if the count exceeds its baseline.
-                # The count restarts after hashing, and when a rescheduled rank needs other files. So always compare the
-                # next count with this one, even if this one is lower than the baseline.
-                self._baselines[key] = download.downloaded_bytes
+                # Compare with the last count, not the highest, because the count can restart, as it does after hashing.
+                last_bytes = self._last_downloaded_bytes.get(key)
+                if last_bytes is None or download.downloaded_bytes > last_bytes:
+                    self._extend()
+                self._last_downloaded_bytes[key] = download.downloaded_bytes
             self._observe_runners(state, instance)
 
     def _observe_runners(self, state: State, instance: Instance) -> None:
@@ -62,6 +64,9 @@ class WaitDeadline:
         """Extend the deadline if `value` exceeds the baseline of `key`, or if `key` is new. Raise the baseline too."""
         if value > self._baselines.get(key, -1):
             self._baselines[key] = value
-            self.expires_at = trio.current_time() + self.seconds
-            if self._scope is not None:
-                self._scope.deadline = self.expires_at
+            self._extend()
+
+    def _extend(self) -> None:
+        self.expires_at = trio.current_time() + self.seconds
+        if self._scope is not None:
+            self._scope.deadline = self.expires_at

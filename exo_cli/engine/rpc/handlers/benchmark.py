@@ -28,7 +28,7 @@ from exo_cli.engine.rpc.names import resolve_instance_or_host, resolve_model_nam
 from exo_cli.engine.rpc.node_json import no_master_error
 
 DEFAULT_PROMPT_TOKENS, DEFAULT_OUTPUT_TOKENS = 512, 64
-_SHORT_PROMPT_WORDS, _PROBE_WORDS = 1, 9
+_SHORT_PROMPT_WORDS, _LONGER_PROMPT_WORDS = 1, 9
 _WARMUP_TOKENS = 8
 # Common words of equal length, so that a tokenizer gives each the same number of tokens.
 _WORDS = (
@@ -46,7 +46,7 @@ counted the coins and wrote down what she would need from the mill on the next d
 The same text, with the name Anna changed to Maria:
 Maria opened the"""
 _PROSE_PROMPT = "The lighthouse keeper had not seen a ship for three weeks. One evening,"
-_ERRATIC_SAMPLING = {"temperature": 10.0, "top_k": 40, "top_p": 1.0, "min_p": 0.0}
+_HIGH_TEMPERATURE_SAMPLING = {"temperature": 10.0, "top_k": 40, "top_p": 1.0, "min_p": 0.0}
 """Gives text that never repeats itself, so that prompt lookup has nothing to draft."""
 _MAX_TEXT_TOKENS = 96
 """About the length of the edited text. Beyond it, greedy decoding tends to loop, which flatters prompt lookup."""
@@ -80,11 +80,11 @@ def _create_short_prompt() -> str:
     return _create_random_prompt(_SHORT_PROMPT_WORDS)
 
 
-def _estimate_word_count(target_tokens: int, short_tokens: int, probe_tokens: int) -> int:
-    """Extrapolate the words for `target_tokens` from the token counts of the short prompt and the probe prompt."""
-    tokens_per_word = max(1, round((probe_tokens - short_tokens) / (_PROBE_WORDS - _SHORT_PROMPT_WORDS)))
-    missing_tokens = target_tokens - (probe_tokens or _PROBE_WORDS)  # Without a count, assume one token per word.
-    return max(1, _PROBE_WORDS + missing_tokens // tokens_per_word)
+def _estimate_word_count(target_tokens: int, short_tokens: int, longer_tokens: int) -> int:
+    """Extrapolate the words for `target_tokens` from the token counts of the short prompt and the longer prompt."""
+    tokens_per_word = max(1, round((longer_tokens - short_tokens) / (_LONGER_PROMPT_WORDS - _SHORT_PROMPT_WORDS)))
+    missing_tokens = target_tokens - (longer_tokens or _LONGER_PROMPT_WORDS)  # With no count, assume a token per word.
+    return max(1, _LONGER_PROMPT_WORDS + missing_tokens // tokens_per_word)
 
 
 class BenchmarkHandlers:
@@ -107,15 +107,12 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
 
     Raises ExoError if there is no such instance, there are several, or it is not ready or cannot generate text.
     """
-    name = query and await resolve_model_name(node, query)
+    if query:
+        query = await resolve_model_name(node, query)  # Expand an alias or a preset name.
     state = node.state
     if not (items := instance_items(state)):
         raise no_master_error(node) or NotFoundError("no model is placed", "exo place smollm2", code="no_instance")
-    defaults = _filter_text_instances(state, items) or items  # Without any, the last check explains the error.
-    if name is None and len(defaults) > 1:
-        hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in defaults)
-        raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
-    item = defaults[0] if name is None else resolve_instance_or_host(name, state)
+    item = _select_default_item(state, items) if query is None else resolve_instance_or_host(query, state)
     instance_id = item["instance_id"]
     instance = state.instances.get(instance_id)
     if instance is None or not is_serving(state, instance):
@@ -127,13 +124,19 @@ async def select_instance(node: RpcContext, query: str | None) -> Instance:
     return instance
 
 
-def _filter_text_instances(state: State, items: list[rpc.Instance]) -> list[rpc.Instance]:
+def _select_default_item(state: State, items: list[rpc.Instance]) -> rpc.Instance:
+    """Return the only instance that generates text, or else the only instance. Otherwise raise UsageError."""
     non_text_ids = {
         instance_id
         for instance_id, instance in state.instances.items()
         if "completion" not in instance_capabilities(state, instance)
     }
-    return [item for item in items if item["instance_id"] not in non_text_ids]
+    text_items = [item for item in items if item["instance_id"] not in non_text_ids]
+    candidates = text_items or items
+    if len(candidates) > 1:
+        hints = (Hint(f"exo bench {item['instance_id']}", item["model"]) for item in candidates)
+        raise UsageError("multiple instances are placed: name one", *hints, code="ambiguous")
+    return candidates[0]
 
 
 async def has_requests(node: RpcContext, instance: Instance) -> bool:
@@ -158,48 +161,53 @@ class BenchmarkSession:
         self._instance = instance
         self._workload = workload
         self._emit = emit
-        self._always_speculates = instance.engine != "mlx"  # Other engines cannot switch drafts off for a request.
+        self._can_disable_drafts = instance.engine == "mlx"  # Other engines cannot switch drafts off for a request.
+        self._output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, instance.context_tokens // 2)
         self.was_shared = False
         nodes = node.state.nodes
         self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
 
-    async def _prepare(self) -> tuple[_Test, int]:
-        """Return a prefill test whose prompt has about the requested number of tokens, and the tokens to generate."""
-        workload = self._workload
+    async def _calibrate_prefill_test(self) -> _Test:
+        """Return a prefill test of about the requested length. Raise UsageError if the prompt or output is too long."""
         context_tokens = self._instance.context_tokens
-        prompt_tokens = workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
-        output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, context_tokens // 2)
+        prompt_tokens = self._workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
         self._check_length("--prompt-tokens", prompt_tokens, limit=context_tokens - 1)  # Prefill generates one token.
         await self._emit({"type": "progress", "text": "calibrating the prompt length"})
         # Only the runner has the tokenizer, so send it two prompts with known word counts.
-        short_tokens = await self._count_tokens(_create_random_prompt(_SHORT_PROMPT_WORDS))
-        probe_tokens = await self._count_tokens(_create_random_prompt(_PROBE_WORDS))
-        self._check_length("--output-tokens", output_tokens, limit=context_tokens - short_tokens)
-        n_words = _estimate_word_count(prompt_tokens, short_tokens, probe_tokens)
-        return _Test("prefill", partial(_create_random_prompt, n_words), max_tokens=1), output_tokens
+        short_prompt_tokens = await self._count_tokens(_create_random_prompt(_SHORT_PROMPT_WORDS))
+        longer_prompt_tokens = await self._count_tokens(_create_random_prompt(_LONGER_PROMPT_WORDS))
+        # The decode tests generate their output after a short prompt.
+        self._check_length("--output-tokens", self._output_tokens, limit=context_tokens - short_prompt_tokens)
+        n_words = _estimate_word_count(prompt_tokens, short_prompt_tokens, longer_prompt_tokens)
+        return _Test("prefill", partial(_create_random_prompt, n_words), max_tokens=1)
 
     async def measure_profile(self) -> Profile:
-        """Measure one stream's prefill, decode and edit speeds, with the speculation that a real request would get."""
-        prefill, output_tokens = await self._prepare()
-        max_tokens = min(output_tokens, _MAX_TEXT_TOKENS)
-        instance = self._instance
-        if drafts_new_text(instance):  # It has a draft model or head.
-            decode = _Test("prose", lambda: _PROSE_PROMPT, max_tokens, allows_drafts=True)
-        else:
-            decode = _Test("prose", _create_short_prompt, max_tokens)
+        """Measure how fast one stream prefills a prompt, writes new text ("prose"), and edits a given text."""
+        prefill = await self._calibrate_prefill_test()
+        max_tokens = min(self._output_tokens, _MAX_TEXT_TOKENS)
+        if drafts_new_text(self._instance):  # A draft model or head needs realistic text to predict.
+            prose = _Test("prose", lambda: _PROSE_PROMPT, max_tokens, allows_drafts=True)
+        else:  # This instance has at most prompt lookup, which cannot draft new text, so any prompt will do.
+            prose = _Test("prose", _create_short_prompt, max_tokens)
         edit = _Test("edit", lambda: _EDIT_PROMPT, max_tokens, allows_drafts=True)
-        rates_by_test = [(await self._run_test(test))["samples"] for test in (prefill, decode, edit)]
-        if any(None in rates for rates in rates_by_test):
-            raise BadStateError("the engine generated too few tokens to time", f"exo bench {instance.instance_id}")
-        prefill_rates, decode_rates, edit_rates = ([rate for rate in rates if rate] for rates in rates_by_test)
-        return Profile(prefill_rates, decode_rates, edit_rates)
+        results = [await self._run_test(test) for test in (prefill, prose, edit)]
+        prefill_rates, prose_rates, edit_rates = map(self._require_rates, results)
+        return Profile(prefill_rates, prose_rates, edit_rates)
+
+    def _require_rates(self, result: rpc.Benchmark) -> list[float]:
+        """Return the tokens per second of each run of a test. Raise BadStateError if a run could not be timed."""
+        rates = [rate for rate in result["samples"] if rate is not None]
+        if len(rates) < len(result["samples"]):
+            hint = f"exo bench {self._instance.instance_id}"
+            raise BadStateError("the engine generated too few tokens to time", hint)
+        return rates
 
     async def run(self) -> list[rpc.Benchmark]:
         """Run the prefill test, a decode test for each concurrency level, and then the speculative decoding tests."""
         workload = self._workload
         context_tokens = self._instance.context_tokens
-        prefill, output_tokens = await self._prepare()
-        tests = [prefill]
+        output_tokens = self._output_tokens
+        tests = [await self._calibrate_prefill_test()]
         tests += (_Test("decode", _create_short_prompt, output_tokens, streams) for streams in workload.concurrency)
         results = [await self._run_test(test) for test in tests]
         for phase, prompt in self._select_speculation_prompts().items():
@@ -226,7 +234,7 @@ class BenchmarkSession:
             if error.code != "context_overflow":
                 raise
             return []
-        modes = (True,) if self._always_speculates else (False, True)
+        modes = (False, True) if self._can_disable_drafts else (True,)
         return [await self._run_test(_Test(phase, lambda: prompt, max_tokens, allows_drafts=mode)) for mode in modes]
 
     async def _count_tokens(self, prompt: str) -> int:
@@ -260,7 +268,7 @@ class BenchmarkSession:
             self.was_shared = True
             warnings.append("the instance served other requests during the benchmark")
         warnings += _list_usage_warnings(test, runs)
-        speculates = test.allows_drafts or self._always_speculates
+        speculates = test.allows_drafts or not self._can_disable_drafts
         return summarize_runs(self._instance, self._node_names, test.phase, runs, warnings, speculates=speculates)
 
     async def _time_run(self, test: _Test) -> Run:
@@ -283,19 +291,17 @@ class BenchmarkSession:
             raise errors[0]
         return timings
 
-    def _needs_erratic_sampling(self, test: _Test) -> bool:
-        """Return whether a test must sample at a very high temperature, so that its output never repeats itself.
+    def _must_avoid_repeated_text(self, test: _Test) -> bool:
+        """Return whether a test must keep prompt lookup idle by generating text that never repeats itself.
 
-        Prompt lookup drafts tokens from repeated text. On an engine that cannot turn drafts off for one request, output
-        without repeats is the way to measure the speed without prompt lookup.
+        Prompt lookup drafts tokens from repeated text, and some engines cannot disable it for a single request.
         """
-        has_unwanted_drafts = self._always_speculates and not test.allows_drafts
-        if not has_unwanted_drafts:
+        if test.allows_drafts or self._can_disable_drafts:
             return False
-        if self._instance.effective_draft == "lookup":
-            return True
-        # `exo bench --tune` compares the prose test on instances with and without lookup, so both must sample alike.
-        return test.phase == "prose"
+        uses_prompt_lookup = self._instance.effective_draft == "lookup"
+        # `exo bench --tune` compares instances with and without lookup. For fairness, its test samples alike on both.
+        is_tuning_test = test.phase == "prose"
+        return uses_prompt_lookup or is_tuning_test
 
     async def _time_request(self, test: _Test, start: float) -> RequestTiming:
         """Send one request. Return its usage, and the seconds from `start` to its first output and to its end."""
@@ -307,13 +313,13 @@ class BenchmarkSession:
                 first_output_at = trio.current_time()
 
         sampling = Sampling(temperature=0, repetition_penalty=1, max_tokens=test.max_tokens)
-        if self._needs_erratic_sampling(test):
-            sampling = sampling.model_copy(update=_ERRATIC_SAMPLING)
+        if self._must_avoid_repeated_text(test):  # Prompt lookup would draft from repeats and inflate the speed.
+            sampling = sampling.model_copy(update=_HIGH_TEMPERATURE_SAMPLING)
         request = ChatParams(
             messages=(ChatMessage(role="user", content=test.create_prompt()),),
             sampling=sampling,
             raw=True,
-            benchmark="speculative" if test.allows_drafts else True,
+            benchmark="speculative" if test.allows_drafts else True,  # True means a benchmark without drafts.
         )
         result = await self._generation.generate_on(self._instance, request, "exo bench", record_event)
         end = trio.current_time()

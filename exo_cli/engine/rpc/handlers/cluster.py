@@ -193,12 +193,15 @@ class MembershipHandlers:
         return {"revision": self._node.state.index, "item": {"code": invitation.code.display_text, **item}}
 
     async def dismiss(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
-        """Remove the departed node `node_id` and its instances without waiting for its heartbeat to time out."""
+        """Tell the cluster that the node `node_id` is gone for good.
+
+        A current member is logged as "left", and is removed with its instances before its heartbeat times out.
+        A lost node (one that has already timed out) is logged as "retired", so that nobody expects it to rejoin.
+        """
         lost_names = await self._node.discovery.known_peers.lost_peers()
         lost_nodes = [rpc.Node(node_id=node_id, name=name) for node_id, name in lost_names.items()]
         candidates = node_items(self._node) + lost_nodes
         item = resolve_item(params.get("node_id") or "", candidates, ("node_id",), "node", "exo node list")
-        # A lost peer is still expected to rejoin, until it is retired.
         reason = "retired" if item["node_id"] in lost_names else "left"
         await self._commands.submit(ReportNodeLost(node_id=item["node_id"], reason=reason), params)
         return {"revision": self._node.state.index, "item": item}

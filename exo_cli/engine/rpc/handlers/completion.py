@@ -67,7 +67,10 @@ class CompletionHandlers:
                 return []
 
     async def _list_models(self, capability: str) -> list[str]:
-        """List the placed and stored models that may have `capability` ("" for any), with their short names."""
+        """List the placed and stored models, except those that are known to lack `capability` ("" lists all).
+
+        Each model appears under its ID, OWNER/NAME. It also appears under its name in the catalog, or else under NAME.
+        """
         state = self._node.state
         stored = await trio.to_thread.run_sync(self._list_stored, capability)
         placed = {
@@ -75,9 +78,9 @@ class CompletionHandlers:
             for instance in desired_instances(state)
             if not capability or capability in instance_capabilities(state, instance)
         }
-        names = stored | placed
-        short_names = [shorten_model_name(name) for name in names]
-        return _add_catalog_names(names) + _drop_owners(short_names)
+        model_ids = stored | placed
+        catalog_names_or_ids = [shorten_model_name(model_id) for model_id in model_ids]
+        return _add_catalog_names(model_ids) + _drop_owners(catalog_names_or_ids)
 
     def _list_stored(self, capability: str) -> set[str]:
         """List the stored models that have `capability`, or whose capabilities are unknown.

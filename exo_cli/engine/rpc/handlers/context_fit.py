@@ -1,7 +1,7 @@
 """Fit a conversation into a context by dropping its oldest turns. Only the runner can count its tokens."""
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from exo_cli.engine.core.scheduler.truncation import drop_messages, find_cut_points
 from exo_cli.engine.core.tasks import ChatParams
@@ -9,6 +9,8 @@ from exo_cli.engine.core.tasks import ChatParams
 _TEMPLATE_TOKENS = 1024
 """An allowance for a template's default system prompt and tool instructions."""
 _OUTPUT_FRACTION = 8
+_TYPICAL_BYTES_PER_TOKEN = 4
+_CUTS_PER_CONTEXT = 4
 
 
 async def fit_conversation(
@@ -25,35 +27,37 @@ async def fit_conversation(
         prompt_bound = len(request.model_dump_json().encode()) + _TEMPLATE_TOKENS
         if prompt_bound + response_tokens <= context_tokens:
             return request
-    # A cut is the index of a message at which to start. The first cut, 0, drops nothing. A token of text has about four
-    # bytes, so the cuts are about a quarter of the context apart.
-    cuts = find_cut_points(request.messages, step_bytes=context_tokens)
+    typical_context_bytes = context_tokens * _TYPICAL_BYTES_PER_TOKEN
+    # A cut is the index of the first message to keep. The cuts ascend from 0, which keeps every message.
+    cuts = find_cut_points(request.messages, step_bytes=typical_context_bytes // _CUTS_PER_CONTEXT)
     if len(cuts) <= 1:
         return request
-    tokens_by_index = dict[int, float]()  # The prompt's length after each cut that was tried, by index in `cuts`.
+    prompt_tokens_by_cut = dict[int, float]()
 
-    def shorten(index: int) -> ChatParams:
-        return request.model_copy(update={"messages": drop_messages(request.messages, cuts[index])})
-
-    async def leaves_room(index: int, room_tokens: float) -> bool:
-        if index not in tokens_by_index:
-            tokens_by_index[index] = await count_tokens(shorten(index))
-        return tokens_by_index[index] <= context_tokens - room_tokens
-
-    async def find_first_fit(room_tokens: float, low: int) -> int | None:
-        """Return the index of the first cut from `low` on that leaves enough room, by binary search."""
-        high = len(cuts)
-        while low < high:
-            middle = (low + high) // 2
-            if await leaves_room(middle, room_tokens):
-                high = middle
-            else:
-                low = middle + 1
-        return low if low < len(cuts) else None
+    async def leaves_room(cut: int, room_tokens: float) -> bool:
+        if cut not in prompt_tokens_by_cut:
+            prompt_tokens_by_cut[cut] = await count_tokens(_keep_messages_from(request, cut))
+        return prompt_tokens_by_cut[cut] <= context_tokens - room_tokens
 
     if await leaves_room(0, response_tokens):  # Most prompts fit whole, so try that before searching.
-        return shorten(0)
-    best_index = await find_first_fit(response_tokens, low=1)
-    if best_index is None:
-        best_index = await find_first_fit(room_tokens=1, low=0)
-    return request if best_index is None else shorten(best_index)
+        return _keep_messages_from(request, 0)
+    best_cut = await _find_first_cut(cuts[1:], fits=lambda cut: leaves_room(cut, response_tokens))
+    if best_cut is None:
+        best_cut = await _find_first_cut(cuts, fits=lambda cut: leaves_room(cut, room_tokens=1))
+    return request if best_cut is None else _keep_messages_from(request, best_cut)
+
+
+def _keep_messages_from(request: ChatParams, cut: int) -> ChatParams:
+    return request.model_copy(update={"messages": drop_messages(request.messages, cut)})
+
+
+async def _find_first_cut(cuts: Sequence[int], fits: Callable[[int], Awaitable[bool]]) -> int | None:
+    """Return the first cut that fits, by binary search, or None. If a cut fits, all later cuts must fit too."""
+    low, high = 0, len(cuts)
+    while low < high:
+        middle = (low + high) // 2
+        if await fits(cuts[middle]):
+            high = middle
+        else:
+            low = middle + 1
+    return cuts[low] if low < len(cuts) else None
