@@ -153,10 +153,11 @@ async def _load_model(
 ) -> None:
     """Load a model with the cheapest request that waits for a ready instance: a token count."""
     count_params = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
+    # The context manager converts `body` to a node request, and applies its `keep_alive` and `num_ctx` to the model.
     async with apply_placement_options(context, body) as request:
-        original_params = request.choices[0]
-        count_request = NodeRequest(rpc.chat, [{**original_params, **count_params}])
-        with context.open_generation("load-", count_request) as generation:
+        rpc_params = request.choices[0]  # `choices` has the RPC parameters of each answer, and Ollama asks for one.
+        count_request = NodeRequest(rpc.chat, [{**rpc_params, **count_params}])
+        with context.open_generation(id_prefix="load-", request=count_request) as generation:
             await collect_deltas(exchange, generation)
 
 
@@ -193,7 +194,7 @@ async def _fetch_model_info(
 
 
 async def _fetch_models_by_name(context: ServerContext) -> dict[str, rpc.Instance | None]:
-    """Map each name that clients can use to its instance, or to None if the model is only stored."""
+    """Map each name that clients can use to its instance, or to None if the model would be placed on demand."""
     models = dict[str, rpc.Instance | None]()
     instances = (await context.node.call(rpc.instances()))["items"]
     for instance in instances:
@@ -203,11 +204,11 @@ async def _fetch_models_by_name(context: ServerContext) -> dict[str, rpc.Instanc
     if context.auto_place:
         stored_models = (await context.node.call(rpc.models()))["items"]
         for stored in stored_models:
-            # The files of a converted GGUF model are listed too, but cannot be placed by that name.
-            if stored.get("state") == "complete" and stored.get("source") != "cache":
+            is_conversion = stored.get("source") == "cache"  # The cached conversion of a GGUF file cannot be placed.
+            if stored.get("state") == "complete" and not is_conversion:
                 models.setdefault(catalog_name(stored["model"]), None)
-    aliased = dict[str, rpc.Instance | None]()
-    for alias, name in context.aliases.items():
-        if name in models or context.auto_place:
-            aliased[alias] = models.get(name)
+    aliased = dict[str, rpc.Instance | None]()  # A separate dict, so that an alias never resolves to another alias.
+    for alias, target in context.aliases.items():
+        if target in models or context.auto_place:  # `auto_place` can also download a model that is not stored yet.
+            aliased[alias] = models.get(target)
     return models | aliased

@@ -63,18 +63,26 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
     too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
     large_enough = [item for item in instances if item not in too_small]
     needs_replacement = bool(too_small) and not any(item["status"] == "ready" for item in large_enough)
-    options = _build_placement_options(too_small, min_context_tokens, keep_alive_seconds)
-    if keep_alive_seconds:  # A timeout of 0 is applied only after the request.
-        node_seconds = max(0, keep_alive_seconds)  # Ollama's forever is negative, and the node's is 0.
-        await _update_keep_alive(context, _prefer_non_retiring(large_enough), node_seconds)
+    unloads_afterward = keep_alive_seconds == 0
+    idle_timeout = _convert_keep_alive(keep_alive_seconds)
+    options = _build_placement_options(min_context_tokens, idle_timeout, inherit_from=too_small)
+    if idle_timeout is not None:
+        await _update_keep_alive(context, _prefer_non_retiring(large_enough), idle_timeout)
     try:
         yield request.with_params(rpc.RoutingParams(placement=options))
     finally:
         with suppress(ExoError):  # The response is complete, and the node may be gone.
-            if keep_alive_seconds == 0:
+            if unloads_afterward:
                 await _retire_all_instances(context, body.model)
             elif needs_replacement:
                 await _retire_replaced_instances(context, body.model, min_context_tokens)
+
+
+def _convert_keep_alive(ollama_seconds: int | None) -> int | None:
+    """Convert Ollama's `keep_alive` to the node's idle timeout in seconds, or to None if it sets no timeout."""
+    if not ollama_seconds:  # Ollama's 0 means "unload after this request", which the caller does itself.
+        return None
+    return max(0, ollama_seconds)  # "Forever" is a negative number for Ollama, and 0 for the node.
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
@@ -95,15 +103,13 @@ def _prefer_non_retiring(instances: list[rpc.Instance]) -> list[rpc.Instance]:
     return [item for item in instances if not _is_retiring(item)] or instances
 
 
-def _build_placement_options(
-    too_small: list[rpc.Instance], context_tokens: int, keep_alive_seconds: int | None
-) -> JsonObject:
+def _build_placement_options(min_tokens: int, idle_timeout: int | None, inherit_from: list[rpc.Instance]) -> JsonObject:
     """Return the options for a new instance, which the node places if no existing one is large enough."""
-    options = _inherit_options(too_small) if too_small else {}
-    if context_tokens:
-        options |= {"context_tokens": context_tokens, "context_is_minimum": True}
-    if keep_alive_seconds:
-        options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # Ollama's forever is negative, and the node's is 0.
+    options = _inherit_options(inherit_from) if inherit_from else {}
+    if min_tokens:
+        options |= {"context_tokens": min_tokens, "context_is_minimum": True}
+    if idle_timeout is not None:
+        options["keep_alive_seconds"] = idle_timeout
     return options
 
 

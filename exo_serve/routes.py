@@ -161,12 +161,14 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body = parse_body(await exchange.read_body(), body_type)
         started_at = trio.current_time()
-        await body.prepare()
+        await body.prepare()  # This decodes any inputs that are token IDs.
+        # The request runs as a "generation" in which each "choice" is one `embed` RPC for a group of inputs.
         async with _open_generation(context, exchange, "embd-", body) as generation:
             exchange.headers["x-request-id"] = generation.generation_id
-            if not generation.request.choices:  # Without inputs, only check that the model exists.
+            has_inputs = bool(generation.request.choices)
+            if not has_inputs:  # No RPC will report an unknown model, so check the model here.
                 await models.find_model(context, body.model)
-            await collect_deltas(exchange, generation)
+            await collect_deltas(exchange, generation)  # Run the RPCs, if any. They fill `generation.results`.
         context.metrics.record_usage(generation.results)
         seconds = trio.current_time() - started_at
         merged = embeddings.merge_results(generation.generation_id, generation.results, seconds)

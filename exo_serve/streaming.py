@@ -201,23 +201,23 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
     headers = {"content-type": serializer.content_type, **_STREAM_HEADERS}
     exchange.start_response(200, headers, serializer.serialize_start())
     next_keep_alive_at = trio.current_time()
-    last_event_was_result = False
+    has_message_ended = False  # Nothing may be added to an ended message, not even a keep-alive's empty event.
     try:
-        while events is not None:  # An empty list means a timeout, and None the end of the generation.
+        while events is not None:  # None marks the end of the generation.
             now = trio.current_time()
-            if events:
-                last_event_was_result = isinstance(events[-1], ChoiceResult)
-            data = b"".join(_serialize_event(serializer, event) for event in events)
-            if data:
+            if events:  # The list is empty after a timeout.
+                has_message_ended = isinstance(events[-1], ChoiceResult)
+            output = b"".join(_serialize_event(serializer, event) for event in events)
+            if output:
                 last_output_at = now
-            elif now >= next_keep_alive_at:  # No events came, or the serializer dropped them (e.g. hidden reasoning).
-                silent_seconds = now - last_output_at
-                data = _serialize_keep_alive(
-                    serializer, generation.wait_reason, silent_seconds, follows_result=last_event_was_result
-                )
-            if data:  # Either output or a keep-alive.
                 next_keep_alive_at = now + KEEP_ALIVE_SECONDS
-                await exchange.write(data)
+                await exchange.write(output)
+            elif now >= next_keep_alive_at:  # No events came, or the serializer dropped them (e.g. hidden reasoning).
+                keep_alive = _serialize_keep_alive(
+                    serializer, generation.wait_reason, now - last_output_at, has_message_ended=has_message_ended
+                )
+                next_keep_alive_at = now + KEEP_ALIVE_SECONDS
+                await exchange.write(keep_alive)
             seconds_to_keep_alive = max(0.0, next_keep_alive_at - trio.current_time())
             events = await generation.receive_events(seconds_to_keep_alive)
         final_frame = serializer.serialize_done()
@@ -230,7 +230,7 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
 
 
 def _serialize_keep_alive(
-    serializer: StreamSerializer, wait_reason: str, silent_seconds: float, *, follows_result: bool
+    serializer: StreamSerializer, wait_reason: str, silent_seconds: float, *, has_message_ended: bool
 ) -> bytes:
     """Serialize a keep-alive, which includes the reason for the wait if there is one.
 
@@ -238,8 +238,7 @@ def _serialize_keep_alive(
     this therefore adds an empty event: a regular event of the API that has no content.
     """
     data = serializer.serialize_wait(wait_reason) if wait_reason else serializer.serialize_keep_alive()
-    # A choice's result ends its message, and an empty event after the result would extend that message.
-    if silent_seconds >= EMPTY_EVENT_SECONDS and not follows_result:
+    if silent_seconds >= EMPTY_EVENT_SECONDS and not has_message_ended:  # An event would extend the ended message.
         data += serializer.serialize_empty_event()
     return data
 

@@ -35,7 +35,7 @@ LIST_TYPES = (
     documents.Change, documents.Finding, documents.Image, documents.LogLine, documents.Plugin, PortProbe,
     documents.Setting,
 )  # fmt: skip
-_OPTION_SCOPES: dict[type, type] = {rpc.Instance: InstanceOptions, rpc.Model: PresetOptions}
+_OPTIONS_CLASSES: dict[type, type] = {rpc.Instance: InstanceOptions, rpc.Model: PresetOptions}
 # Kinds that are printed without an envelope.
 UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {
     "Delta": (TypeAdapter(to_pydantic(documents.Delta)), "A line of --watch -o jsonl."),
@@ -77,17 +77,20 @@ def _share_definitions(by_kind: dict[str, JsonObject]) -> None:
 def _build_document_schema(item_type: type, key: str) -> JsonObject:
     """Build the schema of a `-o json` document that holds one item (`key` is `item`) or a list (`items`)."""
     name = item_type.__name__
-    suffix = "List" if key == "items" else ""
+    is_list = key == "items"
+    suffix = "List" if is_list else ""
     kind_properties = {field: {"const": value} for field, value in kind_fields(name, suffix).items()}
     properties = {**kind_properties, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
-    return _build_envelope_schema(item_type, properties, key, f"Output of -o json: {name}{suffix}.")
+    return _build_envelope_schema(item_type, properties, key, f"Output of -o json: {name}{suffix}.", is_list=is_list)
 
 
-def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, description: str) -> JsonObject:
-    """Build the schema of an object with `properties` and `key`, which holds an item, or an array if it is `items`."""
+def _build_envelope_schema(
+    item_type: type, header_properties: JsonObject, payload_key: str, description: str, *, is_list: bool = False
+) -> JsonObject:
+    """Build the schema of an object with a header and a payload. The payload is one item, or an array if `is_list`."""
     item_schema, definitions = _build_item_schema(item_type)
-    payload = {"type": "array", "items": item_schema} if key == "items" else item_schema
-    properties = {**properties, key: payload}
+    payload_schema = {"type": "array", "items": item_schema} if is_list else item_schema
+    properties = {**header_properties, payload_key: payload_schema}
     envelope: JsonObject = {"type": "object", "properties": properties, "required": list(properties)}
     if definitions:
         envelope["$defs"] = definitions
@@ -97,19 +100,20 @@ def _build_envelope_schema(item_type: type, properties: JsonObject, key: str, de
 def _build_item_schema(item_type: type) -> tuple[JsonObject, JsonObject]:
     """Return the schema of one item, and separately its `$defs`, which belong at the top of the document."""
     model = to_pydantic(item_type)
-    if options_class := _OPTION_SCOPES.get(item_type):  # These items also carry placement options as fields.
+    if options_class := _OPTIONS_CLASSES.get(item_type):  # These items also carry placement options as fields.
         model = create_model(model.__name__, __base__=(OptionsModel, options_class, model), __doc__=model.__doc__)
     item_schema = cast("JsonObject", _simplify_schema(model.model_json_schema()))
     definitions = item_schema.pop("$defs", {})
     if item_type is rpc.WaitTarget:  # It also has the fields of the resource that was awaited.
         item_schema["additionalProperties"] = True
-    for path, released in RELEASED_KEYS.get(item_type.__name__, {}).items():
-        _add_released_key(item_schema, definitions, path, released.key)
+    renamed_fields = RELEASED_KEYS.get(item_type.__name__, {})  # The output keeps each field's old name as well.
+    for field_path, old_name in renamed_fields.items():
+        _add_deprecated_key(item_schema, definitions, field_path, old_name.key)
     return item_schema, definitions
 
 
-def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, released_key: str) -> None:
-    """Add `released_key`, an earlier release's name for the field at the dotted `path`, as a deprecated copy."""
+def _add_deprecated_key(schema: JsonObject, definitions: JsonObject, path: str, old_key: str) -> None:
+    """Add `old_key`, an earlier release's name for the field at the dotted `path`, as a deprecated copy."""
     *parents, key = path.split(".")
     for parent in parents:
         schema = schema["properties"][parent]
@@ -118,7 +122,7 @@ def _add_released_key(schema: JsonObject, definitions: JsonObject, path: str, re
                 schema = definitions[schema["$ref"].removeprefix("#/$defs/")]
             else:  # It is an array, or an optional value whose first alternative is the one that is not null.
                 schema = schema.get("items") or schema["anyOf"][0]
-    schema["properties"][released_key] = {**schema["properties"][key], "deprecated": True}
+    schema["properties"][old_key] = {**schema["properties"][key], "deprecated": True}
 
 
 def _add_schema_header(description: str, schema: JsonObject) -> JsonObject:

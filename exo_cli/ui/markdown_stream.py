@@ -24,13 +24,13 @@ class MarkdownPainter:
 
     A block is a top-level Markdown element, such as a paragraph. It is complete once no later text can change it.
     A rendered line is committed once it has been printed for good. The lines after the committed ones are live: each
-    update erases and redraws them.
+    update erases and redraws them. A line wraps onto one or more terminal rows.
     """
 
     def __init__(self, console: RichConsole) -> None:
         self._console = console
         self._source = ""  # The Markdown text of the blocks that are not complete yet.
-        self._committed_lines: list[str] = []  # The lines rendered from `_source` that are already committed.
+        self._committed_incomplete_lines: list[str] = []  # The committed lines of the incomplete blocks.
         self._n_live_rows = 0  # The number of terminal rows that the next update must erase.
         self._has_complete_block = False  # Whether any block has been completed and removed from `_source`.
 
@@ -39,23 +39,25 @@ class MarkdownPainter:
         console = self._console
         self._source += text
         blocks = parse_blocks(self._source)
-        lines, n_complete_lines = self._render_and_consume(blocks)
-        n_already_committed = self._count_committed_lines(lines)
+        complete_lines, incomplete_lines = self._render_and_trim_source(blocks)
+        lines = complete_lines + incomplete_lines
+        old_live_start = self._count_committed_lines(lines)
         # Only rows on the screen can be erased. Leave one row for the cursor, and one to spare.
         max_live_rows = max(1, console.height - 2)
 
-        # Choose the first line that stays live. All lines before it get committed.
-        has_growing_table = any(block.has_table for block in blocks[-2:])  # Earlier blocks are always complete.
+        # The last block may still merge into the block before it, so either of the two may be a table that grows.
+        has_growing_table = any(block.has_table for block in blocks[-2:])
         if is_final:
-            live_start = len(lines)
-        elif has_growing_table:  # A new row may change the layout of the whole table, so the table stays live.
-            live_start = max(n_already_committed, n_complete_lines)
-        else:  # Only the last few lines stay live.
-            live_start = max(n_already_committed, n_complete_lines, len(lines) - min(_LIVE_LINES, max_live_rows))
-        # The next call does not render the complete blocks again, so their lines need not be remembered.
-        self._committed_lines = [line.plain for line in lines[n_complete_lines:live_start]]
+            max_live_lines = 0
+        elif has_growing_table:  # A new table row may change the layout of the whole table, so the table stays live.
+            max_live_lines = len(lines)
+        else:
+            max_live_lines = min(_LIVE_LINES, max_live_rows)
+        live_start = max(old_live_start, len(complete_lines), len(lines) - max_live_lines)
+        # The next call renders the incomplete blocks again, and must not print their committed lines twice.
+        self._committed_incomplete_lines = [line.plain for line in lines[len(complete_lines) : live_start]]
 
-        newly_committed = lines[n_already_committed:live_start]
+        newly_committed = lines[old_live_start:live_start]
         live_rows = [row for line in lines[live_start:] for row in line.wrap(console, console.width)]
         self._redraw(newly_committed, live_rows[-max_live_rows:])
 
@@ -65,7 +67,7 @@ class MarkdownPainter:
         A committed line may render differently now, for example after a resize. Counting stops at that line.
         """
         count = 0
-        for line, committed_text in zip(lines, self._committed_lines, strict=False):
+        for line, committed_text in zip(lines, self._committed_incomplete_lines, strict=False):
             if line.plain != committed_text:
                 break
             count += 1
@@ -79,29 +81,31 @@ class MarkdownPainter:
         self._console.file.write(erase + output)
         self._console.file.flush()
 
-    def _render_and_consume(self, blocks: list[Block]) -> tuple[list[Text], int]:
-        """Render the blocks, and return their lines and the number of leading lines that belong to complete blocks.
+    def _render_and_trim_source(self, blocks: list[Block]) -> tuple[list[Text], list[Text]]:
+        """Return the rendered lines of the complete blocks, and those of the incomplete blocks.
 
-        Complete blocks are removed from `_source`, so that they are not parsed again.
+        The text of the complete blocks is removed from `_source`, so that it is not parsed again.
         """
         source_lines = self._source.split("\n")
-        last_line_index = len(source_lines) - 1  # The last line has no newline yet.
+        # The start of a block is certain only once its first source line has ended. Until then, the heading "#" could
+        # grow into "#1", which continues a paragraph. All blocks before the last certain start are complete.
+        certain_starts = [block.start for block in blocks if block.start < len(source_lines) - 1]
+        cut = max(certain_starts, default=0)
+        complete_lines = self._render_blocks([block for block in blocks if block.start < cut])
+        self._has_complete_block |= bool(complete_lines)
+        incomplete_lines = self._render_blocks([block for block in blocks if block.start >= cut])
+        self._source = "\n".join(source_lines[cut:])
+        return complete_lines, incomplete_lines
+
+    def _render_blocks(self, blocks: list[Block]) -> list[Text]:
+        """Render the blocks. A blank line separates each block from any earlier text of the document."""
         lines: list[Text] = []
-        n_complete_lines = 0
-        n_complete_source_lines = 0
         for block in blocks:
-            # A block may still merge with the previous block until its first line has ended. For example, the heading
-            # "#" may grow into the plain text "#1". Once that line has ended, all earlier blocks are complete.
-            if block.start < last_line_index:
-                n_complete_lines = len(lines)
-                n_complete_source_lines = block.start
             rendered = render_block(self._console, block)
             if rendered and (lines or self._has_complete_block):
-                lines.append(Text())  # A blank line separates blocks.
+                lines.append(Text())
             lines += rendered
-        self._source = "\n".join(source_lines[n_complete_source_lines:])
-        self._has_complete_block |= n_complete_lines > 0
-        return lines, n_complete_lines
+        return lines
 
 
 class MarkdownStream:

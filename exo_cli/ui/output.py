@@ -126,20 +126,22 @@ class OutputPrinter:
 
     def show_item(self, kind: views.Kind, reply: views.Item) -> None:
         """Print the reply's single item. Table formats print one row per field."""
-        # An alias is the deprecated name of a renamed field. Scripts may still read aliases, so add them to the item.
-        item = kind.add_aliases(reply.get("item") or {})
+        item = kind.add_aliases(reply.get("item") or {})  # Scripts may still read renamed fields by their old names.
         if self.format is Format.JSON:
             self.console.document({**kind.envelope(reply.get("revision")), "item": dict(item)})
         elif self.format not in TABLE_FORMATS:
             self._show_lines(kind, [item])
         else:
-            if not self.fields:
-                # The default table hides the aliases. When piped, it keeps any alias that has deprecated values as well
-                # (`status: whole` for `state: complete`), because a script may search for such a value.
-                is_piped = not self.console.on_terminal
-                item = kind.hide_aliases(item, keep_values=is_piped)
-            table = views.build_item_table(self.select_fields(item))
-            self.console.table(table, headers=False, plain=not self.truncates_lines)
+            self._show_item_table(kind, item)
+
+    def _show_item_table(self, kind: views.Kind, item: views.Item) -> None:
+        """Print one row per field. Aliases (the old names of renamed fields) are hidden, unless `--fields` is given."""
+        if not self.fields:
+            # Some fields had their values renamed too: `status: whole` became `state: complete`. A script may search
+            # piped output for the old value, so piped output keeps the aliases of those fields.
+            item = kind.hide_aliases(item, keep_values=not self.console.on_terminal)
+        table = views.build_item_table(self.select_fields(item))
+        self.console.table(table, headers=False, plain=not self.truncates_lines)  # A plain table is never truncated.
 
     def show_field(self, kind: views.Kind, reply: views.Item, name: str) -> None:
         """Print only the field `name`, for `$(exo ...)`, unless `--fields` or a non-table format is selected."""

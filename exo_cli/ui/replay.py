@@ -59,16 +59,17 @@ def format_alignment(item: reports.LogComparison) -> Iterator[str]:
 def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
     """Yield a line for each way in which a log is unusual: divergence, a snapshot, missing records or a torn write."""
     if log["divergence_index"] is not None:
-        # Divergent records are "abandoned" if the other log's are of another term, and "contested" if of the same.
-        if log["divergence"] != "abandoned":
+        has_same_term_as_other_log = log["divergence"] == "contested"
+        if has_same_term_as_other_log:
             outcome = "conflict with another log of the same term"
         elif log["current"]:  # The node still uses this log.
             outcome = "are of another term, as during a partition"
         else:
             outcome = "were discarded"
         yield f"{log['path']}: records {log['divergence_index']} to {log['last_index']} {outcome}"
-    replaced_log = log["adopted_from"]
-    if replaced_log is not None and "index" in replaced_log and replaced_log["index"] >= 0:  # An empty log has -1.
+    replaced_log = log["adopted_from"] or {}  # The last index and term of the log that a peer's snapshot replaced.
+    has_replaced_records = replaced_log.get("index", -1) >= 0
+    if has_replaced_records:
         extent = f"up to record {replaced_log.get('index')} of term {replaced_log.get('term')}"
         yield f"{log['path']}: snapshot installed at record {log['base_index']}, replacing the previous log ({extent})"
     if log["missing"]:

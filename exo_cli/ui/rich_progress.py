@@ -36,11 +36,14 @@ def _format_byte_ratio(completed: float, total: float) -> str:
     return f"{completed / scale:.{decimals}f}/{total / scale:.{decimals}f} {unit}"
 
 
-def _fit_label_width(rows: Sequence[ProgressRow], width_without_figures: int) -> int:
-    """Return the width of the longest label that precedes a phase, cut to leave room for the phase and a bar."""
+def _fit_label_width(rows: Sequence[ProgressRow], available_width: int) -> int:
+    """Return the common label width that lines up the rows' phases (such as "downloading"), which follow the labels.
+
+    A spinner, the label, the phase and a bar have to share `available_width` columns.
+    """
     longest_label = max((Text(row.label).cell_len for row in rows if row.phase), default=0)
     other_cells_width = _SPINNER_AND_GAPS_WIDTH + _PHASE_GAP + _PHASE_WIDTH + _MIN_BAR_WIDTH
-    room_for_label = max(_MIN_LABEL_WIDTH, width_without_figures - other_cells_width)
+    room_for_label = max(_MIN_LABEL_WIDTH, available_width - other_cells_width)
     return min(longest_label, room_for_label)
 
 

@@ -47,11 +47,12 @@ def summarize_runners(
 
 def _format_details(reason: rpc.Reason, runner: Mapping[str, Any], progress: str | None) -> Iterator[str]:
     """Yield a runner's error or progress, what blocks it, and the commands that may help."""
-    is_pending = reason["status"] == "pending"
     error = runner.get("error") or runner.get("last_error")
-    # A blocked planner rule says "waits for". A pending instance has one rule, which says why it is not placed.
-    blockers = [rule["why"] for rule in reason["rules"] if is_pending or "waits for" in rule["why"]]
-    details = [error or progress, *blockers[:1]]
+    # The planner has a rule for each step of a runner's life (download, connect, load...), and explains each in order.
+    explanations = [rule["why"] for rule in reason["rules"]]
+    is_pending = reason["status"] == "pending"  # The instance is not placed yet, and the only explanation says why.
+    blockers = explanations if is_pending else [text for text in explanations if "waits for" in text]
+    details = [error or progress, *blockers[:1]]  # Show only the earliest step that is blocked.
     if reason["stuck"]:
         details.append("deadlock: no runner of this model can make progress")
     for detail in dict.fromkeys(details):  # Skip duplicates.

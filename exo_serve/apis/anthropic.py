@@ -70,6 +70,7 @@ _ERROR_TYPES = {
 }
 _BlockType = Literal["chunk", "reasoning", "call"]
 _TEXT_BLOCK: Final = "chunk"
+_THINKING_BLOCK: Final = "reasoning"
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
 # Claude Code starts the system prompt with this line. It can change with each request, which defeats the prefix cache.
 _BILLING_HEADER = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
@@ -150,28 +151,23 @@ class Message(RequestModel):
     def to_node_messages(self, fallback: Fallback, definitions: Mapping[str, str]) -> list[JsonObject]:
         """Return this message in the node's format: one message per tool result, then one for the other blocks.
 
-        `fallback` says how to handle content that the model cannot read. `definitions` has the JSON definition, by
-        name, of each tool that a tool search has loaded. The definitions are appended to the search's result.
+        `fallback` says how to handle content that the model cannot read. `definitions` go into tool search results.
         """
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
-        tool_results = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
+        result_messages = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
         calls = [build_tool_call(block.id, block.name, block.input) for block in self.calls]
         other_blocks = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
-        if tool_results:
-            # Agents attach the files that a tool read next to its result. Replace an unsupported file with a note,
-            # instead of failing the request.
-            fallback = "placeholder"
-        content = convert_content(other_blocks, fallback)
-        role = self.role
-        if tool_results and not calls:
-            if not content:
-                return tool_results
-            # Agents add `<system-reminder>` texts to tool results. Send these as a system message, because chat
-            # templates treat a user message as a new turn, and then drop the assistant's earlier reasoning.
-            if role == "user" and _has_only_reminders(content):
-                role = "system"
-        return [*tool_results, build_message(role, content, self.reasoning, calls)]
+        # Agents send files along with tool results. There, replace an unsupported file with a placeholder text.
+        content = convert_content(other_blocks, "placeholder" if result_messages else fallback)
+        is_tool_reply = bool(result_messages) and not calls  # Any calls must be sent, in a message with `self.role`.
+        if is_tool_reply and not content:
+            return result_messages
+        # Agents add `<system-reminder>` texts to tool results. Send these as a system message, because chat templates
+        # treat a user message as a new turn, and then drop the assistant's earlier reasoning.
+        is_reminder = is_tool_reply and self.role == "user" and _has_only_reminders(content)
+        role = "system" if is_reminder else self.role
+        return [*result_messages, build_message(role, content, self.reasoning, calls)]
 
 
 def _has_only_reminders(content: Parts) -> bool:
@@ -335,6 +331,8 @@ class MessageSerializer(ResponseSerializer):
 
     Clients that do not enable thinking get no thinking block. With `display: omitted`, the block's text is empty and
     its signature encodes the reasoning, so that the client sends it back.
+
+    A block's type is the type of the node events that fill it: `chunk` (text), `reasoning` (thinking) or `call`.
     """
 
     def __init__(self, generation_id: str, body: MessagesRequest) -> None:
@@ -352,19 +350,21 @@ class MessageSerializer(ResponseSerializer):
         return _encode_event("ping")
 
     def serialize_empty_event(self) -> bytes:
-        """Encode an empty delta for the open block, or for the block that is likely to come first."""
-        likely_first: _BlockType = "reasoning" if self._sends_thinking_blocks else _TEXT_BLOCK
+        """Encode a delta without text as a keep-alive. It extends the open block, or opens the likely first block."""
+        likely_first: _BlockType = _THINKING_BLOCK if self._sends_thinking_blocks else _TEXT_BLOCK
         block_type = self._open_block_type or likely_first
-        empty: rpc.GenerationEvent = {"type": "arguments" if block_type == "call" else block_type, "text": ""}
-        return self._start_message(empty) + self._encode_content(empty)
+        empty: rpc.GenerationEvent = {"type": block_type, "text": ""}
+        if block_type == "call":  # A `call` event would complete the call, whereas an `arguments` event extends it.
+            empty["type"] = "arguments"
+        return self._start_message_once(empty) + self._encode_content(empty)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Encode `message_start` if needed, then a content delta. A `prompt` event has only token counts."""
         if piece.event["type"] == "prompt":  # Some engines omit it, and report the counts only in the result.
-            return self._start_message(piece.event)
-        return self._start_message(piece.event) + self._encode_content(piece.event)
+            return self._start_message_once(piece.event)
+        return self._start_message_once(piece.event) + self._encode_content(piece.event)
 
-    def _start_message(self, counts: rpc.Usage | rpc.GenerationEvent) -> bytes:
+    def _start_message_once(self, counts: rpc.Usage | rpc.GenerationEvent) -> bytes:
         """Encode the `message_start` event with the prompt's token counts, unless it was already sent."""
         if self._has_started:
             return b""
@@ -386,18 +386,18 @@ class MessageSerializer(ResponseSerializer):
         self._hidden_reasoning.append(text)
         if not self._sends_thinking_blocks:
             return b""
-        must_open_block = self._open_block_type != "reasoning"
+        must_open_block = self._open_block_type != _THINKING_BLOCK
         is_keep_alive = not text  # `serialize_empty_event` sends an empty text to keep the client from timing out.
         if must_open_block or is_keep_alive:
-            return self._encode_text_delta("reasoning", "")
+            return self._encode_text_delta(_THINKING_BLOCK, "")
         return b""
 
-    def _encode_text_delta(self, event_type: str, text: str) -> bytes:
-        """Encode a delta of reasoning or answer text. First start a new block, unless the open one has this type."""
-        is_thinking = event_type == "reasoning"
+    def _encode_text_delta(self, block_type: str, text: str) -> bytes:
+        """Encode a delta of a thinking or text block. First start a new block, unless the open one has this type."""
+        is_thinking = block_type == _THINKING_BLOCK
         start_events = b""
-        if event_type != self._open_block_type:
-            start_events = self._start_block("reasoning" if is_thinking else _TEXT_BLOCK)
+        if block_type != self._open_block_type:
+            start_events = self._start_block(_THINKING_BLOCK if is_thinking else _TEXT_BLOCK)
         field = "thinking" if is_thinking else "text"
         delta = {"type": f"{field}_delta", field: text}
         return start_events + _encode_event("content_block_delta", index=self._block_index, delta=delta)
@@ -418,8 +418,7 @@ class MessageSerializer(ResponseSerializer):
         """Close the last content block, and encode the `message_delta` with the stop reason and usage."""
         delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
         usage = _format_final_usage(end.item["usage"])
-        # A generation without output still needs `message_start`. This is empty if that event was already sent.
-        message_start = self._start_message(end.item["usage"])
+        message_start = self._start_message_once(end.item["usage"])  # A generation without output needs this too.
         # Even an empty message needs one content block.
         has_blocks = self._block_index >= 0
         block_start = b"" if has_blocks else self._start_block(_TEXT_BLOCK)
@@ -469,7 +468,7 @@ class MessageSerializer(ResponseSerializer):
             return b""
         self._open_block_type = None
         signature = b""
-        if block_type == "reasoning":
+        if block_type == _THINKING_BLOCK:
             delta = {"type": "signature_delta", "signature": self._pop_signature()}
             signature = _encode_event("content_block_delta", index=self._block_index, delta=delta)
         return signature + _encode_event("content_block_stop", index=self._block_index)

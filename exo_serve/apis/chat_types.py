@@ -479,8 +479,8 @@ def build_template_params(
 ) -> JsonObject:
     """Build the node's reasoning and chat template parameters.
 
-    The node's `think` turns reasoning on or off. APIs have several names for it, and the first that is set wins:
-    `enable_thinking` or `thinking` in `template_kwargs`, then `reasoning.enabled`, then the reasoning effort.
+    The node's `think` turns reasoning on or off. APIs have several names for this switch, and the first that is set
+    wins: `enable_thinking` or `thinking` in `template_kwargs`, then `reasoning.enabled`.
     """
     if isinstance(reasoning, Reasoning):
         options = reasoning
@@ -490,11 +490,14 @@ def build_template_params(
         options = Reasoning(enabled=reasoning)
     variables = drop_none(**(template_kwargs or {}))
     if "enable_thinking" in variables:
-        think = variables.pop("enable_thinking")
+        switch = variables.pop("enable_thinking")
     else:  # `thinking` remains a template variable, so that a value other than a boolean still reaches the template.
-        think = variables.get("thinking", options.enabled)
-    if not isinstance(think, bool):
-        think = (options.effort not in {"none", "minimal"}) if options.effort else None
+        switch = variables.get("thinking", options.enabled)
+    think: bool | None = None  # None leaves the choice to the node.
+    if isinstance(switch, bool):
+        think = switch
+    elif options.effort:  # The switch is unset or is not a boolean, so the reasoning effort decides.
+        think = options.effort not in {"none", "minimal"}
     return chat_params(
         think=think,
         reasoning_effort=options.effort or None,

@@ -89,7 +89,7 @@ class EmbeddingRequest(EmbeddingBody):
     dimensions: Count | None = None
     prompt_name: Text | None = None
     user: str | None = None
-    _node_inputs: list[JsonObject] = PrivateAttr(default_factory=list)
+    _prepared_inputs: list[JsonObject] = PrivateAttr(default_factory=list)
 
     @field_validator("input", mode="before")
     @classmethod
@@ -108,7 +108,7 @@ class EmbeddingRequest(EmbeddingBody):
 
     async def prepare(self) -> None:
         if self.token_inputs:
-            self._node_inputs = await decode_openai_tokens(self.token_inputs)
+            self._prepared_inputs = await decode_openai_tokens(self.token_inputs)
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Split the inputs into groups, with one `embed` RPC each."""
@@ -124,10 +124,11 @@ class EmbeddingRequest(EmbeddingBody):
         return NodeRequest(rpc.embed, [params | embedding_params(inputs=group) for group in groups])
 
     def _split_prepared_token_inputs(self) -> list[list[JsonObject]]:
-        """Cut the inputs that `prepare` made from token IDs into consecutive groups."""
-        # `split_inputs` takes only text, so derive the group sizes from the IDs' string form.
+        """Split `_prepared_inputs`, which has one entry for each of `token_inputs`, into the groups for the RPCs."""
+        # `split_inputs` limits the texts and the characters per group. As a rough measure of an input's size, give it
+        # the input's IDs as text, such as "[15, 42]".
         group_sizes = [len(group) for group in split_inputs(map(str, self.token_inputs))]
-        remaining_inputs = iter(self._node_inputs)
+        remaining_inputs = iter(self._prepared_inputs)
         return [list(islice(remaining_inputs, size)) for size in group_sizes]
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:

@@ -279,15 +279,12 @@ def aggregate_usage(results: Sequence[ChoiceResult], choices_per_prompt: int) ->
 def format_model_entry(name: str, instance: rpc.Instance) -> JsonObject:
     """Describe a placed model for `GET /v1/models`, with the fields of both the OpenAI and Anthropic APIs."""
     openai_fields: JsonObject = {"id": name, "object": "model", "created": 0, "owned_by": "exo"}
-    # In the Anthropic API, `capabilities` is an object with another meaning.
-    if "capabilities" in instance:
-        openai_fields["exo_capabilities"] = instance["capabilities"]
-    return openai_fields | {
-        "type": "model",
-        "display_name": name,
-        "created_at": "1970-01-01T00:00:00Z",
-        "lifecycle": "active",
-    }
+    exo_fields: JsonObject = {}
+    if "capabilities" in instance:  # The key has a prefix because the Anthropic API already defines `capabilities`.
+        exo_fields["exo_capabilities"] = instance["capabilities"]
+    epoch = "1970-01-01T00:00:00Z"
+    anthropic_fields: JsonObject = {"type": "model", "display_name": name, "created_at": epoch, "lifecycle": "active"}
+    return openai_fields | exo_fields | anthropic_fields
 
 
 DEFAULT_COMPLETION_TOKENS = 16
@@ -377,30 +374,31 @@ class CompletionSerializer(_ChoicesSerializer):
         """Characters sent so far, by choice."""
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
-        return b"".join(self._encode_chunk(piece.choice, *part, None) for part in self._add_delta(piece))
+        return b"".join(self._encode_chunk(piece.choice, *part, None) for part in self._convert_delta(piece))
 
     def serialize_empty_event(self) -> bytes:
         return self._encode_chunk(self._find_unfinished_choice(), "", None, None)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         self._results.append(end)
-        unsent_echo = self._pop_echo(end.choice)  # It remains if the choice had no output.
+        unsent_echo = self._pop_echo(end.choice)  # A choice without any output has not sent its echo yet.
         echo = b"".join(self._encode_chunk(end.choice, text, logprobs, None) for text, logprobs in unsent_echo)
         return echo + self._encode_chunk(end.choice, "", None, end.item["finish_reason"])
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
-        parts = {end.choice: list[_CompletionPart]() for end in ends}
-        for piece in pieces:
-            parts[piece.choice] += self._add_delta(piece)
+        """Build the non-streaming response from the deltas (`pieces`) and each choice's final result (`ends`)."""
+        parts_by_choice = {result.choice: list[_CompletionPart]() for result in ends}  # A part is (text, logprobs).
+        for delta in pieces:
+            parts_by_choice[delta.choice] += self._convert_delta(delta)
         choices = list[JsonObject]()
-        for end in sorted(ends, key=lambda end: end.choice):
-            unsent_echo = self._pop_echo(end.choice)  # It remains if the choice had no output.
-            text, logprobs = _join_parts(parts[end.choice] + unsent_echo)
-            choices.append(_format_completion_choice(end.choice, text, logprobs, end.item["finish_reason"]))
+        for result in sorted(ends, key=lambda result: result.choice):
+            # The echoed prompt comes with a choice's first delta, so a choice without any output still lacks the echo.
+            text, logprobs = _join_parts(parts_by_choice[result.choice] + self._pop_echo(result.choice))
+            choices.append(_format_completion_choice(result.choice, text, logprobs, result.item["finish_reason"]))
         usage = aggregate_usage(ends, self._n_choices)
         return {**self._common_fields, "object": "text_completion", "choices": choices, "usage": usage}
 
-    def _add_delta(self, piece: ChoiceDelta) -> list[_CompletionPart]:
+    def _convert_delta(self, piece: ChoiceDelta) -> list[_CompletionPart]:
         """Record an event, and return the (text, logprobs) parts to send for it.
 
         Prompt logprobs are only buffered. The first generated text is preceded by the echoed prompt, if requested.
@@ -421,20 +419,13 @@ class CompletionSerializer(_ChoicesSerializer):
         prompt = self._unsent_echoes.pop(choice, None)
         if prompt is None:
             return []
-        logprobs = self._prompt_logprobs.pop(choice, [])
-        if self._body.needs_scoring(prompt):  # The client asked for logprobs, or the prompt is token IDs.
-            require_prompt_logprobs(logprobs)  # Raises UsageError if the list is empty.
-        # For a prompt of token IDs, recover the text from the logprob entries, which each have their token's text.
-        text = prompt if isinstance(prompt, str) else decode_prompt(logprobs)
-        self._text_lengths[choice] += len(text)
-        if self._body.logprobs is None:
-            return [(text, None)]
-        token_offsets = locate_tokens(text, logprobs)
-        logprob_lists = _format_completion_logprobs(logprobs, token_offsets)
-        assert logprob_lists is not None, "the client asked for logprobs, so `require_prompt_logprobs` has checked them"
-        for field in ("token_logprobs", "top_logprobs"):
-            logprob_lists[field][0] = None  # Nothing predicts the first token.
-        return [(text, logprob_lists)]
+        scored_tokens = self._prompt_logprobs.pop(choice, [])  # The text and logprob of each token of the prompt.
+        client_wants_logprobs = self._body.logprobs is not None
+        if client_wants_logprobs or not isinstance(prompt, str):  # A prompt of token IDs needs the tokens' text.
+            require_prompt_logprobs(scored_tokens)  # Raises UsageError if the list is empty.
+        text = prompt if isinstance(prompt, str) else decode_prompt(scored_tokens)
+        self._text_lengths[choice] += len(text)  # The offsets of the generated tokens start after the echo.
+        return [(text, _format_prompt_logprobs(text, scored_tokens) if client_wants_logprobs else None)]
 
     def _encode_chunk(self, choice: int, text: str, logprobs: JsonObject | None, reason: str | None) -> bytes:
         return self._encode_choices([_format_completion_choice(choice, text, logprobs, reason)])
@@ -464,6 +455,15 @@ def _format_completion_logprobs(logprobs: Sequence[rpc.Logprob], offsets: list[i
         "top_logprobs": [_map_top_logprobs(entry) for entry in logprobs],
         "text_offset": offsets,
     }
+
+
+def _format_prompt_logprobs(prompt: str, logprobs: Sequence[rpc.Logprob]) -> JsonObject:
+    """Convert the logprobs of an echoed prompt to the completions API's parallel lists."""
+    logprob_lists = _format_completion_logprobs(logprobs, offsets=locate_tokens(prompt, logprobs))
+    assert logprob_lists is not None, "the caller has checked that `logprobs` is not empty"
+    for field in ("token_logprobs", "top_logprobs"):
+        logprob_lists[field][0] = None  # Nothing predicts the first token.
+    return logprob_lists
 
 
 def _map_top_logprobs(entry: rpc.Logprob) -> dict[str, float]:

@@ -37,7 +37,7 @@ class Journal:
         Raises ConflictError if the path exists and is not an output file of `exo batch`.
         """
         self._path = path
-        self._columns = input_columns
+        self._csv_columns = input_columns
         self._header = b""
         if input_columns is not None:
             names = [f"input_{name}" if name in _RESULT_COLUMNS else name for name in input_columns]
@@ -57,7 +57,7 @@ class Journal:
             return False
         with self._path.open("rb") as file:
             first_line = file.readline(1 << 20)
-        is_csv = self._columns is not None
+        is_csv = self._csv_columns is not None
         if is_csv:
             matches_our_header = first_line == self._header[: len(first_line)]
             # The header of an earlier run may have other input columns, but it still ends in the result columns.
@@ -88,7 +88,7 @@ class Journal:
 
         # `_size` is now the end of the records to keep.
         tail = Extent(self._size, file_size - self._size)
-        tail_has_csv_records = self._columns is not None and _CSV_KEY.search(self._read(tail)) is not None
+        tail_has_csv_records = self._csv_columns is not None and _CSV_KEY.search(self._read(tail)) is not None
         if tail_has_csv_records:
             old_path = self.set_aside([tail])
             warn(f"moved the records that are damaged or have other columns to {old_path}")
@@ -99,11 +99,12 @@ class Journal:
     def _split_records(self) -> Iterator[bytes]:
         """Yield each complete record. A line break between quotes does not end a CSV record."""
         lines = list[bytes]()
+        is_csv = self._csv_columns is not None
         n_quotes = 0
         with self._path.open("rb") as file:
             for line in file:
                 lines.append(line)
-                if self._columns is not None:
+                if is_csv:
                     n_quotes += line.count(b'"')
                 if n_quotes % 2 == 0 and line.endswith(b"\n"):
                     yield b"".join(lines)
@@ -111,7 +112,7 @@ class Journal:
 
     def _parse_key(self, record: bytes) -> str | None:
         """Return the key of a record that holds a result, or None if it holds an error or is damaged."""
-        if self._columns is not None:
+        if self._csv_columns is not None:
             last_cells = _CSV_END.search(record)
             if last_cells is None or b"\0" in record:  # It is damaged: `_format_csv` never writes a NUL.
                 return None
@@ -123,9 +124,10 @@ class Journal:
             return None
 
     def append(self, record: JsonObject) -> Extent:
-        if self._columns is None:
+        """Write a record as a JSON line or a CSV row, and return its offset and size in the file."""
+        if self._csv_columns is None:
             return self._write(f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace"))
-        cells = [record["input"].get(name) for name in self._columns]
+        cells = [record["input"].get(name) for name in self._csv_columns]
         output = record.get("tool_calls") or record["output"]
         error = record["error"]["message"] if record["error"] else None
         return self._write(_format_csv([*cells, output, record["finish_reason"], error, record["id"]]))

@@ -106,12 +106,12 @@ def _list_placeholders(template: str) -> set[str]:
 def _guess_format(first_line: Line, placeholders: set[str]) -> InputFormat:
     """Guess the format from the first line and the names of the template's placeholders."""
     _, text = first_line
-    # Match `{"` or `[{`, or an opening bracket that ends the line.
-    starts_like_json = re.match(r'\s*(\{\s*("|$)|\[\s*(\{|$))', text)
-    if starts_like_json:
+    without_spaces = "".join(text.split())
+    if without_spaces in ("{", "[") or without_spaces.startswith(('{"', "[{")):
         return "jsonl"
-    template_names_columns = placeholders not in ({"prompt"}, {"line"})  # These are the default templates' names.
-    return "csv" if template_names_columns or _find_header([first_line], placeholders) else "lines"
+    # The default templates are "{prompt}" and "{line}". Any other placeholders must refer to the columns of a table.
+    has_custom_placeholders = placeholders != {"prompt"} and placeholders != {"line"}
+    return "csv" if has_custom_placeholders or _find_header([first_line], placeholders) else "lines"
 
 
 def _build_row(file: str, line: int, fields: JsonObject, template: str | None) -> Row | BadDataError:
@@ -201,12 +201,11 @@ def _read_csv(
 
 
 def _parse_header(file: str, line: int, cells: list[str]) -> list[str]:
-    """Return the column names, or raise BadDataError if a name repeats."""
+    """Return the column names in `cells`, which must not all be blank. Raises BadDataError if a name repeats."""
     header = [name.strip() for name in cells]
     if repeated := [name for name in header if name and header.count(name) > 1]:
         raise row_error(file, line, f"the column {repeated[0]!a} appears twice")
-    # Drop the unnamed columns that trailing delimiters add. The caller chose a line with the template's column names.
-    while not header[-1]:
+    while not header[-1]:  # Drop the unnamed columns that trailing delimiters add.
         header.pop()
     return header
 

@@ -76,16 +76,21 @@ def launch(
     if api_key_file is not None and not print_only:
         raise UsageError("--api-key-file requires --print, since the private server needs no key", "exo launch --help")
     AGENTS[agent].check_managed_settings()
-    name = normalize_model_name(model) if model else ""
-    options = _list_non_placement_options(host, print_only, api_key_file)
-    request = ModelRequest(AGENTS[agent], name, context, kv_bits, options, tuple(arguments or ()))
+    request = ModelRequest(
+        agent=AGENTS[agent],
+        model=normalize_model_name(model) if model else "",  # If this is empty, the model is chosen later.
+        context_tokens=context,
+        kv_bits=kv_bits,
+        other_options=_list_options_for_hints(host, print_only, api_key_file),  # Suggested commands repeat these.
+        arguments=tuple(arguments or ()),
+    )
     if print_only:
         _print_script(host, request, api_key_file)
     else:
         raise typer.Exit(_run_session(host, request))
 
 
-def _list_non_placement_options(host: Host, print_only: bool, api_key_file: Path | None) -> tuple[str, ...]:
+def _list_options_for_hints(host: Host, print_only: bool, api_key_file: Path | None) -> tuple[str, ...]:
     """Rebuild the command-line options that do not affect placement, so that suggested commands can repeat them."""
     options = ["--print"] if print_only else []
     if api_key_file is not None:
@@ -257,10 +262,14 @@ def _get_key_file(host: Host, server: rpc.Server) -> Path | None:
 
 
 def _connect(host: Host, request: ModelRequest, *, start: bool) -> Client:
-    """Connect to the node. With `start`, start one if needed, unless no model is named and we cannot prompt."""
+    """Connect to the node. If no node is running, `start` allows starting one.
+
+    If the request names no model and no node is running or started, raise the UsageError that asks for `--model`.
+    """
+    # A new node has no model yet, so start a node only if the user has named a model or can be asked for one.
     may_start = start and (bool(request.model) or host.console.can_ask)
     try:
-        return host.connect_or_start("session", start=may_start)
+        return host.connect_or_start(purpose="session", start=may_start)  # It prints "starting one for this session".
     except UnavailableError as error:
         if not request.model and error.details.get("reason") == "absent":  # No node is running.
             raise no_model_error(request) from None

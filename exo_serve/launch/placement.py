@@ -145,13 +145,15 @@ def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc
 def prepare_instance(
     host: Host, client: Client, request: ModelRequest, instances: Sequence[rpc.Instance]
 ) -> rpc.Instance:
-    """Return a ready instance: one of `instances` if it has the wanted context, or else the best that fits."""
+    """Reuse one of `instances` that has the wanted context, or else place the model. Wait until the instance is ready.
+
+    Raises ExoError if the model does not suit the agent or cannot be placed.
+    """
     instance = request.select_instance(instances)
     if instance is None or instance["context_tokens"] < request.wanted_tokens:
-        if request.has_short_context:  # `--context` is below the agent's minimum, which the node does not check.
-            max_tokens = find_context_length(host, request.model)
-            request.check_context(max_tokens)  # Always raises; `max_tokens` decides which error.
-        instance = _place_best(host, client, request, instance)
+        if request.has_short_context:  # Reject a `--context` below the agent's minimum, which the node would accept.
+            request.check_context(max_tokens=find_context_length(host, request.model))
+        instance = _place_best(host, client, request, existing=instance)
     if not _can_chat(instance):
         raise UsageError(f"{request.model} is not a chat model", _FIT_HINT)
     if instance.get("status") == "ready":
@@ -277,15 +279,16 @@ def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rp
     if not limits:
         return error
     agent = request.agent
-    shortest, longest = limits[0], limits[-1]
+    most_precise, longest = limits[0], limits[-1]
     suitable_limits = [limit for limit in limits if limit["context_tokens"] >= agent.min_context_tokens]
-    hints = [_format_command_with_limit(request, limit) for limit in suitable_limits]
+    if suitable_limits:
+        hints = [_format_command_with_limit(request, limit) for limit in suitable_limits]
+    else:  # Look for an agent that can work with the most precise cache, or failing that, with the longest context.
+        hints = [*_suggest_other_agent(request, (most_precise, longest)), _FIT_HINT]
     message = error.message
-    if shortest["context_tokens"] < agent.min_context_tokens:
-        # The node's message may start with "--context: ", which would be out of place after the agent's minimum.
+    is_any_limit_unsuitable = most_precise["context_tokens"] < agent.min_context_tokens  # This context is the shortest.
+    if is_any_limit_unsuitable:  # Cite the agent's minimum, which explains why the hints leave out some limits.
         message = f"{_describe_minimum(agent)}: {message.removeprefix('--context: ')}"
-    if not hints:
-        hints = [*_suggest_other_agent(request, (shortest, longest)), _FIT_HINT]
     return type(error)(message, *hints, code=error.code, details=error.details)
 
 

@@ -53,13 +53,13 @@ class HubSource:
         _, headers = await self._look_up(card.model_id, f"{repository}@{card.commit}")
         return headers
 
-    async def _look_up(self, name: str, reference: str) -> tuple[ModelCard, list[Header]]:
-        """Fetch the card and any GGUF headers of the hub repository `reference`, and call the card's model `name`."""
-        self._require_online(name)
+    async def _look_up(self, model_id: str, reference: str) -> tuple[ModelCard, list[Header]]:
+        """Fetch the card and any GGUF headers of the hub repository `reference`. The card's ID will be `model_id`."""
+        self._require_online(model_id)
         metadata = await client.call_hub("config", reference, self._environment, "--gguf")
-        card, headers = await trio.to_thread.run_sync(inventory.card_from_hub_metadata, metadata, name)
-        self._last_result = card, headers
-        self._looked_up_commits.add(card.commit)
+        card, headers = await trio.to_thread.run_sync(inventory.card_from_hub_metadata, metadata, model_id)
+        self._last_result = card, headers  # This saves `read_gguf_headers` a second request.
+        self._looked_up_commits.add(card.commit)  # `has_supplied` tells from this set which cards came from the hub.
         return card, headers
 
     async def search(self, query: str) -> list[Mapping[str, object]]:
@@ -75,31 +75,36 @@ class HubSource:
         return [model for model in models if validate_model_name(str(model["repository"])) is None]
 
     async def download(self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None) -> None:
-        """Download the files needed for `layers`, resuming any partial download."""
+        """Download the files needed for `layers`, resuming any partial download.
+
+        A card without a commit was built from local files, but the hub may have a repository of the same name.
+        Raises ExoError if the node is offline, or the hub has no files that match the card.
+        """
         name = self._lookup.expand_name(card.model_id)
         import_hint = Hint(f"exo models import PATH {quote(name)}", "on this machine too")
-        if card.commit is None and "/" not in name:  # It cannot be a hub repository.
+        is_named_like_repository = "/" in name
+        if card.commit is None and not is_named_like_repository:
             raise NotFoundError(f"{name} is a local model of another machine", import_hint, details=PERMANENT)
         self._require_online(card.model_id)
 
         folder = self._lookup.download_folder(card)
-        copies = self._find_other_copies(card, name, folder)
+        reusable_folders = self._find_other_copies(card, name, folder)  # Files found there need no download.
         repository = name.partition("@")[0]
         reference = f"{repository}@{card.commit}" if card.commit else name
-        arguments: list[str | Path] = [file_selection(card, layers).argument, folder, *copies]
-        try:
+        selection = file_selection(card, layers).argument
+        report = client.monotonic_progress(on_progress)
+        try:  # The hub subprocess's download command is `files REFERENCE SELECTION FOLDER [REUSABLE_FOLDER...]`.
             await client.call_hub(
-                "files", reference, self._environment, *arguments, on_progress=client.monotonic_progress(on_progress)
+                "files", reference, self._environment, selection, folder, *reusable_folders, on_progress=report
             )
         except (AuthError, NotFoundError) as error:
             if card.commit:
                 raise
-            # Converted and imported models have no commit, but may be named like a repository.
             message = f"{name} is a local model of another machine; tried the hub: {error.message}"
             raise type(error)(message, import_hint, *error.hints, details=error.details) from None
 
-        if not await trio.to_thread.run_sync(self._lookup.find, card, layers):
-            # This happens only if the card was made from another program's copy, and so has no commit to pin.
+        path_matching_card = await trio.to_thread.run_sync(self._lookup.find, card, layers)
+        if not path_matching_card:  # Without a commit, the download may have brought another version of the model.
             message = f"the hub's weights for {card.model_id} differ from the copy that was placed"
             raise BadDataError(
                 message, Hint.advice("copy the directory to each machine and place its path"), details=PERMANENT

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -138,10 +139,13 @@ def _card_from_language_model(folder: Path, name: str) -> ModelCard:
 def read_capabilities(path: Path) -> tuple[Capability, ...]:
     """Return the capabilities of a stored model; empty if it is unreadable or of a kind that exo does not serve."""
     try:
-        gguf_or_folder = load_path(path) if path.is_dir() else path
-        if gguf_or_folder.is_dir():
-            return card_from_folder(path, name="model", source="folder").capabilities or TEXT_ONLY
-        return _read_gguf_capabilities(gguf_or_folder)
+        if not path.is_dir():
+            return _read_gguf_capabilities(path)
+        path_to_load = load_path(path)  # The GGUF file if the directory is a GGUF download, else the directory itself.
+        if not path_to_load.is_dir():
+            return _read_gguf_capabilities(path_to_load)
+        card = card_from_folder(path, name="model", source="folder")  # The name does not affect the capabilities.
+        return card.capabilities or TEXT_ONLY
     except (OSError, AuthError, BadDataError):
         return ()
 
@@ -225,15 +229,19 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
     return any(candidate.model_dump(include=fields) == card.model_dump(include=fields) for candidate in candidates)
 
 
-def _select_compared_fields(stored: ModelCard, header: Header) -> set[str]:
-    """Return the fields that identify a GGUF model, without those that older releases filled in differently."""
-    ignored_fields = {"path", "projector_bytes", "capabilities"}
+def _select_compared_fields(file_card: ModelCard, header: Header) -> set[str]:
+    """Return the fields in which a card must equal `file_card`, which was read from a local GGUF file, to match it."""
+    fields = set(file_card.model_fields_set)  # Only the fields that were read from the file say anything about it.
+    fields.add("commit")  # A local file has no commit, so the card of a hub download must not match.
+    # The path may differ between nodes. The caller checks the image projector, which also changes the capabilities.
+    fields -= {"path", "projector_bytes", "capabilities"}
     has_per_layer_heads = any("head_count" in k and isinstance(v, tuple) for k, v in header.metadata.items())
-    if has_per_layer_heads:  # Cards from 0.1.0 have the first layer's head counts.
-        ignored_fields |= {"n_heads", "n_kv_heads", "head_dim"}
-    if not stored.supports("completion"):  # Before log format 6, embedding models got a language model's card.
-        ignored_fields.add("context_length")
-    return (stored.model_fields_set | {"commit"}) - ignored_fields
+    if has_per_layer_heads:  # Cards from release 0.1.0 have the first layer's head counts.
+        fields -= {"n_heads", "n_kv_heads", "head_dim"}
+    is_embedding_model = not file_card.supports("completion")
+    if is_embedding_model:  # Older releases did not cap the context length of such a model.
+        fields.discard("context_length")
+    return fields
 
 
 def model_name_from_path(path: Path) -> str:
@@ -320,30 +328,34 @@ def _list_gguf_files(file: Path) -> list[Path]:
     return [*gguf_parts(file), *filter(None, [find_projector(file)])]
 
 
-def _inspect_model(name: str, folder: Path, location: ModelLocation) -> StoredModel:
+def _inspect_model(name: str, path: Path, location: ModelLocation) -> StoredModel:
     """Return the size and missing files of a copy: a GGUF file, a download with a manifest, or a plain directory."""
-    if folder.is_file():
-        parts = _list_gguf_files(folder)
+    build_model = partial(StoredModel, name=name, folder=path, location=location)
+    if path.is_file():
+        parts = _list_gguf_files(path)
         present_bytes = sum(map(file_size, parts))
         missing = tuple(part.name for part in parts if not part.is_file())
         total_bytes = None if missing else present_bytes
-        commit: str | None = None
-        return StoredModel(name, folder, location, commit, present_bytes, total_bytes, missing)
+        return build_model(commit=None, present_bytes=present_bytes, total_bytes=total_bytes, missing=missing)
 
-    missing = tuple(missing_files(folder))
-    manifest = read_manifest(folder)
+    missing = tuple(missing_files(path))
+    manifest = read_manifest(path)
     if manifest is not None:
         required = manifest.select(FULL_MODEL)
-        present_bytes = count_downloaded_bytes(folder, required)
-        total_bytes = required.total_bytes
-        layers = manifest.layers_without(missing) if missing else ()
-        return StoredModel(name, folder, location, manifest.commit, present_bytes, total_bytes, missing, layers)
+        return build_model(
+            commit=manifest.commit,
+            present_bytes=count_downloaded_bytes(path, required),
+            total_bytes=required.total_bytes,
+            missing=missing,
+            layers=manifest.layers_without(missing) if missing else (),  # Only a partial copy lists what it can run.
+        )
 
-    present_bytes = sum(file_size(folder / file) for file in list_file_names(folder))
-    warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(folder) else None
+    present_bytes = sum(file_size(path / file) for file in list_file_names(path))
+    warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(path) else None
     total_bytes = None if missing else present_bytes
-    commit = read_commit(folder)
-    return StoredModel(name, folder, location, commit, present_bytes, total_bytes, missing, warning=warning)
+    return build_model(
+        commit=read_commit(path), present_bytes=present_bytes, total_bytes=total_bytes, missing=missing, warning=warning
+    )
 
 
 def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:

@@ -13,7 +13,7 @@ from exo_cli.engine.store.locations import choose_download_folder, find_gguf_fil
 from exo_cli.engine.store.lookup import ModelLookup, is_path
 
 
-def _inspect_model_path(path: str) -> StoredModel:
+def _validate_and_inspect_path(path: str) -> StoredModel:
     """Describe the model at a path. Raises UsageError if there is none."""
     try:
         card = inventory.card_from_path(Path(path))
@@ -24,7 +24,10 @@ def _inspect_model_path(path: str) -> StoredModel:
 
 
 class ModelLibrary(ModelLookup):
-    """Manages the local models. Its methods block on disk I/O."""
+    """Manages the local models. Its methods block on disk I/O.
+
+    A replica is a copy of another node's local model that peers transferred here. `self.pinned` manages the replicas.
+    """
 
     def __init__(self, models: Path, environment: Mapping[str, str], conversions: Path | None = None) -> None:
         """`conversions` is the directory where runners cache converted GGUF files."""
@@ -32,24 +35,25 @@ class ModelLibrary(ModelLookup):
         self.conversions = ConversionCache(conversions)
 
     def models(self, name: str | None = None) -> list[StoredModel]:
-        """List the local copies of a model (by name, preset or path) in order of precedence, or all models for None."""
+        """Scan the disk for the copies of a model (by name, preset or path), best first, or for all models if None."""
         if name is None:
             return list(inventory.scan_models(self.locations))
-        resolved = self.resolve_preset(name)
-        is_preset_for_path = resolved != name and is_path(resolved)
+        name_or_path = self.resolve_preset(name)
+        is_preset_for_path = name_or_path != name and is_path(name_or_path)
         if is_preset_for_path:  # The path was validated as a model when the preset was created.
-            return [inventory.inspect_path(Path(resolved))] if Path(resolved).exists() else []
+            return [inventory.inspect_path(Path(name_or_path))] if Path(name_or_path).exists() else []
         stored = list(inventory.scan_models(self.locations))
-        if stored_at_path := [model for model in stored if str(model.folder) == resolved]:
-            return [stored_at_path[0]]
-        if is_path(resolved):  # Any other path is validated now. If it holds no model, this raises UsageError.
-            return [_inspect_model_path(resolved)]
-        return self._select_copies(resolved, stored)
+        for model in stored:  # Look the path up before validating it, because an incomplete download is not valid yet.
+            if str(model.folder) == name_or_path:
+                return [model]
+        if is_path(name_or_path):
+            return [_validate_and_inspect_path(name_or_path)]  # Raises UsageError if the path holds no model.
+        return self._select_copies(name_or_path, stored)
 
     def _select_copies(self, name: str, stored: list[StoredModel]) -> list[StoredModel]:
-        """Return the copies of `name` by precedence, adding those from peers (replicas) if no other is complete."""
+        """Return the copies of `name` in `stored`, best first. Replicas count only if no other copy is complete."""
         paths = {find_gguf_file(self.locations, name), *self.find_folders(name)}
-        matches = [model for model in stored if model.folder in paths]
+        matches = [model for model in stored if model.folder in paths]  # The `folder` of a GGUF model is its file.
         if not any(model.is_complete for model in matches):
             paths.update(self.pinned.list_replicas(name).values())
             matches = [model for model in stored if model.folder in paths]
@@ -125,8 +129,7 @@ class ModelLibrary(ModelLookup):
                 deleted += self.conversions.remove(conversion)
             return deleted
 
-        # The only copies may be replicas, which peers transferred here as NAME@local-DIGEST.
-        if replicas := self.pinned.list_replicas(name):
+        if replicas := self.pinned.list_replicas(name):  # The only copies may be replicas, named NAME@local-DIGEST.
             return [folder for replica in replicas for folder in self.remove(replica)]
         raise inventory.not_stored_error(name, self.models(name))
 

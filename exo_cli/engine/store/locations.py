@@ -57,18 +57,16 @@ class ModelLocation:
         return self.root / (repository if self.layout == "nested" else _flat_name(name))
 
     def gguf_file(self, name: str) -> Path | None:
-        """Return the GGUF file that the user stored here as `name`, or None.
-
-        That is `NAME.gguf` in a location from EXO_MODELS_READ_ONLY_DIRS, or the only GGUF model in the directory `NAME`
-        there or in a writable location.
-        """
+        """Return the GGUF file that the user stored here as `NAME.gguf` or as the only model in `NAME/`, or None."""
+        is_users_library = self.kind == READ_ONLY  # Only the directories in EXO_MODELS_READ_ONLY_DIRS have this kind.
+        belongs_to_other_program = not self.is_writable and not is_users_library
+        if belongs_to_other_program:
+            return None
         stem = _flat_name(name)
         file = self.root / f"{stem}.gguf"
-        if self.kind == READ_ONLY and file.is_file():
+        if is_users_library and file.is_file():  # In exo's own locations, every model has a directory.
             return None if is_projector_file(file.name) else file
-        if self.is_writable or self.kind == READ_ONLY:
-            return find_sole_gguf(self.root / stem)
-        return None
+        return find_sole_gguf(self.root / stem)
 
     def external_gguf(self, name: str) -> Path | None:
         """Return the GGUF file that another program downloaded for `org/name[:TAG][@revision]`, if any."""

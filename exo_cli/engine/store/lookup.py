@@ -215,18 +215,18 @@ class ModelLookup:
     def describe_copy(self, card: ModelCard, layers: range | None) -> tuple[Path, Manifest] | None:
         """Return the directory that `layers` are loaded from or downloaded to, and its manifest.
 
-        For a pinned model, that is its replica. Return None if there is no manifest of the card's revision yet.
+        Return None if there is no manifest of the card's revision yet.
         """
-        if card.digest:
+        if card.digest:  # A local model that is identified by its digest is downloaded from peers, as a replica.
             folder, manifest = self.pinned.replica(card)
-        elif (path := self.find(card, layers)) is None:  # The download is incomplete.
-            folder = self.download_folder(card)
+        else:
+            complete_path = self.find(card, layers)
+            if complete_path and complete_path.is_dir():  # `find` has already matched this directory to the card.
+                return complete_path, integrity.describe_folder(complete_path, card.model_id, card.commit or "")
+            gguf_file = complete_path  # A complete model that is not a directory is a GGUF file.
+            folder = gguf_file.parent if gguf_file else self.download_folder(card)
             manifest = read_manifest(folder)
-        elif path.is_dir():  # For a complete directory, a missing manifest is built from the files.
-            return path, integrity.describe_folder(path, card.model_id, card.commit or "")
-        else:  # The path is a GGUF file.
-            folder = path.parent
-            manifest = read_manifest(folder)
+        # A manifest's `commit` holds either kind of revision: a hub commit or a digest.
         return (folder, manifest) if manifest and manifest.commit == card.revision else None
 
     # Directories

@@ -4,7 +4,7 @@ Local files are the job of `lookup` and `library`, the hub that of `hub_source`,
 given by path are never modified.
 
 A card is a model's metadata. A local model has no hub commit, so it is *pinned* by a `digest` of its files in the card.
-A *replica* is a copy of a pinned model that peers transferred to this machine.
+A *replica* is a copy of a pinned model (the original) that peers transferred here. `self.pinned` finds both.
 """
 
 import logging
@@ -70,10 +70,7 @@ class ModelStore(ModelLibrary):
         return card
 
     async def _load_card(self, name: str) -> ModelCard:
-        """Build the card of a preset, path or name. Try local files, then the hub or peers, then a stored replica.
-
-        A replica is this node's copy of another node's local model (the original). `self.pinned` manages replicas.
-        """
+        """Build the card of a preset, path or name. Try local files, then the hub or peers, then a stored replica."""
         name = await trio.to_thread.run_sync(self.resolve_preset, name)
         if is_path(name):
             return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))
@@ -137,20 +134,26 @@ class ModelStore(ModelLibrary):
     async def fetch(
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
-        """Download the files needed for `layers`, resuming any partial download, and return the model path."""
+        """Download the files needed for `layers`, resuming any partial download, and return the model path.
+
+        Raises ExoError if the model has untrusted remote code, or if its files cannot be obtained.
+        """
         self._check_remote_code(card)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             downloaded_bytes, total_bytes = await trio.to_thread.run_sync(self.download_progress, card, layers)
             on_progress(downloaded_bytes, total_bytes)
             return path
-        if card.digest:
+        is_pinned = bool(card.digest)
+        if is_pinned:
             return await self._fetch_pinned(card, on_progress, layers)
         if is_hub_model(card):
+            # Pruning the Hugging Face cache leaves broken symlinks. An offline node cannot repair them, so report one.
             if self.is_offline and (fault := await trio.to_thread.run_sync(self.find_pruned_file, card, layers)):
                 raise UnavailableError(f"{fault}, and this node is offline", details=PERMANENT | fault.details)
             await self._hub.download(card, on_progress, layers)
-        elif fault := await self._find_fault(card):  # A local model that is not pinned has no other source.
+        elif fault := await self._find_fault(card):  # Any other model is only local, so say what is wrong with it.
             raise NotFoundError(str(fault), details=PERMANENT | fault.details)
+        # `model_path` repeats `find`, but raises NotFoundError if the files are still missing.
         return await trio.to_thread.run_sync(self.model_path, card, layers)
 
     async def _fetch_pinned(
@@ -159,24 +162,29 @@ class ModelStore(ModelLibrary):
         """Return the path of a pinned model that no peer supplied, after trying the hub. Raises UnavailableError.
 
         A local model may have come from the hub, for example through LM Studio, so the hub may have identical files.
-        The hub is not tried if peers have already begun to transfer a replica.
         """
         _, replica_manifest = await trio.to_thread.run_sync(self.pinned.replica, card)
-        has_transfer_started = replica_manifest is not None  # A transfer writes the manifest before any file.
-        may_be_on_hub = card.source == "hub" and "/" in card.model_id
+        has_transfer_started = replica_manifest is not None  # A transfer from peers writes the manifest first.
+        is_found_by_name = card.source == "hub"  # This source also covers local directories in the model store.
+        has_repository_name = is_found_by_name and "/" in card.model_id
         transient_hub_error = None
-        if may_be_on_hub and not has_transfer_started:
-            try:
-                await self.fetch(card.unpinned(), on_progress)
-            except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
-                _LOG.info("the hub cannot supply %s: %s", card.model_id, error.message)
-                is_transient = error.details.get("permanent") is False  # An error without the flag does not count.
-                transient_hub_error = error.message if is_transient else None
-        # `find` compares the card's digest with cached checksums, so let `check_files` hash the files first.
+        if has_repository_name and not has_transfer_started:  # A hub download cannot resume the transfer.
+            transient_hub_error = await self._try_hub_download(card, on_progress)
+        # Hash the copies that are now on disk, including a new download, so that `find` can match the card's digest.
         await self.check_files(card, lambda _read_bytes, _total_bytes: None, layers)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             return path
         raise await self._no_copy_error(card, transient_hub_error)
+
+    async def _try_hub_download(self, card: ModelCard, on_progress: Callable[[int, int], None]) -> str | None:
+        """Download the hub model that has a pinned model's name. Return the message of a transient error, else None."""
+        try:
+            await self.fetch(card.unpinned(), on_progress)
+        except (AuthError, BadDataError, NotFoundError, UnavailableError) as error:
+            _LOG.info("the hub cannot supply %s: %s", card.model_id, error.message)
+            is_transient = error.details.get("permanent") is False  # An error without the flag counts as permanent.
+            return error.message if is_transient else None
+        return None
 
     async def _no_copy_error(self, card: ModelCard, transient_hub_error: str | None) -> UnavailableError:
         """Build the error that says what is wrong with a pinned model here, and why nobody else supplied it."""

@@ -31,6 +31,7 @@ from exo_cli.engine.store.locations import (
 from exo_cli.engine.store.manifest import Manifest, create_subfolder, read_manifest, total_weight_bytes
 
 _REPLICA_NAME = re.compile(r"(?P<model>[^@]+)@local-[0-9a-f]{12}")
+_SOURCE_FOUND_BY_NAME = "hub"  # Nodes find a model of this source by its name, so its card has no path.
 
 
 def content_digest(hashes: Mapping[str, str]) -> str:
@@ -51,6 +52,17 @@ def stored_name(card: ModelCard) -> str:
 def list_pinned_files(card: ModelCard, path: Path) -> dict[str, Path]:
     """Return the files of the copy at `path` that a card's digest covers. Raises OSError or ValueError."""
     return list_model_files(path, code=bool(card.own_code), projector=bool(card.projector_bytes))
+
+
+def _find_unreadable_file(path: Path) -> FileFault | None:
+    """Return the fault of a file that is unreadable or absent in the model at `path`, or None if none is found."""
+    existing_files = identify_model_files(path)
+    for file in (path, *existing_files):
+        if fault := check_readable(file):
+            return fault
+    # Let `check_readable` describe the first missing file. It returns None if that file is only truncated.
+    missing_names = missing_files(path) if path.is_dir() else []
+    return check_readable(path / missing_names[0]) if missing_names else None
 
 
 class PinnedModels:
@@ -104,31 +116,29 @@ class PinnedModels:
         Call this only after `find` has failed. Examine the first candidate copy, or else the path in the card. Return
         None if there is no path to examine.
         """
-        candidate_paths = list(self.candidates(card))
-        path = candidate_paths[0] if candidate_paths else Path(card.path or "")
-        if not path.is_absolute():
+        path_to_examine = next(iter(self.candidates(card)), card.path)
+        if path_to_examine is None or not Path(path_to_examine).is_absolute():
             return None
-        existing_files = identify_model_files(path)
-        for file in (path, *existing_files):
-            if fault := check_readable(file):
-                return fault
-        # An absent file fails `check_readable`. A truncated file passes, and is caught by the validation below.
-        absent_or_truncated = missing_files(path) if path.is_dir() else []
-        if absent_or_truncated and (fault := check_readable(path / absent_or_truncated[0])):
+        path = Path(path_to_examine)
+        if fault := _find_unreadable_file(path):
             return fault
         try:
             inventory.card_from_path(path)  # Called only to validate the files.
-        except ExoError:  # The files are no longer a valid model, so they must be restored, not just placed again.
+        except ExoError:  # Damaged files count as missing, because the remedy is the same: restoring the files.
             return FileFault(FailureCause.FILE_MISSING, path, "is incomplete or damaged")
         return FileFault(FailureCause.FILE_CHANGED, path, "differs from the model that was placed")
 
     def describe(self, card: ModelCard, files: Mapping[str, Path]) -> Manifest | None:
-        """Build the manifest of `files`, with their digest as the commit; None if one is unhashed or unreadable."""
+        """Build the manifest of `files` from cached checksums. Return None if a file is unhashed or unreadable."""
         hashes = {name: sha256 for name, file in files.items() if (sha256 := self._checksums.get(file))}
-        if len(hashes) == len(files):
-            with suppress(OSError, ValueError):
-                return build_manifest(card.model_id.partition("@")[0], content_digest(hashes), files, hashes)
-        return None
+        unhashed_names = files.keys() - hashes.keys()
+        if unhashed_names:
+            return None
+        name_without_revision, _, _ = card.model_id.partition("@")
+        try:
+            return build_manifest(name_without_revision, commit=content_digest(hashes), files=files, hashes=hashes)
+        except (OSError, ValueError):
+            return None
 
     def find_original(self, card: ModelCard) -> tuple[Path, Manifest, dict[str, Path]] | None:
         """Return the path, manifest and files of the first candidate that has the card's digest."""
@@ -171,10 +181,10 @@ class PinnedModels:
             manifest = read_manifest(folder)
             if manifest is None:
                 continue
-            digest = manifest.commit  # A replica has no hub commit, so its manifest keeps the digest in that field.
-            if has_digest(manifest, digest) and not missing_files(folder):
-                # The source "hub" means that nodes find the model by name, so the card does not get this folder's path.
-                card = inventory.card_from_folder(folder, name, source="hub")
+            digest = manifest.commit  # A pinned model's manifest keeps the digest in this field.
+            is_manifest_intact = has_digest(manifest, digest)  # This recomputes the digest from the listed checksums.
+            if is_manifest_intact and not missing_files(folder):
+                card = inventory.card_from_folder(folder, name, source=_SOURCE_FOUND_BY_NAME)
                 return card.model_copy(update={"commit": None, "digest": digest})
         return None
 

@@ -22,7 +22,7 @@ from typing import cast
 import psutil
 
 from exo_cli import __version__
-from exo_cli.engine.core.devices import Device
+from exo_cli.engine.core.devices import Device, Host
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families import find_family
@@ -109,29 +109,24 @@ def probe_node(
     backends = Backends() if options.client else probe_backends(cache)
     total_ram_bytes, free_ram_bytes = memory_bytes()
     host = monitor.read_host(free_ram_bytes, runners)
-    # A GPU that shares the host's RAM may be limited to part of that RAM. On a Mac, that limit is Metal's working set.
-    shareable_ram_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_ram_bytes)
-    default_backend = backends.names[0] if backends.names else None
-    has_mlx_gpu = default_backend in ("mlx_cuda", "mlx_metal")
-    devices = monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=shareable_ram_bytes)
-    # The budget for models includes the memory that this node's runners already use.
-    free_or_runner_bytes = free_ram_bytes + host.runner_bytes
-    model_budget_bytes = _measure_model_memory(_cap_to_working_set(free_or_runner_bytes, backends), devices)
+    devices = _read_gpus(monitor, runners, backends, total_ram_bytes)
+    model_memory_bytes = _measure_model_memory(host, devices, backends)
 
-    uses_cpu_kernels = options.cpu_dtype is None and _has_cpu_kernels(backends)
+    # `--cpu-dtype` asks for more precision, which rules out the fastest CPU kernels because they round activations.
+    uses_fast_kernels = options.cpu_dtype is None and _has_cpu_kernels(backends)
+    upcasts_weights = options.cpu_dtype == "float32"
     rdma = None
     if options.rdma:
         advertised_address = addresses[0] if addresses else ""
         rdma = detect_rdma(has_jaccl=JACCL_BACKEND in backends.names, address=advertised_address).facts
     is_voter = options.votes and not options.client
-    # Several flags of `NodeFacts` use None in place of False.
     return NodeFacts(
         name=name,
         version=__version__,
         addresses=tuple(addresses) or interface_addresses(),
         memory_bytes=total_ram_bytes,
         memory_available_bytes=_cap_to_working_set(free_ram_bytes, backends),
-        model_memory_bytes=0 if options.client else model_budget_bytes,
+        model_memory_bytes=0 if options.client else model_memory_bytes,
         gpu_limit_bytes=backends.working_set_bytes if "mlx_metal" in backends.names else None,
         bytes_per_second=backends.bytes_per_second,
         link_megabits=_link_megabits(addresses[0]) if addresses else None,
@@ -144,26 +139,39 @@ def probe_node(
         log_dir=log_dir,
         rdma=rdma,
         max_memory_bytes=options.max_memory_bytes,
-        trusts_code=options.trust_remote_code or None,
         saves_prefixes=bool(options.prefix_cache_bytes),
-        votes=None if is_voter else False,  # For this flag, None means True.
         is_client=options.client,
-        founds_strict=options.strict or None,  # Whether a cluster that this node creates requires a quorum.
         protocol=PROTOCOL_VERSION,
-        fast_kernels=uses_cpu_kernels or None,
-        gguf_kernels=uses_cpu_kernels and _has_int8_dot_products(),
-        widens=True if options.cpu_dtype == "float32" else None,  # Whether the CPU upcasts weights to float32.
+        gguf_kernels=uses_fast_kernels and _has_int8_dot_products(),
         host=host,
         devices=devices,
+        # The remaining flags are None when they have their default: True for `votes`, and False for the others.
+        votes=None if is_voter else False,
+        trusts_code=options.trust_remote_code or None,
+        founds_strict=options.strict or None,  # With `--strict`, a cluster that this node founds requires a quorum.
+        fast_kernels=uses_fast_kernels or None,
+        widens=upcasts_weights or None,
     )
+
+
+def _read_gpus(
+    monitor: MemoryMonitor, runners: Sequence[RunnerProcess], backends: Backends, total_ram_bytes: int
+) -> tuple[Device, ...]:
+    """Return the node's GPUs with their current memory use."""
+    # A GPU that shares the host's RAM may be limited to part of that RAM. On a Mac, that limit is Metal's working set.
+    shareable_ram_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_ram_bytes)
+    default_backend = backends.names[0] if backends.names else None
+    has_mlx_gpu = default_backend in ("mlx_cuda", "mlx_metal")
+    return monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=shareable_ram_bytes)
 
 
 def _cap_to_working_set(size_bytes: int, backends: Backends) -> int:
     return min(size_bytes, backends.working_set_bytes) if backends.working_set_bytes else size_bytes
 
 
-def _measure_model_memory(ram_bytes: int, devices: Sequence[Device]) -> int:
-    """Return the bytes that MLX can use for models. `ram_bytes` is the RAM that is free or held by runners."""
+def _measure_model_memory(host: Host, devices: Sequence[Device], backends: Backends) -> int:
+    """Return the bytes that MLX can use for models, including the memory that this node's runners already use."""
+    ram_bytes = _cap_to_working_set(host.free_bytes + host.runner_bytes, backends)
     mlx_gpu = next((device for device in devices if device.runs_mlx), None)
     if mlx_gpu is None:
         return ram_bytes
@@ -287,13 +295,17 @@ def install_fingerprint() -> str:
 
 
 def _read_probe_cache(file: Path, fingerprint: str) -> Backends | None:
-    """Return the stored probe result if it is valid and was made for this `fingerprint`, else None."""
+    """Return the stored probe result if it is valid and was made for this `fingerprint`, else None.
+
+    The file holds `{"installed": FINGERPRINT, "found": RESULT}`, where RESULT has the fields of `Backends`.
+    """
     with suppress(OSError, ValueError):
         match json.loads(file.read_bytes()):
-            case {"installed": cached_fingerprint, "found": {"names": list(names), "engines": list(engines)} as fields}:
-                has_valid_limit = isinstance(fields.get("working_set_bytes"), int | None)
-                if cached_fingerprint == fingerprint and has_valid_limit:
-                    return _parse_backends(names, engines, memory=fields)
+            case {"installed": stored_fingerprint, "found": dict(result)} if stored_fingerprint == fingerprint:
+                names, engines = result.get("names"), result.get("engines")
+                has_valid_working_set = isinstance(result.get("working_set_bytes"), int | None)
+                if isinstance(names, list) and isinstance(engines, list) and has_valid_working_set:
+                    return _parse_backends(names, engines, result)
             case _:
                 pass
     return None
@@ -318,10 +330,10 @@ def _run_probe_process() -> Backends:
             return Backends(fault=fault)
 
 
-def _parse_backends(names: Sequence[object], engines: Sequence[object], memory: Mapping[str, object]) -> Backends:
+def _parse_backends(names: Sequence[object], engines: Sequence[object], fields: Mapping[str, object]) -> Backends:
     """Build a probe's result from JSON values. An invalid memory limit or bandwidth becomes None."""
-    limit = memory.get("working_set_bytes")
-    speed = memory.get("bytes_per_second")
+    limit = fields.get("working_set_bytes")
+    speed = fields.get("bytes_per_second")
     return Backends(
         names=tuple(map(str, names)),
         engines=tuple(map(str, engines)),

@@ -63,22 +63,18 @@ def list_marked_processes(home_id: str | None) -> list[MarkedProcess]:
 
 
 def find_strays(marked: Sequence[MarkedProcess], runner_pids: Mapping[str, int]) -> list[MarkedProcess]:
-    """Return the processes in `marked` that belong to no live runner.
-
-    `marked` has the processes that carry a runner ID in their environment: runners and their children. `runner_pids`
-    maps the ID of each live runner to its PID.
-    """
+    """Return the processes in `marked` that belong to no live runner. `runner_pids` has live runners' PIDs by ID."""
     live_pids = set(runner_pids.values())
-    live_runners = [candidate for candidate in marked if candidate.process.pid in live_pids]
-    start_time_by_runner_id = {runner.runner_id: runner.started_at for runner in live_runners}
+    runner_start_times = {entry.runner_id: entry.started_at for entry in marked if entry.process.pid in live_pids}
 
     def is_stray(process: MarkedProcess) -> bool:
         if process.session_id in live_pids:  # Each runner leads a session, so the session's ID is the runner's PID.
             return False
         # A child may run in a separate session, so match it to a runner by the runner ID.
-        if process.runner_id in start_time_by_runner_id:
+        if process.runner_id in runner_start_times:
             # A child that is older than the live runner was left behind by an earlier runner with the same ID.
-            return process.started_at < start_time_by_runner_id[process.runner_id]
+            return process.started_at < runner_start_times[process.runner_id]
+        # The runner itself is not in `marked`. It has exited, unless it started while `marked` was being collected.
         return process.runner_id not in runner_pids
 
     return list(filter(is_stray, marked))

@@ -80,27 +80,34 @@ def fetch_manifest(hub: HubEndpoint, name: str, *, projector: bool = False) -> M
 
 
 def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projector: bool = False) -> Listing:
-    """List the files of a diffusion, GGUF or safetensors model. `projector` adds a GGUF model's image projector.
+    """List the files of the diffusion, GGUF or safetensors model `org/name[:TAG][@revision]`.
 
-    GGUF is chosen if `name` has a tag or the repository has only GGUF weights. GGUF files in subdirectories are stored
-    under their base names.
+    If `accepts_gguf` is set, GGUF is chosen when `name` has a tag or the repository has only GGUF weights.
+    If `projector` is set, the files of a GGUF model include its image projector.
     """
     commit, entries = _fetch_entries(hub, name)
     top_level = {path: entry for path, entry in entries.items() if "/" not in path}
     weight_map = dict[str, str]()
     tag = parse_hub_name(name).tag
-    if diffusers_layout.is_diffusion_model(entries.__contains__) and not tag:
+    if diffusers_layout.is_diffusion_model(has_file=lambda path: path in entries) and not tag:
         paths = _select_diffusion_paths(hub, name, commit, entries)
     elif accepts_gguf and (tag or _has_only_gguf(entries, top_level)):
         paths = select_gguf_paths(name, entries)
-        read_header = partial(_fetch_parsed_header, hub, name, commit, entries)
-        projector_path = select_projector(paths[0], entries, read_header, is_repository=True) if projector else None
-        if projector_path:
-            paths.append(projector_path)
+        if projector:
+            read_header = partial(_fetch_parsed_header, hub, name, commit, entries)
+            if projector_path := select_projector(paths[0], entries, read_header, is_repository=True):
+                paths.append(projector_path)
     else:
         paths, weight_map = _select_safetensors_paths(hub, name, commit, top_level)
-        paths += sorted(filter(is_module_file, entries))
+        paths += sorted(filter(is_module_file, entries))  # Modules of sentence-transformers, as in `1_Pooling/`.
+    manifest, urls = _describe_files(hub, name, commit, entries, paths)
+    return Listing(manifest, urls, weight_map)
 
+
+def _describe_files(
+    hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, "RepoSibling"], paths: Iterable[str]
+) -> tuple[Manifest, dict[str, str]]:
+    """Return the manifest of a repository's `paths`, and each file's URL. A GGUF file is keyed by its base name."""
     sizes = dict[str, int]()
     hashes = dict[str, str]()
     urls = dict[str, str]()
@@ -108,8 +115,7 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
         file = path.rpartition("/")[2] if path.endswith(".gguf") else path
         urls[file] = hub.file_url(name, commit, path)
         sizes[file], hashes[file] = _listed_size_and_hash(entries[path]) or _fetch_size_and_hash(hub, name, urls[file])
-    manifest = Manifest(repository=name.partition("@")[0], commit=commit, files=sizes, hashes=hashes)
-    return Listing(manifest, urls, weight_map)
+    return Manifest(repository=name.partition("@")[0], commit=commit, files=sizes, hashes=hashes), urls
 
 
 def _has_only_gguf(entries: Mapping[str, "RepoSibling"], top_level: Mapping[str, object]) -> bool:

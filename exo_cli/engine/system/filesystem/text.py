@@ -58,10 +58,9 @@ def _read_head(stream: io.BufferedReader) -> bytes:
     """Read enough bytes to detect the encoding. Stop at a newline, since a pipe may pause after a short first line."""
     head = stream.readline(_HEAD_BYTES)
     # In UTF-16 and UTF-32, a newline is b"\n" plus NUL bytes, so `readline` may have stopped inside a character.
-    # Little-endian order puts the NULs last, so a head that was cut at a leading newline has no NUL yet.
-    may_be_little_endian = head.startswith((codecs.BOM_UTF16_LE, b"\n"))
-    may_be_utf16_or_32 = may_be_little_endian or b"\0" in head
-    if may_be_utf16_or_32:
+    looks_like_utf16_or_32 = b"\0" in head or head.startswith(codecs.BOM_UTF16_LE)
+    may_be_half_a_newline = head == b"\n"  # UTF-16-LE text without a byte order mark may start with b"\n\0".
+    if looks_like_utf16_or_32 or may_be_half_a_newline:
         head += stream.read(_HEAD_BYTES - len(head))
     return head
 

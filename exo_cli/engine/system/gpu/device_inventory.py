@@ -1,4 +1,8 @@
-"""The GPUs that a node may use: the machine's cards, merged with llama.cpp's devices and narrowed by `--device`."""
+"""The GPUs that a node may use: the machine's GPUs, merged with llama.cpp's devices and narrowed by `--device`.
+
+A llama.cpp device is a GPU as one backend lists it, so `CUDA0` and `Vulkan0` may be the same GPU. A llama.cpp build is
+either a `llama-server` program or "the wheel", which is the Python package xllamacpp.
+"""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -33,8 +37,7 @@ _VENDOR_PATTERNS = {
     "Intel": "Intel",
     "Apple": "Apple",
 }
-_GENERIC_PATTERN = "AMD Radeon Graphics"
-"""What drivers call some integrated GPUs, and also cards that they do not know. Only the size tells them apart."""
+_AMBIGUOUS_NAME = "AMD Radeon Graphics"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,28 +70,30 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     if not options.devices:
         return DeviceInventory(tuple(gpus[:MAX_DEVICES]), build, environment=environment)
 
-    # Narrow the inventory to `--device`, and hide the other GPUs from subprocesses.
-    cap_by_gpu = _select_gpus(gpus, options.devices)
-    selected = list(cap_by_gpu)
+    selection = _select_gpus(gpus, options.devices)  # Maps each selected GPU to its memory limit in bytes, or to None.
+    selected = list(selection)
     if any(gpu.cuda_index is not None for gpu in gpus):
+        # Hide the other GPUs from subprocesses. CUDA then numbers the selected GPUs from 0, so their indexes change.
         selected, visible_devices = _restrict_cuda_devices(selected)
         environment[VISIBLE_DEVICES_ENV] = visible_devices
     excludes_mlx_gpu = find_mlx_gpu(gpus) and not find_mlx_gpu(selected)
-    if excludes_mlx_gpu:
+    if excludes_mlx_gpu:  # Keep MLX on the CPU, and also turn off the GPU emulation that tests use.
         environment |= {CPU_ONLY_ENV: "1", EMULATE_GPU_ENV: ""}
-    cap_by_device_id = {gpu.device_id: cap for gpu, cap in cap_by_gpu.items() if cap is not None}
-    return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, cap_by_device_id, environment)
+    memory_limits = {gpu.device_id: limit for gpu, limit in selection.items() if limit is not None}
+    return DeviceInventory(tuple(selected[:MAX_DEVICES]), build, caps=memory_limits, environment=environment)
 
 
 def _choose_subprocess_setting(build: LlamaBuild | None, user_setting: str | None) -> str:
-    """Return the `--llama-server` value for subprocesses: that of `build` if it runs, and otherwise the wheel."""
+    """Return the `--llama-server` value that selects `build`, or the wheel if `build` is absent or does not run.
+
+    Raises UsageError if the user has named a `llama-server` program that does not run. `build.fault` is the reason.
+    """
     if build is None:
         return WHEEL
-    if not build.fault:
-        return build.setting
-    if build.program and resolve_setting(user_setting) != AUTO:  # The user has named the broken program.
+    is_program_named_by_user = build.program is not None and resolve_setting(user_setting) != AUTO
+    if build.fault and is_program_named_by_user:
         raise UsageError(f"--llama-server: {build.fault}", f"exo node start --llama-server {AUTO}")
-    return WHEEL
+    return WHEEL if build.fault else build.setting
 
 
 def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int | None]:
@@ -123,7 +128,7 @@ def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[G
     backend_order = [*_BACKENDS.values(), "other"]
     by_preference = sorted(listed, key=lambda device: backend_order.index(_parse_backend(device.name)))
     for device in by_preference:
-        gpu = _match_card(gpus, device)
+        gpu = _match_gpu(gpus, device)
         if gpu is None:
             backend = _parse_backend(device.name)
             is_unified = backend == "metal" or device.looks_integrated or device.is_software
@@ -136,7 +141,7 @@ def merge_devices(cards: Sequence[Gpu], listed: Iterable[LlamaDevice]) -> list[G
 def _merge_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
     """Return `gpu` with a llama.cpp device's name added to its aliases, and with a CUDA index if that name gives one.
 
-    llama.cpp lists a card once per backend. The first device that is merged becomes the one that drives the GPU.
+    The first device that is merged becomes the one that drives the GPU.
     """
     gpu = replace(gpu, aliases=(*gpu.aliases, device.name))
     is_from_nvidia_smi = bool(gpu.uuid)
@@ -161,7 +166,7 @@ def _set_driving_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
     return replace(gpu, memory_bytes=device.memory_bytes, free_bytes=device.free_bytes)
 
 
-def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
+def _match_gpu(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
     """Return the GPU that a llama.cpp device refers to, or None if there is no candidate.
 
     An equal CUDA index or PCI address decides. Otherwise the most similar GPU of the same vendor is taken.
@@ -169,7 +174,7 @@ def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
     backend = _parse_backend(device.name)
     vendor = _guess_vendor(device)
     cuda_index = _parse_cuda_index(device)
-    # A backend lists each card once, so skip the cards that already have a device of this backend.
+    # A GPU's `aliases` name the devices already matched to that GPU. A GPU can have only one device per backend.
     candidates = [gpu for gpu in gpus if backend not in map(_parse_backend, gpu.aliases)]
     for gpu in candidates:
         is_same_index = cuda_index is not None and gpu.cuda_index == cuda_index
@@ -177,19 +182,19 @@ def _match_card(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
         if is_same_index or is_same_address:
             return gpu
     if cuda_index is not None:
-        # No card has this CUDA index: nvidia-smi is missing, or this is a MIG instance. Keep only the visible cards
-        # that nvidia-smi has not listed (no UUID).
+        # The GPUs that have a UUID got their CUDA indexes from nvidia-smi, and the loop above has ruled them out.
+        # A hidden GPU cannot be this device either, because CUDA does not see hidden GPUs.
         candidates = [gpu for gpu in candidates if not gpu.uuid and not gpu.is_hidden]
     same_vendor = [gpu for gpu in candidates if vendor and gpu.vendor == vendor]
     return min(same_vendor, key=lambda gpu: _measure_mismatch(gpu, device), default=None)
 
 
 class _Mismatch(NamedTuple):
-    """How a card differs from a llama.cpp device, as a sort key."""
+    """How a GPU differs from a llama.cpp device, as a sort key."""
 
     is_unreachable: bool
     has_other_name: bool
-    contradicts_generic_name: bool
+    lacks_size_match: bool
     differs_in_integration: bool
     memory_gap_gib: int
     free_gap_gib: int
@@ -198,17 +203,15 @@ class _Mismatch(NamedTuple):
 def _measure_mismatch(gpu: Gpu, device: LlamaDevice) -> _Mismatch:
     """Return a sort key for how badly `gpu` fits a llama.cpp device. Earlier fields weigh more, and lower is better."""
     memory_gap_gib = abs(gpu.memory_bytes - device.memory_bytes) / (1 << 30)
-    has_generic_name = _description_matches(_GENERIC_PATTERN, device)
-    is_discrete_card_of_same_size = not gpu.shares_ram and memory_gap_gib <= 1
-    # A container or virtual machine can hide a card from every backend. A card that nvidia-smi lists (it has a UUID)
-    # can be hidden only by `CUDA_VISIBLE_DEVICES`, and llama.cpp still reaches such a card through Vulkan.
-    is_hidden_from_all_backends = gpu.is_hidden and not gpu.uuid
+    # The name "AMD Radeon Graphics" is ambiguous: drivers give it to integrated GPUs and to unknown discrete GPUs.
+    # For a device with that name, the best match is a discrete GPU with the same memory size, if there is one.
+    has_ambiguous_name = _description_matches(_AMBIGUOUS_NAME, device)
+    is_size_match = has_ambiguous_name and not gpu.shares_ram and memory_gap_gib <= 1
+    is_listed_by_nvidia_smi = bool(gpu.uuid)  # Such a GPU can be hidden only from CUDA, so Vulkan still reaches it.
     return _Mismatch(
-        is_unreachable=is_hidden_from_all_backends,
+        is_unreachable=gpu.is_hidden and not is_listed_by_nvidia_smi,
         has_other_name=gpu.name != device.description,
-        # Drivers use the generic name for integrated GPUs and for cards that they do not know. For such a device,
-        # prefer a discrete card of the same size by penalizing all other GPUs, including the integrated ones.
-        contradicts_generic_name=has_generic_name and not is_discrete_card_of_same_size,
+        lacks_size_match=not is_size_match,
         differs_in_integration=gpu.shares_ram != device.looks_integrated,
         memory_gap_gib=round(memory_gap_gib),
         free_gap_gib=round(abs(gpu.free_bytes - device.free_bytes) / (1 << 30)),

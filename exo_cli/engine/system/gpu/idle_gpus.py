@@ -21,24 +21,25 @@ class Advice(NamedTuple):
 
 
 def advise(devices: Sequence[Device], engine: str | None = None) -> dict[str, Advice]:
-    """Return advice, by device ID, on how to put idle GPUs to use.
+    """Return advice, by device ID, on how to put a node's idle GPUs to use.
 
-    A GPU is idle if no engine can use it. If `engine` (`mlx` or `llamacpp`) is given and has no GPU, all count as idle.
+    A GPU is idle if no engine can use it. If `engine` (`mlx` or `llamacpp`) is given and can use none of the GPUs, a
+    GPU that only the other engine can use gets advice too.
     """
+    gpus = _drop_irrelevant_gpus(devices)
+    engine_lacks_gpu = engine is not None and not any(_can_use(engine, gpu) for gpu in gpus)
+    mlx_has_gpu = any(device.runs_mlx for device in devices)  # MLX uses only one GPU, so even a dropped GPU counts.
+    fast_gpus = [gpu for gpu in gpus if not gpu.is_basic]  # `is_basic` marks integrated GPUs that rarely beat the CPU.
+    unused_gpus = [gpu for gpu in fast_gpus if gpu.is_idle or engine_lacks_gpu]
+    return {gpu.device_id: _advise_device(gpu, engine, mlx_has_gpu=mlx_has_gpu) for gpu in unused_gpus}
+
+
+def _drop_irrelevant_gpus(devices: Sequence[Device]) -> list[Device]:
+    """Return the GPUs that are not emulated. If the node has a discrete GPU, leave out the integrated GPUs too."""
     has_discrete = any(not device.shares_ram for device in devices)
-    relevant = list[Device]()
-    for device in devices:
-        is_superseded = has_discrete and device.shares_ram  # An integrated GPU beside a discrete one.
-        is_emulated = device.backend == "metal" and sys.platform != "darwin"
-        if not is_superseded and not is_emulated:
-            relevant.append(device)
-    engine_lacks_gpu = engine is not None and not any(_can_use(engine, device) for device in relevant)
-    mlx_has_gpu = any(device.runs_mlx for device in devices)
-    return {
-        device.device_id: _advise_device(device, engine, mlx_has_gpu=mlx_has_gpu)
-        for device in relevant
-        if not device.is_basic and (device.is_idle or engine_lacks_gpu)  # A basic GPU rarely beats the CPU.
-    }
+    is_metal_real = sys.platform == "darwin"  # On other systems, a Metal GPU is an emulation.
+    real_gpus = [device for device in devices if device.backend != "metal" or is_metal_real]
+    return [gpu for gpu in real_gpus if not gpu.shares_ram] if has_discrete else real_gpus
 
 
 def _can_use(engine: str, device: Device) -> bool:
@@ -52,15 +53,14 @@ def may_be_slow(device: Device) -> bool:
     return device.shares_ram and device.backend not in ("metal", "cuda")
 
 
-def _advise_device(device: Device, engine: str | None, *, mlx_has_gpu: bool) -> Advice:
-    """Explain why a GPU is idle and how to use it.
+def _advise_device(device: Device, wanted_engine: str | None, *, mlx_has_gpu: bool) -> Advice:
+    """Explain why `wanted_engine` does not use a GPU, or for None why no engine does, and how to change that.
 
-    `engine` is the engine that cannot use the GPU, or None if no engine can. `mlx_has_gpu` means that MLX already runs
-    on one of the node's GPUs.
+    `mlx_has_gpu` means that MLX already runs on one of the node's GPUs.
     """
     subject = f"{device.device_id} ({device.name})"
     is_nvidia = device.backend == "cuda" or device.device_id.startswith("nvidia")
-    # An NVIDIA card's memory size comes from nvidia-smi, which lists the card only if the driver is installed.
+    # Without NVIDIA's driver, neither engine can use the GPU (`is_idle`), and nvidia-smi cannot report its memory size.
     lacks_nvidia_driver = is_nvidia and device.is_idle and not device.memory_bytes
     if lacks_nvidia_driver:
         command = Hint("sudo ubuntu-drivers install", "or your distribution's package of NVIDIA's driver, then reboot")
@@ -72,19 +72,23 @@ def _advise_device(device: Device, engine: str | None, *, mlx_has_gpu: bool) -> 
     else:
         backend = "vulkan"
     install_command = llamacpp_install_command(backend)
-    # The next step toward running a GGUF model: place one if llama.cpp drives this GPU, else install a build that does.
-    gguf_command = _GGUF_COMMAND if device.llamacpp_name else install_command
+    llamacpp_drives_gpu = _can_use("llamacpp", device)
+    gguf_command = _GGUF_COMMAND if llamacpp_drives_gpu else install_command  # The next step to run a GGUF model.
 
     if may_be_slow(device):
         message = f"{subject} is idle: GGUF models could use it, but an integrated GPU may not beat the CPU"
         return Advice(message, (gguf_command,))
-    if engine == "llamacpp":
+    if wanted_engine == "llamacpp":
         message = f"{subject} is idle for GGUF models: no installed llama.cpp build drives it"
         return Advice(message, (install_command,))
+    return _advise_for_mlx(device, backend, gguf_command, mlx_has_gpu=mlx_has_gpu)
 
-    # The remaining cases explain why MLX does not use the GPU.
+
+def _advise_for_mlx(device: Device, backend: str, gguf_command: str, *, mlx_has_gpu: bool) -> Advice:
+    """Explain why MLX does not use a GPU. `gguf_command` is the next step toward using it with llama.cpp instead."""
+    subject = f"{device.device_id} ({device.name})"
     if backend == "vulkan":  # MLX runs only on Metal and CUDA.
-        alternative = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
+        alternative = "a GGUF file" if _can_use("llamacpp", device) else "a GGUF file on a GPU build of llama.cpp"
         return Advice(f"{subject} is idle: MLX cannot use it, but {alternative} can", (gguf_command,))
     if mlx_has_gpu:  # A second card needs llama.cpp, which uses all of a node's cards, or a second node for MLX.
         second_node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"

@@ -36,7 +36,6 @@ class RunnerProcess:
 
 @dataclass(slots=True)
 class _NvidiaSample:
-    queried_at: float
     free_bytes: Mapping[str, int | None] = field(default_factory=dict[str, int | None])
     process_bytes: Mapping[tuple[str, int], int] = field(default_factory=dict[tuple[str, int], int])
 
@@ -60,7 +59,7 @@ class MemoryMonitor:
         self._baseline_free_vram = {gpu.device_id: gpu.free_bytes for gpu in inventory.gpus}
         self._baseline_free_ram = 0
         self._busy_gpu_ids: set[str] = set()
-        self._last_query = _NvidiaSample(clock())
+        self._last_query_at = clock()
 
     def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
         """Return the host's free RAM, together with the RAM that this node's runners use."""
@@ -76,42 +75,30 @@ class MemoryMonitor:
         return Host(host_id=self._host_id, free_bytes=free_bytes, runner_bytes=runner_bytes)
 
     def _max_bytes_outside_rss(self, runner: RunnerProcess, resident_bytes: int) -> int:
-        """Return an upper bound on the RAM that a runner uses beyond its RSS, which is `resident_bytes`.
+        """Estimate the most RAM that a runner uses beyond its RSS (`resident_bytes`), given what it has reserved.
 
-        RSS omits the buffers of an integrated GPU, and the RAM that any GPU's driver pins. The bound assumes that the
-        runner stays within the memory that is reserved for it.
+        With an NVIDIA, AMD or Intel GPU, RSS omits the RAM that the driver pins and the buffers of an integrated GPU.
+        An Apple GPU's memory is already in `resident_bytes`. A GPU of unknown vendor ("") is assumed to add nothing.
         """
-        reserved_bytes_by_gpu = runner.device_bytes or {}
-        reserved_ram_bytes = runner.host_bytes
-        # On macOS, `resident_bytes` already includes GPU memory. A GPU of unknown vendor ("") is not counted either.
-        skipped_vendors = ("Apple", "")
-        runner_gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in reserved_bytes_by_gpu]
-        counted_gpus = [gpu for gpu in runner_gpus if gpu.vendor not in skipped_vendors]
-        if not counted_gpus:
+        reservations = runner.device_bytes or {}
+        gpus = [gpu for gpu in self.inventory.gpus if gpu.device_id in reservations and gpu.vendor not in ("Apple", "")]
+        if not gpus:
             return 0
-        integrated_bytes = sum(reserved_bytes_by_gpu[gpu.device_id] for gpu in counted_gpus if gpu.shares_ram)
-        # Any reserved RAM that RSS does not show may be pinned.
-        max_pinned_bytes = max(0, reserved_ram_bytes - resident_bytes)
+        integrated_bytes = sum(reservations[gpu.device_id] for gpu in gpus if gpu.shares_ram)
+        # `host_bytes` is the runner's reservation of host RAM. Any part that RSS does not show may be pinned.
+        max_pinned_bytes = max(0, runner.host_bytes - resident_bytes)
         return integrated_bytes + max_pinned_bytes
 
     def read_devices(
         self, runners: Sequence[RunnerProcess], *, has_mlx_gpu: bool, shared_bytes: int
     ) -> tuple[Device, ...]:
-        """Return each GPU with its free memory and the memory that `runners` use on it.
+        """Return each GPU with its free memory and the memory that `runners` use on it. This may run nvidia-smi.
 
         `has_mlx_gpu` says whether MLX has a GPU backend. `shared_bytes` caps the size of a GPU that shares host RAM.
-        This may run nvidia-smi. It also records which GPUs are busy, so that the next call can tell that a runner has
-        just exited. The driver may not have freed that runner's memory yet.
         """
         gpus = self.inventory.gpus
         mlx_gpu = find_mlx_gpu(gpus) if has_mlx_gpu else None
-        # The discrete GPUs that MLX or llama.cpp can drive.
-        usable_gpus = [gpu for gpu in gpus if (gpu is mlx_gpu or gpu.llamacpp_name) and not gpu.shares_ram]
-        previous_busy_ids = self._busy_gpu_ids
-        self._busy_gpu_ids = {gpu.device_id for gpu in usable_gpus if any(runner.uses(gpu) for runner in runners)}
-        nvidia_gpus = [gpu for gpu in usable_gpus if gpu.uuid]  # Only NVIDIA GPUs have a UUID.
-        self._query_nvidia(nvidia_gpus, previous_busy_ids)
-
+        usage_by_discrete_gpu = self._read_discrete_gpus(runners, mlx_gpu)
         devices = []
         for gpu in gpus:
             if gpu.shares_ram:
@@ -120,14 +107,11 @@ class MemoryMonitor:
                 free_bytes, runner_bytes = memory_bytes, 0  # `read_host` reports its usage, as part of the RAM.
             else:
                 memory_bytes = gpu.memory_bytes
-                is_usable = gpu in usable_gpus
-                gpu_runners = [runner for runner in runners if runner.uses(gpu)] if is_usable else []
-                was_busy = gpu.device_id in previous_busy_ids
-                free_bytes, runner_bytes = self._read_usage(gpu, gpu_runners, was_busy=was_busy)
+                free_bytes, runner_bytes = usage_by_discrete_gpu[gpu]
             devices.append(
                 Device(
                     device_id=gpu.device_id,
-                    name=gpu.name[:128],
+                    name=gpu.name[:128],  # The field allows 128 characters.
                     backend=gpu.backend,
                     memory_bytes=memory_bytes,
                     free_bytes=min(free_bytes, memory_bytes),
@@ -140,40 +124,52 @@ class MemoryMonitor:
             )
         return tuple(devices)
 
-    def _query_nvidia(self, gpus: Sequence[Gpu], previous_busy_ids: set[str]) -> None:
-        """Update `_last_query` from nvidia-smi, on every call while one of `gpus` is busy, and otherwise rarely.
+    def _read_discrete_gpus(self, runners: Sequence[RunnerProcess], mlx_gpu: Gpu | None) -> dict[Gpu, tuple[int, int]]:
+        """Return each discrete GPU's free bytes and the bytes that `runners` use on it. Record which GPUs are busy."""
+        gpus = [gpu for gpu in self.inventory.gpus if not gpu.shares_ram]
+        drivable_gpus = [gpu for gpu in gpus if gpu is mlx_gpu or gpu.llamacpp_name]  # MLX or llama.cpp can use them.
+        previous_busy_ids = self._busy_gpu_ids  # A GPU that is no longer busy may still hold an exited runner's memory.
+        self._busy_gpu_ids = {gpu.device_id for gpu in drivable_gpus if any(runner.uses(gpu) for runner in runners)}
+        nvidia_gpus = [gpu for gpu in drivable_gpus if gpu.uuid]  # Only NVIDIA GPUs have a UUID.
+        sample = self._query_nvidia(nvidia_gpus, was_any_gpu_busy=bool(previous_busy_ids))
+        usage = dict[Gpu, tuple[int, int]]()
+        for gpu in gpus:
+            gpu_runners = [runner for runner in runners if runner.uses(gpu)] if gpu in drivable_gpus else []
+            usage[gpu] = self._read_usage(gpu, gpu_runners, sample, was_busy=gpu.device_id in previous_busy_ids)
+        return usage
 
-        A call that skips the query clears the old figures, and keeps only the time of the last query.
-        """
+    def _query_nvidia(self, gpus: Sequence[Gpu], *, was_any_gpu_busy: bool) -> _NvidiaSample:
+        """Return the memory use that nvidia-smi reports now. While all `gpus` are idle, most calls skip the query."""
         now = self._clock()
         is_busy = any(gpu.device_id in self._busy_gpu_ids for gpu in gpus)
-        if not is_busy and not self._is_idle_query_due(gpus, previous_busy_ids, now):
-            self._last_query = _NvidiaSample(queried_at=self._last_query.queried_at)
-            return
+        if not is_busy and not self._is_idle_query_due(gpus, now, was_any_gpu_busy=was_any_gpu_busy):
+            return _NvidiaSample()  # For a GPU that the sample lacks, the monitor reports the baseline.
         free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
         process_bytes = read_process_bytes(self._root) if is_busy else {}
-        self._last_query = _NvidiaSample(now, free_bytes, process_bytes)
+        self._last_query_at = now
+        return _NvidiaSample(free_bytes, process_bytes)
 
-    def _is_idle_query_due(self, gpus: Sequence[Gpu], previous_busy_ids: set[str], now: float) -> bool:
+    def _is_idle_query_due(self, gpus: Sequence[Gpu], now: float, *, was_any_gpu_busy: bool) -> bool:
         """Return whether to run nvidia-smi although all `gpus` are idle."""
         if all(is_suspended(gpu.pci_address, self._root) for gpu in gpus):  # A query would wake them.
             return False
-        if previous_busy_ids:  # If a runner has just exited, nvidia-smi may still report its memory as used.
+        if was_any_gpu_busy:  # If a runner has just exited, nvidia-smi may still report its memory as used.
             return False
-        return now - self._last_query.queried_at >= IDLE_QUERY_SECONDS
+        return now - self._last_query_at >= IDLE_QUERY_SECONDS
 
-    def _read_usage(self, gpu: Gpu, runners: Sequence[RunnerProcess], *, was_busy: bool) -> tuple[int, int]:
+    def _read_usage(
+        self, gpu: Gpu, runners: Sequence[RunnerProcess], nvidia_sample: _NvidiaSample, *, was_busy: bool
+    ) -> tuple[int, int]:
         """Return the free bytes of a discrete GPU, and the bytes that `runners` use on it.
 
         If either is unknown, return the baseline and 0, as if no runner were loaded. Otherwise update the baseline.
         """
         if gpu.uuid:  # An NVIDIA card.
-            free_bytes = self._last_query.free_bytes.get(gpu.uuid)
+            free_bytes = nvidia_sample.free_bytes.get(gpu.uuid)
         else:
             free_bytes = read_free_vram_bytes(gpu.pci_address, self._root)
-        process_bytes = self._last_query.process_bytes
         bytes_per_runner = [
-            sum(process_bytes.get((gpu.uuid, process.pid), 0) for process in _process_tree(runner.pid))
+            sum(nvidia_sample.process_bytes.get((gpu.uuid, process.pid), 0) for process in _process_tree(runner.pid))
             for runner in runners
         ]
         # A driver may take a moment to free the memory of a runner that has just exited.
