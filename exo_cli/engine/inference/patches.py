@@ -24,18 +24,18 @@ def get_original(owner: object, name: str) -> Callable[..., Any]:
 
 def replace_function(owner: object, name: str, replacement: object) -> None:
     """Replace a library's function, also in the model modules that have already imported it by name."""
-    get_original(owner, name)  # Records the original before its first replacement.
     current = getattr(owner, name)
+    _originals.setdefault((owner, name), current)  # The first replacement records the library's own function.
     setattr(owner, name, replacement)
-    cache_key = (len(sys.modules), next(reversed(sys.modules)))  # The list below is cached until the next import.
-    for module in _list_model_modules(*cache_key):
+    imports_fingerprint = (len(sys.modules), next(reversed(sys.modules)))  # This changes whenever a module is imported.
+    for module in _list_model_modules(cache_key=imports_fingerprint):
         if vars(module).get(name) is current:
             setattr(module, name, replacement)
 
 
 @lru_cache(maxsize=1)
-def _list_model_modules(_n_modules: int, _last_import: str) -> list[ModuleType]:
-    """List the imported modules of mlx-lm and mlx-vlm. The arguments are only the cache key, which imports change."""
+def _list_model_modules(cache_key: tuple[int, str]) -> list[ModuleType]:
+    """List the imported modules of mlx-lm and mlx-vlm. The list is reused until `cache_key` changes."""
     return [module for name, module in list(sys.modules.items()) if name.startswith(_MODEL_PACKAGES)]
 
 
@@ -79,13 +79,16 @@ def override_method(instance: object, name: str, override: Override, *, innermos
 
 
 @cache
-def _create_subclass(base: type, name: str, override: Override) -> type:
-    @wraps(getattr(base, name))  # `inspect.signature` still shows the library's parameters.
-    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        inner = getattr(super(subclass, self), name)
-        return override(self, inner, *args, **kwargs)
+def _create_subclass(base: type, method_name: str, override: Override) -> type:
+    """Return a subclass of `base` with the same name, whose method calls `override(self, inherited_method, ...)`."""
 
-    members = {name: method, "__module__": base.__module__, "_exo_override": (name, override)}
+    @wraps(getattr(base, method_name))  # `inspect.signature` still shows the library's parameters.
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        inherited_method = getattr(super(subclass, self), method_name)  # `subclass` is created below, before any call.
+        return override(self, inherited_method, *args, **kwargs)
+
+    # `_insert_innermost` reads `_exo_override` to recreate this subclass on top of another base.
+    members = {method_name: method, "__module__": base.__module__, "_exo_override": (method_name, override)}
     subclass: Any = type(base.__name__, (base,), members)
     return cast("type", subclass)
 
@@ -129,9 +132,11 @@ def defer_package_init(name: str) -> bool:
 
 
 def run_package_init(package: ModuleType) -> None:
-    """Run a package's `__init__` if it is still deferred, as the `__getattr__` from `defer_package_init` shows."""
+    """Run a package's `__init__` if `defer_package_init` has deferred it and it has not run yet."""
     spec = package.__spec__
-    is_deferred = getattr(vars(package).get("__getattr__"), "__module__", None) == __name__
+    # A deferred package has a `__getattr__` that was defined in this module. Other packages may define their own.
+    getattr_hook = vars(package).get("__getattr__")
+    is_deferred = getattr(getattr_hook, "__module__", None) == __name__
     if spec and spec.loader and is_deferred:
         del vars(package)["__getattr__"]
         spec.loader.exec_module(package)

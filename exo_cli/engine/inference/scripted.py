@@ -384,37 +384,36 @@ class ScriptedEngine:
         return self._scheduler.step()
 
     def _generate(
-        self, task_id: str, params: ChatParams | ImageParams, cancelled: Cancelled, body: Sequence[Directive]
+        self, task_id: str, params: ChatParams | ImageParams, cancelled: Cancelled, directives: Sequence[Directive]
     ) -> TaskGenerator:
         """Run a request's directives, and yield its parsed output, the delays in between, and finally its result.
 
-        A request with a `checkpoint` can migrate: it reports each new token, and replays those of earlier attempts.
+        A request with a `checkpoint` can be resumed elsewhere. It then replays the tokens of its earlier attempts.
         """
         interpreter = _Interpreter(_build_script_request(params), cancelled, on_layers=None)
         checkpoint = params.checkpoint if isinstance(params, ChatParams) else None
         parser = _create_parser(checkpoint.request_id if checkpoint else task_id, params)
-        if isinstance(params, ChatParams) and params.report_prompt:
-            yield TextDelta("", 0, prompt_usage=interpreter.usage())
-        reason: FinishReason = "stop"
+        if isinstance(params, ChatParams) and params.report_prompt:  # Report the prompt's size before any output.
+            yield TextDelta(text="", tokens=0, prompt_usage=interpreter.usage())
+        script_reason: FinishReason = "stop"
         try:
-            for output in interpreter.run(body):
+            for output in interpreter.run(directives):
                 if not isinstance(output, str):  # An image or a delay needs no parsing.
                     yield output
-                elif interpreter.is_replaying:
-                    yield from merge_replayed(parser.feed(output))
+                elif interpreter.is_replaying:  # An earlier attempt has already counted this token.
+                    yield from merge_replayed(parser.feed(output, tokens=0))
+                elif checkpoint:  # Report the token, so that a later attempt can replay it. Its ID is a dummy.
+                    yield from attach_tokens(parser.feed_token(output), GeneratedToken(0))
                 else:
-                    parsed = parser.feed_token(output)
-                    if checkpoint:
-                        parsed = attach_tokens(parsed, GeneratedToken(0))  # Scripted tokens have no real IDs.
-                    yield from parsed
+                    yield from parser.feed_token(output)
                 interpreter.record_output(output)
                 if parser.is_finished:
                     break
         except _RequestFinishedError as finished:  # A `finish` directive, cancellation or the request's limit.
-            reason = finished.reason
-        yield from parser.close(is_complete=reason == "stop")
-        if parser.is_finished:  # The parser ended the response itself, e.g. at a stop string.
-            reason = "stop"
+            script_reason = finished.reason
+        yield from parser.close(is_complete=script_reason == "stop")
+        # The parser may have ended the response itself, for example at a stop string.
+        reason: FinishReason = "stop" if parser.is_finished else script_reason
         usage = interpreter.usage().model_copy(update={"call_issues": parser.call_issues})
         yield GenerationResult(reason, usage, interpreter.request.seed, stopped_by=parser.stopped_by)
 

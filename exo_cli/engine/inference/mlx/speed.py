@@ -58,7 +58,8 @@ def _multiply(layer: Any) -> int:
     count = _GPU_MATMULS_PER_EVAL if device.on_gpu() else 1
     x = mx.ones((1, _COLUMNS), mx.float16)
     for _ in range(count):
-        # Each input depends on the last output. Concurrent GPU matmuls would share cached weights.
+        # Concurrent matmuls would share weights in the GPU's cache, and so overstate the memory bandwidth.
+        # The `minimum` only makes the next input depend on this output, which forces the matmuls to run in sequence.
         x = mx.minimum(x, layer(x)[:, :1])
     mx.eval(x)
     return count * len(layer.weight) * _COLUMNS

@@ -22,18 +22,20 @@ def fix_rope(model: Any, fields: Config, quirks: RopeQuirks) -> None:
         class_name = type(old_rope).__name__
         if class_name not in _REPLACEABLE:
             continue
-        if class_name == "RoPE" and quirks.scales_only_full_attention and not has_rope_per_layer_type(fields):
-            continue  # In these families, a plain RoPE belongs to a sliding layer, which is not scaled.
+        # Families such as Gemma 3 scale only their full-attention layers, and give sliding layers a plain `RoPE`.
+        is_sliding_layer = quirks.scales_only_full_attention and class_name == "RoPE"
+        if is_sliding_layer and not has_rope_per_layer_type(fields):  # The config has no settings for sliding layers.
+            continue
         parameters = _read_parameters(fields, path, old_rope)
-        if class_name == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su"):
+        is_longrope = class_name == "SuScaledRoPE" and parameters["rope_type"] in ("longrope", "su")
+        if is_longrope:  # mlx-lm's LongRoPE is kept, and only gets the config's attention factor.
             old_rope._scale = parameters.get("attention_factor") or old_rope._scale
-            continue  # LongRoPE is kept, and only gets the config's attention factor.
-        if not parameters["rope_theta"]:
-            continue  # The base is unknown.
-        if parameters["rope_type"] == "dynamic":
-            continue  # Dynamic NTK scaling needs no fix, because it starts only beyond max_position_embeddings.
-        dims, traditional = _read_layout(module, fields, parameters, quirks)
-        module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
+            continue
+        is_base_known = bool(parameters["rope_theta"])
+        # Dynamic NTK scaling has no effect within `max_position_embeddings`, so the old RoPE is already right there.
+        if is_base_known and parameters["rope_type"] != "dynamic":
+            dims, traditional = _read_layout(module, fields, parameters, quirks)
+            module.rope = _create_rope(dims, traditional, parameters, fields.get("max_position_embeddings"))
 
 
 def _read_layout(attention: Any, fields: Config, rope_parameters: Config, quirks: RopeQuirks) -> tuple[int, bool]:

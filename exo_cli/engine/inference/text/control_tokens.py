@@ -33,14 +33,16 @@ class ControlTokens:
     """The tokens of a vocabulary that give a prompt its structure."""
 
     def __init__(self, special: Iterable[str] = (), added: Iterable[str] = (), template: str = "") -> None:
+        """Select the control tokens from a tokenizer's `special` and `added` tokens, given its chat `template`."""
         # Skip single characters and words without punctuation, which also occur in ordinary text.
         special_tokens = frozenset(token for token in special if len(token) > 1 and _PUNCTUATION.search(token))
-        # Qwen and DeepSeek do not flag all of their control tokens as special, but Gemma adds ordinary text such as
-        # `<table>`. So an added tag counts only if it has bars, like `<|x|>`, is a common tag, or is in the template.
-        known_tags = template + _COMMON_TAGS
-        added_tags = (token for token in added if _TAG.fullmatch(token))
-        control_tags = {tag for tag in added_tags if _BARRED_TAG.fullmatch(tag) or tag in known_tags}
-        self.tokens = special_tokens | control_tags
+        # Qwen and DeepSeek do not flag all of their control tokens as special, so check the added tokens too.
+        added_tags = [token for token in added if _TAG.fullmatch(token)]
+        # Some added tags, such as Gemma's `<table>`, are ordinary text. Only two kinds count as control tokens.
+        barred_tags = {tag for tag in added_tags if _BARRED_TAG.fullmatch(tag)}  # An example is `<|im_end|>`.
+        text_with_known_tags = template + _COMMON_TAGS
+        known_tags = {tag for tag in added_tags if tag not in barred_tags and tag in text_with_known_tags}
+        self.tokens = special_tokens | barred_tags | known_tags
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:
@@ -133,12 +135,12 @@ def _find_break(token: str) -> int:
 
 
 def _to_trie_pattern(words: Sequence[str]) -> str:
-    """Build a trie-shaped regex that matches the shortest of the sorted `words`.
+    """Build a trie-shaped regex that matches the sorted `words`. For example, ["<ab>", "<ac>"] gives `<a(?:b>|c>)`.
 
-    A flat alternation would try thousands of words at every `<`.
+    A flat alternation would try thousands of words at every `<`. If one word extends another, only the shorter matches.
     """
     prefix = commonprefix(words)  # noqa: RUF071  # text, not paths
-    if words[0] == prefix:
+    if words[0] == prefix:  # The first word ends here, and any other words only extend it.
         return re.escape(prefix)
     groups = groupby((word[len(prefix) :] for word in words), key=lambda word: word[0])
     branches = "|".join(_to_trie_pattern(list(group)) for _, group in groups)

@@ -16,8 +16,8 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
     options.
     """
     if params.think and _ignores_think_with_tools(template, params):
-        # This template leaves out its reasoning instructions if a request has tools. The probes below have no tools,
-        # so turn reasoning off explicitly. Given both the instructions and tools, Granite 3.3 invents tool results.
+        # Granite 3.3 invents tool results if it gets both tools and reasoning instructions, and its template omits the
+        # instructions when there are tools. The prompts below have no tools, so turn reasoning off to omit them too.
         params = params.model_copy(update={"think": False})
 
     def render_before_question(*messages: ChatMessage) -> str:
@@ -35,8 +35,9 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
     if not default_head.startswith(opening_markup):  # The template writes no system message of its own.
         return ""
     text = default_head.removeprefix(opening_markup)
+    # The markup after the default system prompt may differ from `closing_markup`, so remove only the part that matches.
     text = text.removesuffix(_common_suffix(text, closing_markup)).strip()
-    return text if " " in text else ""  # A single word is what remains of a marker.
+    return text if " " in text else ""  # Text without spaces is only leftover markup, such as a special token.
 
 
 def _common_suffix(first: str, second: str) -> str:

@@ -9,7 +9,8 @@ from typing import Any
 
 _PREFIX = f"exoimage{secrets.token_hex(8)}"
 IMAGE_MARKER = re.compile(rf"{_PREFIX}(?P<index>\d+)(?P<kind>text|part)")
-"""A `part` marker follows an image part, for which the template has written its own placeholder."""
+KIND_AFTER_PLACEHOLDER = "part"
+"""The kind of a marker that follows an image part, for which the chat template writes its own placeholder token."""
 
 
 def format_marker(index: int) -> str:
@@ -25,15 +26,15 @@ def with_image_parts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def _to_parts(content: str) -> str | list[dict[str, str]]:
     """Split content at its image markers into text and image parts. Content without markers stays a string.
 
-    An image part does not say which image it is, so a marker with the image's index follows it as a text part. That
-    marker ends in "part", to show that the chat template has already written the image's placeholder token.
+    The chat template will render an image part as a placeholder token, which does not say which image is meant. Each
+    image part is therefore followed by a new marker with the image's index.
     """
     parts = list[dict[str, str]]()
     start = 0
     for marker in IMAGE_MARKER.finditer(content):
         parts += _text_part(content[start : marker.start()])
         parts.append({"type": "image"})
-        parts += _text_part(f"{_PREFIX}{marker['index']}part")
+        parts += _text_part(f"{_PREFIX}{marker['index']}{KIND_AFTER_PLACEHOLDER}")
         start = marker.end()
     if not parts:
         return content

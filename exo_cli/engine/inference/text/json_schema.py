@@ -112,19 +112,18 @@ def split_properties(text: str) -> Properties | None:
 
 @lru_cache(_CACHE_SIZE)
 def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...], *, may_shrink: bool = False) -> str:
-    """Rewrite the JSON schema `text` until it compiles, and then forbid undeclared keys if the result still compiles.
+    """Rewrite the JSON schema `text` so that llguidance can enforce it, and forbid undeclared keys where possible.
 
-    The `rewrites` are applied in turn, each to every subschema, stopping once the schema compiles. With `may_shrink`,
-    a schema that is too large is rewritten rather than rejected, and so is one whose arrays exceed llama.cpp's limit.
-    Raises EngineError if the schema does not compile after all rewrites.
+    The first of the `rewrites` always runs, and each later one runs only if needed. With `may_shrink`, they may also
+    simplify a schema that is too large. Raises EngineError if the rewritten schema is not enforceable.
     """
     try:
         root = json.loads(text)
         if not may_shrink:
             check_schema_limits(text)
-    except (ValueError, RecursionError):
-        validate_schema(text)  # This raises an EngineError that explains what is wrong.
-        return text  # This is reached only if llguidance accepts a text that Python cannot parse.
+    except (ValueError, RecursionError):  # Python cannot parse the text, so the schema cannot be rewritten.
+        validate_schema(text)  # This raises EngineError unless llguidance can enforce the text as it is.
+        return text
 
     _inline_property_names(root)
     for rewrite in rewrites:
@@ -132,14 +131,14 @@ def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...],
             rewrite(schema)
         if not _is_enforceable(root):
             continue
-        has_oversized_arrays = may_shrink and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS
-        if not has_oversized_arrays:
+        must_shrink_arrays = may_shrink and sum_array_bounds(root) > MAX_LLAMACPP_ARRAY_ITEMS
+        if not must_shrink_arrays:
             break
 
-    # Validate before forbidding undeclared keys, which could make the branches of a oneOf look disjoint.
+    # Check the schema before forbidding undeclared keys, which could make the branches of a oneOf look disjoint.
     open_schema = json.dumps(root, ensure_ascii=False)
     validate_schema(open_schema)
-    with suppress(TypeError, AttributeError):  # llguidance does not check the definitions that nothing refers to.
+    with suppress(TypeError, AttributeError):  # A malformed definition passes the check above if nothing refers to it.
         _close_objects(root)
     return json.dumps(root, ensure_ascii=False) if _is_enforceable(root) else open_schema
 
@@ -292,30 +291,29 @@ def _as_schema(value: object) -> object:
 def _close_objects(root: object) -> None:
     """Forbid undeclared keys in each object that declares some, unless it explicitly allows or needs other keys.
 
-    Schemas that must all hold for one value, such as the members of an allOf, are closed together.
+    A group is an outer schema, followed by the inner schemas for the same value, such as the members of its allOf.
+    Only the outer schema forbids keys, because an inner schema would also forbid the keys of the rest of its group.
     """
     groups = [
         _collect_group(schema, root) for schema in _walk(root) if "properties" in schema or _combines_schemas(schema)
     ]
-    nested_ids = {id(member) for group in groups for member in group[1:]}
+    inner_ids = {id(inner) for _outer, *inner_schemas in groups for inner in inner_schemas}
     for group in groups:
-        schema = group[0]
+        outer = group[0]
         declared = [key for member in group for key in member.get("properties", ())]
         sets_other_keys = any(member.keys() & {"additionalProperties", "patternProperties"} for member in group)
         needs_other_keys = any(member.get("minProperties", 0) > len(declared) for member in group)
-        if sets_other_keys or needs_other_keys:
+        is_inside_other_group = id(outer) in inner_ids
+        if sets_other_keys or needs_other_keys or is_inside_other_group:
             continue
-        if id(schema) in nested_ids:  # Closing it would forbid the keys that the rest of its outer group declares.
-            continue
-        # An object that declares no key is free-form, except a root with empty `properties`: a tool without parameters.
-        is_root_with_properties = schema is root and "properties" in schema
-        if not declared and not is_root_with_properties:
-            continue
-        properties = schema.setdefault("properties", {})
-        required = [key for member in group for key in member.get("required", ())]
-        for key in declared + required:
-            properties.setdefault(key, True)
-        schema["additionalProperties"] = False
+        is_root_with_properties = outer is root and "properties" in outer  # A tool may declare zero parameters.
+        if declared or is_root_with_properties:  # Any other object is free-form.
+            # `additionalProperties` considers only the `properties` beside it, so list all of the group's keys there.
+            properties = outer.setdefault("properties", {})
+            required = [key for member in group for key in member.get("required", ())]
+            for key in declared + required:
+                properties.setdefault(key, True)  # The schema `true` adds no constraint on the value.
+            outer["additionalProperties"] = False
 
 
 def _combines_schemas(schema: Schema) -> bool:

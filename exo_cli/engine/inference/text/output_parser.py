@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import partial
 from typing import Any, Literal
 
 from exo_cli.engine.core.chunks import CallIssue, SampledTokenLogprob
@@ -17,7 +16,7 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
 from exo_cli.engine.inference.text.call_templates import Partial
-from exo_cli.engine.inference.text.markers import MarkerFinder, QuoteTracker
+from exo_cli.engine.inference.text.markers import MarkerFinder, Quote, QuoteTracker
 from exo_cli.engine.inference.text.structured_output import Choice, Constraint
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, get_harmony_recipient
 from exo_cli.engine.inference.text.tool_grammar import GuidedCalls, requires_tool_grammar
@@ -206,7 +205,7 @@ class OutputParser:
     section: "text" (content), "reasoning" or "call" (a tool call). Blank lines after a marker are dropped. Stop strings
     apply only to content. A truncated or malformed call is emitted as content, unless part of it has been streamed.
 
-    - The *pending* text has arrived, but is not parsed yet.
+    - The *pending* text has arrived, but is not parsed yet. `stripped_pending` is `_pending.lstrip()`.
     - A *wrapper* is a marker that is dropped from the content: `<answer>`, `</answer>`, or the start of another message
       in the same response. A *closer* is a wrapper that follows the content.
     - A *misplaced* call lacks its start marker, or is inside reasoning or a quotation. It is held back, and counts as a
@@ -233,7 +232,7 @@ class OutputParser:
     ) -> None:
         """Start in `initial_state`, the section that the prompt left open.
 
-        `prefill` is content that the response continues. `has_reasoned` means that the prompt ends after the reasoning.
+        `prefill` is assistant text that the response continues. `has_reasoned` means the prompt ends after reasoning.
         """
         # Settings.
         self._markers = reasoning_markers
@@ -252,14 +251,14 @@ class OutputParser:
         self._reasoning_budget: int | None = None
         self._end_of_reasoning: Choice | None = None
         self._is_over_reasoning_budget = False
-        self._explain_missing_reasoning: Callable[[], str | None] = lambda: None
+        self._explain_missing_reasoning: Callable[[], str | None] = lambda: None  # This supplies `warning`.
 
         # The progress of the response.
-        self.is_finished = False
+        self.is_finished = False  # The parser itself has ended the response, for example at a stop string.
         self._pending = ""
         self._at_eof = False  # No more text will arrive.
-        self._is_complete = False  # Generation has ended without being truncated.
-        self._ends_at_next_content = False  # Set after tool calls that no content may follow.
+        self._was_truncated = False
+        self._forbids_further_content = False  # Some tool calls must be the last part of the response.
         self._may_start_reasoning = initial_state == "text" and not has_reasoned
         self._has_content = bool(prefill)
 
@@ -267,9 +266,9 @@ class OutputParser:
         self._state: ParserState = initial_state
         self._quote_tracker = QuoteTracker()  # Tells whether a marker is inside quotes or a code block.
         self._quote_tracker.feed(prefill)
-        self._is_at_section_start = not prefill and bool(reasoning_markers or tool_parser)
+        self._looks_for_leading_markers = bool(reasoning_markers or tool_parser) and not self._has_content
         self._drops_leading_blank_lines = initial_state == "reasoning"  # The prompt then ends with a marker.
-        self._guide: GuidedCalls | None = None
+        self._guide: GuidedCalls | None = None  # This follows the open tool call while a grammar constrains it.
         self._call_text = ""  # The text of the open tool call, if there is no guide.
         if tool_parser and initial_state == "call":
             self._open_call(tool_parser.call_prefix)
@@ -361,7 +360,7 @@ class OutputParser:
     def close(self, *, is_complete: bool) -> Iterator[ParsedOutput]:
         """Flush buffered text. `is_complete` is false if generation was truncated."""
         self._at_eof = True
-        self._is_complete = is_complete
+        self._was_truncated = not is_complete
         yield from self._parse("")
         if not self.is_finished and self._state == "call":
             yield from self._finish_call(is_complete=is_complete)
@@ -380,7 +379,7 @@ class OutputParser:
         """Start a section after a marker."""
         self._state = state
         self._quote_tracker = QuoteTracker()
-        self._is_at_section_start = self._drops_leading_blank_lines = True
+        self._looks_for_leading_markers = self._drops_leading_blank_lines = True
 
     def _take(self, length: int) -> str:
         text = self._pending[:length]
@@ -391,7 +390,7 @@ class OutputParser:
         """Emit the pending text up to the next marker, then handle that marker. Return False if more text is needed."""
         if self._guide:  # A grammar constrains the open tool call, so the guide finds the call's end.
             return (yield from self._advance_guide(self._guide))
-        if self._is_at_section_start and self._state != "call":  # A call has no blank lines or wrappers to skip.
+        if self._looks_for_leading_markers and self._state != "call":  # A call has no blank lines or wrappers to skip.
             return (yield from self._advance_section_start())
         is_json_content = self._json_schema is not None and self._state == "text"
         if is_json_content:  # A marker inside a JSON string is data, so do not look for markers.
@@ -442,46 +441,45 @@ class OutputParser:
             after_marker = self._pending[len(marker) :]
             if _closes_quotation(after_marker, quote_character, at_eof=self._at_eof):
                 return _Outcome.PLAIN_TEXT
-            # The text after the marker may still be too short to tell: a few characters, and perhaps the quote.
-            is_too_short = re.fullmatch(f"{_UP_TO_FOUR_NON_SPACES}{quote_character}?", after_marker)
-            if is_too_short and not self._at_eof:
+            # The closing quote may still come after a few more characters, as in `"</think>..."`. A quote at the very
+            # end of the text is undecided too, because a letter may follow and make it an apostrophe, as in "I'll".
+            is_undecided = re.fullmatch(f"{_UP_TO_FOUR_NON_SPACES}{quote_character}?", after_marker)
+            if is_undecided and not self._at_eof:
                 return _Outcome.NEEDS_MORE_TEXT
         self._take(len(marker))
         self._enter_section("text")
         return _Outcome.CONSUMED
 
     def _advance_section_start(self) -> _Step:
-        """Parse what may precede the body of a section: blank lines, a wrapper, a reasoning marker or a tool call.
-
-        Return True if parsing can continue, or False if more text is needed.
-        """
+        """Parse what may precede the body of a section: blank lines, a marker such as `<think>`, or a tool call."""
         stripped_pending = self._pending.lstrip()
         if not stripped_pending and not self._at_eof:  # There is only whitespace so far.
             return False
         is_in_content = self._state == "text"
         if is_in_content and stripped_pending:
             outcome = self._skip_leading_marker(stripped_pending)
-            if outcome is _Outcome.PLAIN_TEXT and self._tool_parser:  # No marker was skipped, so look for a call.
+            found_no_marker = outcome is _Outcome.PLAIN_TEXT
+            if found_no_marker and self._tool_parser:
                 outcome = yield from self._on_leading_call(stripped_pending)
             if outcome is _Outcome.NEEDS_MORE_TEXT:
                 return False
             if outcome is _Outcome.CONSUMED:
                 return True
 
-        # The section's body starts here.
+        # There is no marker or tool call, so the section's body starts here.
         if self._drops_leading_blank_lines:
             if not stripped_pending:  # The whole body is whitespace.
                 self._pending = ""
             elif blank_lines := _BLANK_LINES.match(self._pending):
                 self._take(blank_lines.end())
-        self._is_at_section_start = False
+        self._looks_for_leading_markers = False
         self._may_start_reasoning = False  # Reasoning can start only at the beginning of a message.
         return True
 
     def _skip_leading_marker(self, stripped_pending: str) -> _Outcome:
-        """Consume a wrapper, or the marker that starts reasoning, if the pending text begins with one.
+        """Consume a leading marker such as `<think>` or `<answer>`, and enter the section that follows the marker.
 
-        `stripped_pending` is the pending text without leading whitespace, so the markers are stripped to match.
+        Leading whitespace is ignored. Return NEEDS_MORE_TEXT for an incomplete marker, and PLAIN_TEXT for no marker.
         """
         if (markers := self._markers) is None:
             return _Outcome.PLAIN_TEXT
@@ -490,8 +488,8 @@ class OutputParser:
         for marker in candidates:
             if stripped_pending.startswith(marker.lstrip()):
                 self._pending = stripped_pending.removeprefix(marker.lstrip())
-                # Reasoning can only begin a message, so it may follow only the wrapper that starts a new message.
-                self._may_start_reasoning = marker == markers.message_start
+                starts_another_message = marker == markers.message_start
+                self._may_start_reasoning = starts_another_message  # Each message may begin with its own reasoning.
                 self._enter_section("reasoning" if marker == reasoning_start else "text")
                 return _Outcome.CONSUMED
         if not self._at_eof and any(marker.lstrip().startswith(stripped_pending) for marker in candidates):
@@ -500,69 +498,73 @@ class OutputParser:
 
     def _on_leading_call(self, stripped_pending: str) -> _MarkerStep:
         """Handle a tool call, with or without its start marker, at the beginning of a content section."""
-        content_marker_finder = self._finders["text"]
-        # The finder also locates an incomplete marker, in which case `marker` is "".
-        marker_index, marker = content_marker_finder.find(self._pending)
-        has_text_before_marker = bool(self._pending[:marker_index].strip())  # Also true if there is no marker at all.
-        if not has_text_before_marker:
-            if marker in self._calls.start_markers:
-                return (yield from self._on_call_marker(marker, marker_index))
-            if not self._at_eof:  # The marker is still incomplete.
-                return _Outcome.NEEDS_MORE_TEXT
-        if self._json_schema is not None:  # Without a marker, the text is the requested JSON value.
+        # `marker_index` is where a whole or incomplete marker starts. Without either, it is the end of the text.
+        marker_index, whole_marker = self._finders["text"].find(self._pending)
+        starts_with_marker = self._pending[:marker_index].strip() == ""
+        if starts_with_marker and whole_marker in self._calls.start_markers:
+            return (yield from self._on_call_marker(whole_marker, marker_index))
+        if starts_with_marker and not self._at_eof:  # More text may still complete a call's start marker.
+            return _Outcome.NEEDS_MORE_TEXT
+        if self._json_schema is not None:  # The text is the requested JSON value, even if it looks like a call.
             return _Outcome.PLAIN_TEXT
         return (yield from self._on_call_without_marker(stripped_pending))
 
     def _on_call_without_marker(self, stripped_pending: str) -> _MarkerStep:
-        """Handle content that may begin with a tool call, although it has no start marker such as `<tool_call>`.
+        """Handle content that may begin with a tool call, although it has no start marker such as `<tool_call>`."""
+        format_requires_marker = bool(self._calls.start)
+        if format_requires_marker:
+            # A forgotten marker is forgiven only before any content, and only for a tool that the request offers.
+            if self._has_content:
+                return _Outcome.PLAIN_TEXT
+            return (yield from self._on_possible_call(stripped_pending, allows_unknown_tool=False))
 
-        Some tool formats have no start marker, so this can be an ordinary call. Otherwise it can be a misplaced call.
-        """
-        format_has_marker = bool(self._calls.start)
-        if format_has_marker and self._has_content:  # A call may omit its marker only before any content.
-            return _Outcome.PLAIN_TEXT
-        if not format_has_marker:
-            ordinary_call_match = self._calls.match_unmarked_call(stripped_pending)
-            if ordinary_call_match is True:
-                self._pending = stripped_pending
-                self._open_call(marker="")
-                return _Outcome.CONSUMED
-            if ordinary_call_match is Partial.MATCH and not self._at_eof:
-                return _Outcome.NEEDS_MORE_TEXT
+        well_formed_call_match = self._calls.match_unmarked_call(stripped_pending)  # True, False or `Partial.MATCH`.
+        if well_formed_call_match is True:
+            self._pending = stripped_pending
+            self._open_call(marker="")
+            return _Outcome.CONSUMED
+        if well_formed_call_match is Partial.MATCH and not self._at_eof:
+            return _Outcome.NEEDS_MORE_TEXT
+        return (yield from self._on_possible_call(stripped_pending, allows_unknown_tool=True))
 
-        # `bare_opener` matches anything that looks like the start of a call, such as `{"name"` or `<function=f>`.
-        call_start = self._calls.bare_opener.match(stripped_pending)
+    def _on_possible_call(self, text: str, *, allows_unknown_tool: bool) -> _MarkerStep:
+        """Treat `text` as a misplaced tool call if it begins like a call, such as `{"name"` or `<function=f>`."""
+        call_start = self._calls.bare_opener.match(text)
         if call_start is Partial.MATCH and not self._at_eof:
             return _Outcome.NEEDS_MORE_TEXT
         if not isinstance(call_start, re.Match):
             return _Outcome.PLAIN_TEXT
-        name = call_start.groupdict().get("name")
-        names_unknown_tool = name and name not in self._calls.tools
-        if format_has_marker and names_unknown_tool:  # A missing marker is forgiven only for an offered tool.
+        tool_name = call_start.groupdict().get("name")  # The start of a JSON call may not include the name yet.
+        is_unknown_tool = tool_name and tool_name not in self._calls.tools
+        if is_unknown_tool and not allows_unknown_tool:
             return _Outcome.PLAIN_TEXT
-        return (yield from self._on_misplaced_call(stripped_pending))
+        return (yield from self._on_misplaced_call(text))
+
+    def _is_clearly_quoted(self, open_quote: Quote) -> bool:
+        """Whether a tool call's start marker inside `open_quote` is certainly quoted text, rather than a real call."""
+        # In content, a quotation that already has other text may just be one that the model forgot to close.
+        marker_begins_quotation = open_quote.is_empty
+        return marker_begins_quotation or self._state == "reasoning"
 
     def _on_call_marker(self, marker: str, marker_index: int) -> _MarkerStep:
-        """Open a tool call at the start `marker` in the pending text, unless the model only mentions the marker."""
-        after_marker = self._pending[marker_index + len(marker) :]
+        """Open a tool call at the start `marker` in the pending text, unless the model only talks about the marker."""
         open_quote = self._quote_tracker.quote
-        if open_quote is not None:
-            marker_begins_quotation = open_quote.is_empty
-            if marker_begins_quotation or self._state == "reasoning":  # Such a quoted marker is only a mention.
-                return _Outcome.PLAIN_TEXT
+        if open_quote is not None and self._is_clearly_quoted(open_quote):
+            return _Outcome.PLAIN_TEXT
         is_misplaced = open_quote is not None or self._state == "reasoning"
 
+        after_marker = self._pending[marker_index + len(marker) :]
         is_alone_on_line = self._quote_tracker.line.strip() == "" and after_marker.startswith("\n")
         allows_prose = self._json_schema is None  # With a schema, the grammar allows only a JSON value or a call.
-        may_be_mention = allows_prose and (is_misplaced or not is_alone_on_line)
-        if may_be_mention:  # The marker counts only if the start of a call, such as `{`, follows it.
+        may_be_prose = allows_prose and (is_misplaced or not is_alone_on_line)
+        if may_be_prose:  # The marker counts only if the start of a call, such as `{`, follows it.
             call_start = self._calls.opener.match(after_marker)
             if call_start is None:
                 return _Outcome.PLAIN_TEXT
             if call_start is Partial.MATCH:
                 return _Outcome.PLAIN_TEXT if self._at_eof else _Outcome.NEEDS_MORE_TEXT
 
-        if is_misplaced:
+        if is_misplaced:  # A call inside reasoning or a quotation counts only if the response ends with the call.
             return (yield from self._on_misplaced_call(self._pending[marker_index:]))
         yield from self._flush_stop_filter()  # Emit the content that precedes the call.
         self._pending = after_marker
@@ -577,15 +579,14 @@ class OutputParser:
         """
         if self._markers and self._state == "reasoning" and self._markers.end in text:
             return _Outcome.PLAIN_TEXT  # The reasoning ends after the call, so the call was only a draft.
-        wrappers = self._markers.wrappers if self._markers else ()
-        # Split the text into one piece per call. At EOF, the last piece can no longer grow.
-        call_texts = self._calls.split_sections(text, fillers=wrappers, is_complete=self._at_eof)
-        if call_texts is None:  # The text has something besides calls and wrappers.
+        ignorable_markers = self._markers.wrappers if self._markers else ()  # An example is `</answer>`.
+        # Split the text into one piece per call. Until the stream ends, the text may end with an unfinished call.
+        call_texts = self._calls.split_sections(text, ignorable_markers, is_complete=self._at_eof)
+        if call_texts is None:  # The text has something besides calls.
             return _Outcome.PLAIN_TEXT
         if not self._at_eof:
             return _Outcome.NEEDS_MORE_TEXT
-        was_response_truncated = not self._is_complete
-        tool_calls = [] if was_response_truncated else self._calls.parse_misplaced(call_texts)
+        tool_calls = [] if self._was_truncated else self._calls.parse_misplaced(call_texts)
         if not tool_calls:  # The calls are truncated or invalid.
             return _Outcome.PLAIN_TEXT
         self._pending = ""
@@ -615,14 +616,18 @@ class OutputParser:
         self._enter_section("text")
         return _Outcome.CONSUMED
 
-    def _open_call(self, marker: str, tool: Tool | None = None, *, is_constrained: bool = True) -> None:
-        """Start a tool call after `marker`, under a grammar if possible. `tool` is given if `marker` names it."""
+    def _open_call(self, marker: str, tool: Tool | None = None, *, may_use_grammar: bool = True) -> None:
+        """Start a tool call after `marker`. The call is constrained if `may_use_grammar` and the engine allow that.
+
+        Pass `tool` if the marker already says which tool is called, as a Harmony header does.
+        """
         self._state = "call"
-        self._content_constraint = None
+        self._content_constraint = None  # The JSON schema for the content must not apply to the call or after it.
         self._may_start_reasoning = False
-        if is_constrained and self._calls.is_constrained:
-            quotable_markers = (self._markers.start, self._markers.end) if self._markers else ()
-            self._guide = GuidedCalls(self._calls, marker, tool, quotable_markers)
+        engine_supports_grammar = self._calls.is_constrained
+        if may_use_grammar and engine_supports_grammar:
+            markers_allowed_in_strings = (self._markers.start, self._markers.end) if self._markers else ()
+            self._guide = GuidedCalls(self._calls, marker, tool, markers_allowed_in_strings)
         else:
             self._call_text = marker
             self._calls.issues["unconstrained"] += 1
@@ -645,43 +650,43 @@ class OutputParser:
         return True
 
     def _remove_guide(self, guide: GuidedCalls) -> None:
-        """Return to ordinary parsing. The text that `guide` has not turned into calls becomes pending again."""
+        """Return to ordinary parsing, because `guide` no longer constrains the tool calls or the stream has ended."""
         self._guide = None
-        is_call_unfinished = guide.state in ("open", "abandoned")  # The stream ended, or the grammar was given up.
-        if is_call_unfinished:
-            # Stay in the "call" section, and collect the call again from its start marker, now without a grammar.
+        is_call_unfinished = guide.state in ("open", "abandoned")
+        if is_call_unfinished:  # Parse the call's text again, now without a grammar.
             self._call_text = guide.marker
             self._pending = guide.text
             return
-        stream_ended_between_calls = guide.state == "between"
-        self._pending = "" if stream_ended_between_calls else guide.text
-        omitted_end_marker = guide.state == "left"  # The model left the call without writing its end marker.
-        # A model that has not learned the tool format would go on to invent the results of its calls. The generic
-        # format is our own, so no model has learned it.
-        is_format_unfamiliar = omitted_end_marker or self._calls.format.is_generic
-        # Content after the calls has no grammar, so a request that requires a grammar must also end here.
-        self._ends_at_next_content = is_format_unfamiliar or self._calls.requires_grammar
+        # A guide is removed between calls only at the end of the stream. Its text is then a useless fragment of markup.
+        self._pending = "" if guide.state == "between" else guide.text
+        self._forbids_further_content = self._must_end_after_calls(omitted_end_marker=guide.state == "left")
         self._enter_section("text")
 
-    def _emit(self, text: str) -> Iterator[ParsedOutput]:
-        """Add `text` to the open tool call, or yield it as reasoning or content, depending on the current section.
+    def _must_end_after_calls(self, *, omitted_end_marker: bool) -> bool:
+        """Whether the response must end after its constrained tool calls, instead of continuing with content."""
+        # A model that has not learned the tool format would go on to invent the results of its calls. An omitted end
+        # marker is a sign of such a model. The generic format is our own, so no model has learned it.
+        may_invent_results = omitted_end_marker or self._calls.format.is_generic
+        # No grammar constrains the content after the calls, so a request that requires a grammar must end here too.
+        return may_invent_results or self._calls.requires_grammar
 
-        Content finishes the response if it has a stop string, or if it follows tool calls that no content may follow.
-        The quote tracker sees all reasoning and content, so that it can tell whether a later marker is quoted.
-        """
+    def _emit(self, text: str) -> Iterator[ParsedOutput]:
+        """Add `text` to the open tool call, or yield it as reasoning or content, depending on the current section."""
+        if not text:
+            return
         if self._state == "call":
             self._call_text += text
-        elif text and self._state == "reasoning":
-            self._quote_tracker.feed(text)
+        elif self._state == "reasoning":
+            self._quote_tracker.feed(text)  # The tracker can then tell whether a later marker is quoted.
             yield TextDelta(text, _NO_TOKENS, "reasoning")
-        elif text and self._ends_at_next_content:
+        elif self._forbids_further_content:  # The earlier tool calls must end the response, so drop the text.
             self.is_finished = True
-        elif text:
+        else:
             self._quote_tracker.feed(text)
             self._has_content = True
             if content := self._stop_filter.feed(text):
                 yield TextDelta(content, _NO_TOKENS)
-            self.is_finished = self._stop_filter.stopped
+            self.is_finished = self._stop_filter.stopped  # A stop string ends the response.
 
     def _flush_stop_filter(self) -> Iterator[ParsedOutput]:
         """Emit buffered content, since a stop string cannot span reasoning or a tool call."""
@@ -703,8 +708,8 @@ class OutputParser:
     def _emit_broken_call(self, call_text: str) -> Iterator[ParsedOutput]:
         """Yield a malformed or truncated tool call as content, unless part of the call has already been streamed."""
         # The response continues as ordinary content, so no new section starts and further content is allowed.
-        self._is_at_section_start = False
-        self._ends_at_next_content = False
+        self._looks_for_leading_markers = False
+        self._forbids_further_content = False
         was_streamed = self._call_streamer and self._call_streamer.has_started
         if not was_streamed:
             yield from self._emit(call_text)
@@ -734,6 +739,11 @@ def _closes_quotation(text: str, quote_character: str, *, at_eof: bool) -> bool:
     return bool(re.match(_UP_TO_FOUR_NON_SPACES + quote_character + no_letter_follows, text))
 
 
+def _may_start_with(text: str, prefixes: Sequence[str]) -> bool:
+    """Whether `text` starts with one of the `prefixes`, or could do so once more text arrives."""
+    return any(text.startswith(prefix) or prefix.startswith(text) for prefix in prefixes)
+
+
 def _strip_leading_markers(text: str, markers: Sequence[str]) -> str:
     while marker := next(filter(text.startswith, markers), None):
         text = text.removeprefix(marker).lstrip()
@@ -743,11 +753,13 @@ def _strip_leading_markers(text: str, markers: Sequence[str]) -> str:
 def _create_marker_finders(markers: ReasoningMarkers | None, calls: ToolCallParser | None) -> dict[str, MarkerFinder]:
     """Return a finder for each parser state, for the markers that can end its section."""
     call_starts = calls.start_markers if calls else ()
-    closers = markers.closers if markers else ()
+    call_ends = (calls.end,) if calls else ()
+    reasoning_ends = (markers.end,) if markers else ()
+    content_ends = markers.closers if markers else ()  # Some reasoning models close their content, as with `</answer>`.
     return {
-        "text": MarkerFinder([*call_starts, *closers]),
-        "reasoning": MarkerFinder([*call_starts, markers.end if markers else ""]),
-        "call": MarkerFinder([*call_starts, calls.end if calls else ""]),
+        "text": MarkerFinder([*call_starts, *content_ends]),
+        "reasoning": MarkerFinder([*call_starts, *reasoning_ends]),
+        "call": MarkerFinder([*call_starts, *call_ends]),
     }
 
 
@@ -765,7 +777,7 @@ def annotate_last_delta(
 _MESSAGE = "<|message|>"
 _MESSAGE_ENDS = MarkerFinder(("<|end|>", "<|call|>", "<|return|>"))
 _NEXT_HEADERS = ("<|start|>assistant", "<|channel|>")
-_FIRST_HEADERS = ("<|start|>", "<|channel|>", _MESSAGE, "to=")
+_HEADER_STARTS = ("<|start|>", "<|channel|>", _MESSAGE, "to=")
 
 
 class HarmonyParser(OutputParser):
@@ -805,63 +817,53 @@ class HarmonyParser(OutputParser):
         return not self._is_in_header and self._state == "reasoning"
 
     def _advance(self) -> _Step:
-        """Parse a message's header once it is whole, or else its body. Return False if more text is needed."""
-        if not self._is_in_header:
-            return (yield from super()._advance())
+        """Parse the current message's header or its body. Return False if more text is needed."""
+        if self._is_in_header:
+            return self._advance_header()
+        return (yield from super()._advance())
+
+    def _advance_header(self) -> bool:
+        """Consume a message's header once it is whole, and start the message. Return False if more text is needed."""
         text = self._pending.lstrip()
-        may_be_header = any(text.startswith(start) or start.startswith(text) for start in _FIRST_HEADERS)
-        if may_be_header:
-            header, header_end, body = self._pending.partition(_MESSAGE)
-            if header_end:
-                self._pending = body
-                self._start_message(header + header_end)
-                return True
-            if not self._at_eof:
-                return False
-            if text.startswith("<|") and TO_FUNCTIONS not in text:  # Drop a truncated header, except that of a call.
-                self._pending = ""
-                return True
-        # The text is content: either the model is not using the Harmony format, or its call was cut off.
-        self._is_in_header = False
-        self._enter_section("text")
+        may_be_header = _may_start_with(text, _HEADER_STARTS)
+        header, header_end, body = self._pending.partition(_MESSAGE)
+        if may_be_header and header_end:
+            self._pending = body
+            self._start_message(header + header_end)
+        elif may_be_header and not self._at_eof:
+            return False
+        elif may_be_header and text.startswith("<|") and TO_FUNCTIONS not in text:
+            self._pending = ""  # The stream ended within a header's markup, and the header names no tool.
+        else:  # The text is content: either the model is not using the Harmony format, or its tool call was cut off.
+            self._is_in_header = False
+            self._enter_section("text")
         return True
 
     def _on_leading_call(self, stripped_pending: str) -> _MarkerStep:
-        """Handle a tool call that the model wrote at the start of a content message, without `to=functions.NAME`."""
+        """Handle a content message that may be a tool call, although its header has no `to=functions.NAME`."""
         if self._json_schema is not None:  # The text is the requested JSON value, even if it looks like a call.
             return _Outcome.PLAIN_TEXT
-        # `bare_opener` matches anything that looks like the start of a call, such as `{"name"`.
-        call_start = self._calls.bare_opener.match(stripped_pending)
-        if call_start is None:
-            return _Outcome.PLAIN_TEXT
-        if call_start is Partial.MATCH:  # The text is still too short to tell.
-            return _Outcome.PLAIN_TEXT if self._at_eof else _Outcome.NEEDS_MORE_TEXT
-        # Hold the text back. It counts as a call only if the response ends with it.
-        return (yield from self._on_misplaced_call(stripped_pending))
+        return (yield from self._on_possible_call(stripped_pending, allows_unknown_tool=True))
 
     def _on_marker(self, marker: str) -> _MarkerStep:
-        """End the current message at `marker`, such as `<|end|>`, unless the marker is part of the message's text.
-
-        The marker ends the message if another header or the end of the response follows. It also ends reasoning whose
-        budget is spent, because a grammar has then forced the model to write the marker.
-        """
-        rest = self._pending[len(marker) :]
+        """End the current message at `marker`, such as `<|end|>`, unless the marker is part of the message's text."""
+        after_marker = self._pending[len(marker) :]
+        # Once the reasoning budget is spent, a grammar forces the model to write the marker, so it always counts.
         was_marker_forced = self._is_over_reasoning_budget and self._is_reasoning
-        is_certain_end = was_marker_forced or rest.startswith(_NEXT_HEADERS)
-        if not is_certain_end:
-            may_become_header = any(header.startswith(rest) for header in _NEXT_HEADERS)  # True if `rest` is empty.
-            if not may_become_header:
+        if not was_marker_forced:  # The marker counts only before the next header, or at the end of the response.
+            if not _may_start_with(after_marker, _NEXT_HEADERS):
                 return _Outcome.PLAIN_TEXT
-            if not self._at_eof:
+            has_next_header = after_marker.startswith(_NEXT_HEADERS)
+            if not has_next_header and not self._at_eof:
                 return _Outcome.NEEDS_MORE_TEXT
         if self._state == "call":
             # A marker inside an argument's value is text, except at the very end of the response.
-            is_end_of_response = not rest
+            is_end_of_response = self._at_eof and not after_marker
             if not is_end_of_response and self._calls.ends_in_value(self._call_text):
                 return _Outcome.PLAIN_TEXT
             yield from self._finish_call(is_complete=True)
         yield from self._flush_stop_filter()
-        self._pending = rest
+        self._pending = after_marker
         self._is_in_header = True
         return _Outcome.CONSUMED
 
@@ -870,7 +872,7 @@ class HarmonyParser(OutputParser):
         self._is_in_header = False
         if self._tool_parser and TO_FUNCTIONS in header:
             tool = self._tool_parser.tools.get(get_harmony_recipient(header))
-            self._open_call(header, tool, is_constrained=tool is not None)
+            self._open_call(header, tool, may_use_grammar=tool is not None)
         elif "<|channel|>analysis" in header:
             self._enter_section("reasoning")
         else:
@@ -908,24 +910,28 @@ def create_output_parser(
     tool_parser = _create_tool_parser(task_id, params, get_tool_format, supports_grammar)
     if reasoning_markers == HARMONY_MARKERS:
         return _create_harmony_parser(params, prompt_end, tool_parser)
-    initial_state: ParserState = "text"
-    prompt_suffix = ""
-    if reasoning_markers:
-        # Check only the end of the prompt, because messages may quote the marker.
-        if prompt_end.rstrip().endswith(reasoning_markers.start):
-            initial_state = "reasoning"
-        skips_reasoning = params.must_call or resolve_enable_thinking(params) is False
-        if initial_state == "reasoning" and skips_reasoning:  # Close the reasoning that the template opened.
-            initial_state = "text"
-            prompt_suffix = f"\n{reasoning_markers.end}\n\n{reasoning_markers.content_start}"
-    if tool_parser is not None and params.must_call:
-        initial_state = "call"
-        prompt_suffix = prompt_suffix + tool_parser.call_prefix
-
-    markers = None if params.json_schema is not None else reasoning_markers  # JSON output has no reasoning.
-    has_reasoned = markers is not None and _ends_after_reasoning(prompt_end + prompt_suffix, markers)
+    prompt_suffix, initial_state = _choose_response_start(params, prompt_end, reasoning_markers, tool_parser)
+    if params.json_schema is not None:  # A schema turns reasoning off, so the parser needs no reasoning markers.
+        reasoning_markers = None
+    has_reasoned = _ends_after_reasoning(prompt_end + prompt_suffix, reasoning_markers) if reasoning_markers else False
     options = _get_parser_options(params) | {"has_reasoned": has_reasoned, "prefill": prefill}
-    return prompt_suffix, OutputParser(params.stop, markers, tool_parser, initial_state=initial_state, **options)
+    parser = OutputParser(params.stop, reasoning_markers, tool_parser, initial_state=initial_state, **options)
+    return prompt_suffix, parser
+
+
+def _choose_response_start(
+    params: ChatParams, prompt_end: str, markers: ReasoningMarkers | None, tool_parser: ToolCallParser | None
+) -> tuple[str, ParserState]:
+    """Return the text to append to the prompt, and the kind of section in which the response then starts."""
+    text_to_skip_reasoning = ""
+    if markers and prompt_end.rstrip().endswith(markers.start):  # The chat template has opened the reasoning.
+        skips_reasoning = params.must_call or resolve_enable_thinking(params) is False
+        if not skips_reasoning:
+            return "", "reasoning"
+        text_to_skip_reasoning = f"\n{markers.end}\n\n{markers.content_start}"
+    if tool_parser is not None and params.must_call:  # Begin the call for the model.
+        return text_to_skip_reasoning + tool_parser.call_prefix, "call"
+    return text_to_skip_reasoning, "text"
 
 
 def _ends_after_reasoning(prompt: str, markers: ReasoningMarkers) -> bool:
@@ -970,43 +976,44 @@ def _create_harmony_parser(
     """Return the text to append to a gpt-oss prompt, and the parser for the response.
 
     Each gpt-oss message starts with a header that names its channel, and content belongs in the `final` channel. If the
-    prompt determines the channel of the whole response, the model writes no headers, so the plain parser suffices.
+    response has to be a single message, its header goes into the prompt, and the plain parser suffices.
     """
     final_header = HARMONY_MARKERS.content_start
     is_in_final_channel = prompt_end.rstrip().endswith(final_header)
-    final_header_if_missing = "" if is_in_final_channel else final_header
+    text_to_enter_final_channel = "" if is_in_final_channel else final_header
     uses_harmony_calls = tool_parser is not None and tool_parser.format is TOOL_FORMATS["harmony"]
     options = _get_parser_options(params)
-    create_plain_parser = partial(OutputParser, params.stop, reasoning_markers=None, tool_parser=tool_parser, **options)
 
     if tool_parser is not None and params.must_call:  # Begin the call for the model.
-        call_header = "" if uses_harmony_calls else final_header_if_missing  # Other formats write calls as content.
-        return call_header + tool_parser.call_prefix, create_plain_parser(initial_state="call")
+        header = "" if uses_harmony_calls else text_to_enter_final_channel  # Other formats write calls as content.
+        parser = OutputParser(params.stop, tool_parser=tool_parser, initial_state="call", **options)
+        return header + tool_parser.call_prefix, parser
 
     has_schema = params.json_schema is not None
-    if is_in_final_channel and has_schema:  # The JSON value comes next.
-        return "", create_plain_parser()
-    if not uses_harmony_calls and (has_schema or tool_parser is not None):
-        # A JSON value or a call in another format is content, so put the whole response in the final channel.
-        return final_header_if_missing, create_plain_parser()
+    if uses_harmony_calls:  # The model needs headers to call tools, unless a JSON value has to come next.
+        is_single_message = has_schema and is_in_final_channel
+    else:  # A JSON value is content, and so is a call in another format.
+        is_single_message = has_schema or tool_parser is not None
+    if is_single_message:
+        return text_to_enter_final_channel, OutputParser(params.stop, tool_parser=tool_parser, **options)
 
-    if is_in_final_channel:  # No header is open, because content comes next.
+    if is_in_final_channel:  # Content comes next, but further messages may follow.
         return "", HarmonyParser(params.stop, tool_parser, header=None, **options)
-    prompt_suffix, open_header = _choose_harmony_start(params, uses_harmony_calls=uses_harmony_calls)
-    return prompt_suffix, HarmonyParser(params.stop, tool_parser, header=open_header, **options)
+    return _start_harmony_response(params, tool_parser, uses_harmony_calls=uses_harmony_calls)
 
 
-def _choose_harmony_start(params: ChatParams, *, uses_harmony_calls: bool) -> tuple[str, str | None]:
-    """Return the text to append to a gpt-oss prompt, and the unfinished message header with which that text ends.
-
-    The text skips the reasoning if the request disables it. The header is None if content comes next.
-    """
+def _start_harmony_response(
+    params: ChatParams, tool_parser: ToolCallParser | None, *, uses_harmony_calls: bool
+) -> tuple[str, OutputParser]:
+    """Return the text that skips gpt-oss's reasoning if the request disables it, and a parser for what follows."""
+    options = _get_parser_options(params)
     may_reason = resolve_enable_thinking(params) is not False
     if may_reason:  # The model writes the whole header, and so chooses its channel.
-        return "", ""
+        return "", HarmonyParser(params.stop, tool_parser, **options)
     if uses_harmony_calls:  # Write an empty reasoning message, and let the model choose between a call and content.
         empty_reasoning = HARMONY_MARKERS.start + HARMONY_MARKERS.end
-        open_header = "<|channel|>"
-        return f"{empty_reasoning}<|start|>assistant{open_header}", open_header
-    final_header = HARMONY_MARKERS.content_start
-    return final_header, None
+        unfinished_header = "<|channel|>"
+        prompt_suffix = f"{empty_reasoning}<|start|>assistant{unfinished_header}"
+        return prompt_suffix, HarmonyParser(params.stop, tool_parser, header=unfinished_header, **options)
+    # Write the whole header of a content message. With `header=None`, the parser starts directly in the content.
+    return HARMONY_MARKERS.content_start, HarmonyParser(params.stop, tool_parser, header=None, **options)

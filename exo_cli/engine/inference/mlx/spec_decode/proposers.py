@@ -32,82 +32,83 @@ class PromptLookup:
 
     The match is the earlier occurrence of that suffix, so `tokens[_match_end]` is the predicted token. Acceptance rates
     are kept by match length. Every prediction is scored, drafted or not, so the rates stay current while speculation is
-    backed off. `n_correct` is the length of the current run of correct predictions.
+    backed off. `_token_chars` is `tokens` as a string with one character per token, which allows fast searches.
 
-    A long match is a copy of earlier text, which is called the original. A wrong prediction breaks the copy off. The
-    cause is often a small edit, such as a replaced name, so the copy may resume within the next few tokens.
+    A long match means that the model is copying earlier text. A wrong prediction is then often a small edit, such as a
+    replaced name, so the copying may resume within the next few tokens.
     """
 
     def __init__(self, tokens: Sequence[int]) -> None:
         self.tokens = list(tokens)
-        # `_text` has one character per token, so that string methods can search for runs of tokens.
-        self._text = "".join(chr(token % sys.maxunicode) for token in tokens)
+        self._token_chars = "".join(chr(token % sys.maxunicode) for token in tokens)
         self._rates = list(_LOOKUP_PRIORS)  # The acceptance rate for each match length.
         self.n_correct = 0  # The number of correct predictions in a row.
         self._match_length = self._match_end = 0
-        self._break_index = 0  # The index in the original text at which the last copy broke off.
-        self._resume_before_length = 0  # That copy may resume only while `tokens` is shorter than this.
+        self._edit_index = 0  # The index of the earlier token at which the model last stopped copying.
+        self._n_resume_attempts_left = 0
         self._find_match()
 
     def append(self, token: int) -> None:
         """Append an emitted token, update the acceptance rate of its prediction, and extend or replace the match."""
         is_correct = self._match_length > 0 and token == self.tokens[self._match_end]
         self.n_correct = self.n_correct + 1 if is_correct else 0
-        rate_index = self._rate_index(extra_length=0)  # Select the rate for matches of the current length.
+        rate_index = self._rate_index(self._match_length)
         self._rates[rate_index] = _update_rate(self._rates[rate_index], is_correct)
 
         self.tokens.append(token)
-        self._text += chr(token % sys.maxunicode)  # `_text` has one character per token, for string searches.
+        self._token_chars += chr(token % sys.maxunicode)
         if is_correct:
             self._match_length += 1
             self._match_end += 1
         else:
-            if self._match_length >= _MIN_COPY_TOKENS:  # A copy broke off, and may resume after a small edit.
-                self._break_index = self._match_end
-                self._resume_before_length = len(self.tokens) + _MAX_EDIT_TOKENS
+            was_copying = self._match_length >= _MIN_COPY_TOKENS
+            if was_copying:  # The model may be making a small edit, so watch the next tokens for more copying.
+                self._edit_index = self._match_end
+                self._n_resume_attempts_left = _MAX_EDIT_TOKENS
             self._find_match()
-        self._try_resuming_copy()  # Even a match that predicted correctly is replaced if it is short.
+        if self._n_resume_attempts_left > 0:
+            self._n_resume_attempts_left -= 1
+            self._try_resuming_copy()
 
     def acceptance_rates(self, length: int = MAX_DRAFT_TOKENS) -> list[float]:
         """Estimate the probability that each draft token is accepted, given that the earlier ones are."""
-        return [self._rates[self._rate_index(offset)] for offset in range(length)]
+        return [self._rates[self._rate_index(self._match_length + offset)] for offset in range(length)]
 
     def propose(self, length: int) -> list[int]:
         """Return the tokens after the match, repeating them if they reach the end of the sequence."""
         return list(islice(cycle(self.tokens[self._match_end : self._match_end + length]), length))
 
-    def _rate_index(self, extra_length: int) -> int:
-        return min(self._match_length + extra_length, len(self._rates) - 1)
+    def _rate_index(self, match_length: int) -> int:
+        return min(match_length, len(self._rates) - 1)
 
     def _find_match(self) -> None:
-        """Find the longest suffix that also occurs earlier, and the end of its latest such occurrence."""
+        """Find the longest suffix of the tokens that also occurs earlier. Make its latest occurrence the match."""
         self._match_length = 0
-        self._match_end = len(self._text) - 1  # This keeps the suffix from matching itself.
+        search_end = len(self._token_chars) - 1  # Leave out the last token, so that a suffix cannot find itself.
         for length in range(1, _MAX_NGRAM_TOKENS + 1):
-            suffix = self._text[-length:]
-            start = self._text.rfind(suffix, 0, self._match_end)  # It cannot end later than the shorter match did.
+            suffix = self._token_chars[-length:]
+            start = self._token_chars.rfind(suffix, 0, search_end)
             if start < 0:
                 break
             self._match_length = length
-            self._match_end = start + length
+            search_end = start + length  # A longer suffix ends with this suffix, so it cannot occur any later.
+        self._match_end = search_end
 
     def _try_resuming_copy(self) -> None:
-        """Move the match back to a copy that recently broke off, if the latest token continues the original text.
+        """Move the match if the latest token suggests that the model has resumed copying after a small edit.
 
-        For example, copying "a = old + 1" breaks off at "old" when "new" is emitted. The copy resumes at the next "+".
+        For example, the model copies "a = old + 1", but writes "new" in place of "old". `_edit_index` is the index of
+        "old". When the model then writes "+", the match moves to the "+" after "old", so that "1" is predicted.
         """
-        is_break_recent = len(self.tokens) < self._resume_before_length
-        has_equally_good_match = self._match_length >= _RESUMED_MATCH_TOKENS
-        if has_equally_good_match or not is_break_recent:
+        if self._match_length >= _RESUMED_MATCH_TOKENS:  # The current match is already long enough to trust.
             return
-        # Look for the latest token in the original, just after the break. `_text` has one character per token.
-        latest_index = len(self._text) - 1
-        search_end = min(self._break_index + _MAX_EDIT_TOKENS, latest_index)  # The token must not find itself.
-        found_index = self._text.find(self._text[latest_index], self._break_index, search_end)
+        latest_index = len(self._token_chars) - 1
+        search_end = min(self._edit_index + _MAX_EDIT_TOKENS, latest_index)  # The latest token must not find itself.
+        found_index = self._token_chars.find(self._token_chars[latest_index], self._edit_index, search_end)
         if found_index >= 0:
             self._match_length = _RESUMED_MATCH_TOKENS  # Only one token matches, but trust it like a longer match.
             self._match_end = found_index + 1
-            self._resume_before_length = 0  # Resume only once per break.
+            self._n_resume_attempts_left = 0
 
 
 class ModelProposer:

@@ -33,7 +33,7 @@ class BatchRunner:
         self._hidden_states = hidden_states
         self._undoable_tokens: list[int] = []  # The inputs of the forward passes that a rollback could still undo.
         self._lost_tokens: list[int] = []  # The accepted tokens that a rollback has removed from the cache.
-        self._next_rope_positions: mx.array | None = None  # Where the cache ends, if images have shifted the positions.
+        self._cache_end_positions: mx.array | None = None  # This is set only if images have shifted positions.
 
     @property
     def n_lost(self) -> int:
@@ -43,38 +43,39 @@ class BatchRunner:
     def decode(self, tokens: mx.array, n_tentative: int = 0, rope_positions: mx.array | None = None) -> LogitsFuture:
         """Start a step with tokens [B, 1], or [1, L] for a batch of one row. Its logits are [B * L, V].
 
-        The step first feeds any lost tokens to the model again. Those tokens get no logits.
+        The step first recomputes any accepted tokens that a rollback has lost from the cache. They get no logits.
 
         Args:
             tokens: The next tokens of each row.
-            n_tentative: How many of the last positions, of this step and earlier ones, `discard` may remove.
+            n_tentative: The number of unverified positions at the end of the sequence, which `discard` may remove.
+                The count may include positions from earlier steps.
             rope_positions: The position of each row's first token [B, 1, 1], if images have shifted it.
         """
-        # If one pass would be too long, give the lost tokens their own pass. Otherwise prepend them to `tokens`.
+        n_prepended = 0
         if self.n_lost + tokens.shape[1] > _MAX_COMBINED_PASS_POSITIONS:
-            self._recompute_lost_tokens()
-        n_lost = self.n_lost
-        if n_lost:
+            self._recompute_lost_tokens()  # The lost tokens get a forward pass of their own.
+        elif self._lost_tokens:  # The lost tokens go in front of `tokens`, so the pass starts where the cache ends.
+            n_prepended = len(self._lost_tokens)
             tokens = mx.concatenate([mx.array([self._lost_tokens], tokens.dtype), tokens], axis=1)
-            rope_positions = self._next_rope_positions  # `discard` has moved this back to the first lost token.
+            rope_positions = self._cache_end_positions
             self._lost_tokens = []
 
         self._remember_for_rollback(tokens, n_tentative, rope_positions)
-        future = self._forward(tokens, rope_positions, n_tentative, n_recomputed=n_lost)
+        future = self._forward(tokens, rope_positions, n_tentative, n_recomputed=n_prepended)
         if self._hidden_states:  # Wrap the future, so that it also logs the hidden states of the new tokens.
-            return self._hidden_states.track(future, tokens[:, n_lost:], self._batch)
+            return self._hidden_states.track(future, tokens[:, n_prepended:], self._batch)
         return future
 
     def _remember_for_rollback(self, tokens: mx.array, n_tentative: int, rope_positions: mx.array | None) -> None:
-        """Record the tokens [B, L] of a forward pass and where they end, if `discard` could still undo the pass."""
+        """Record a forward pass over tokens [B, L], if `discard` could still undo the pass."""
+        # `discard` may remove the last `n_tentative` positions of the whole sequence, which can be more than L.
         n_positions = tokens.shape[1]
-        # The tentative positions are the last ones. If they start within this pass, all earlier passes are final.
-        if n_tentative < n_positions:
+        if n_tentative < n_positions:  # A rollback cannot reach the earlier passes, so forget their tokens.
             self._undoable_tokens = []
         if n_tentative:
-            first_row = cast("list[list[int]]", tokens.tolist())[0]
-            self._undoable_tokens += first_row
-            self._next_rope_positions = None if rope_positions is None else rope_positions + n_positions
+            only_row = cast("list[list[int]]", tokens.tolist())[0]  # Drafts are used only when B is 1.
+            self._undoable_tokens += only_row
+            self._cache_end_positions = None if rope_positions is None else rope_positions + n_positions
 
     def discard(self, count: int) -> None:
         """Remove the last `count` positions, which must be tentative."""
@@ -83,8 +84,8 @@ class BatchRunner:
         # Only the last `count` of those were rejected. The others were accepted, and must be fed to the model again.
         self._lost_tokens = removed_tokens[:-count]
         self._undoable_tokens = []  # All remaining positions are final.
-        if self._next_rope_positions is not None:
-            self._next_rope_positions = self._next_rope_positions - n_removed
+        if self._cache_end_positions is not None:
+            self._cache_end_positions = self._cache_end_positions - n_removed
         if self._hidden_states:  # The logged hidden states of the lost tokens are still valid, so they are kept.
             self._hidden_states.discard(count)
 
@@ -108,7 +109,7 @@ class BatchRunner:
     def _recompute_lost_tokens(self) -> None:
         if tokens := self._lost_tokens:
             self._lost_tokens = []
-            self._forward(mx.array([tokens]), self._next_rope_positions, n_tentative=0, n_recomputed=len(tokens))
+            self._forward(mx.array([tokens]), self._cache_end_positions, n_tentative=0, n_recomputed=len(tokens))
 
     def _forward(
         self, tokens: mx.array, rope_positions: mx.array | None, n_tentative: int, n_recomputed: int

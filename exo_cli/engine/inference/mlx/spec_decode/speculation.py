@@ -24,6 +24,9 @@ _MIN_SPEEDUP = 1.12
 """The expected speedup that justifies a draft. The margin covers errors in the estimates."""
 _WASTED_WINDOW_DELAY = 0.125
 """The fraction of a stage by which a wasted window delays the next pass. Most of it runs on stages that would idle."""
+_UNEVEN_STAGE_MARGIN = 0.25
+"""A pipeline whose latency is 2.75 times that of its slowest stage counts as three stages deep."""
+_NO_DRAFT = (0, None)
 _VERBATIM_TOKENS = 16
 """After this many correct predictions in a row, the response is taken to be copying text."""
 
@@ -70,53 +73,66 @@ class Drafter:
         return length > 0
 
     def propose(self) -> list[int]:
-        """Return the draft for a new lead window and charge the budget for it, or return [] to decode plainly."""
+        """Return a draft that continues the emitted tokens, and charge the budget for it. Return [] for no draft."""
         length, draft_model = self._plan()
-        # Without a draft model in the plan, prompt lookup drafts. If `length` is 0, that draft is empty.
-        draft = self._lookup.propose(length) if draft_model is None else self._run_model(draft_model, length)
+        draft: list[int] = []
+        if length == 0:  # The scheduler has delayed the next step in the hope of a draft, and that delay was wasted.
+            self._budget.charge_stall()
+        elif draft_model is None:
+            draft = self._lookup.propose(length)
+        else:
+            draft = self._run_model(draft_model, length)  # The draft is empty if the model is not ready yet.
         self._is_lead_in_flight = bool(draft)
-        self._lead_length = len(draft)
+        self._lead_length = len(draft)  # This is either `length` or 0.
         self._lead_start_time = time.perf_counter()
         self._follow_up_lengths.clear()
         if draft:
             self._budget.charge_window(self._estimates_by_length[length])
-        elif draft_model is None:
-            # To get a draft, the scheduler waited for the latest token instead of starting the next step early. There
-            # is no draft after all, so that wait was wasted.
-            self._budget.charge_stall()
         return draft
 
     def propose_window(self, unverified: Sequence[int], n_in_flight: int) -> list[int]:
         """Return the tokens of a follow-up window, to keep an idle pipeline stage busy, or [] if none would pay off.
 
-        `unverified` holds the draft tokens of the `n_in_flight` earlier windows. The new window starts with a guess at
-        the next token, and continues with a draft. Prompt lookup predicts both.
+        `unverified` holds the draft tokens of the `n_in_flight` earlier windows. Prompt lookup supplies the new window:
+        a guess at the next token, and then a draft. The window is charged to the budget, and recorded as in flight.
         """
         self._update()  # Catch up with the emitted tokens, and refresh the cost estimates.
-        self._forget_unstarted_window(n_in_flight)
-        # Windows can overlap only if the slowest stage takes less time than the whole forward pass.
-        overlapping = {length: cost for length, cost in self._estimates_by_length.items() if cost.stage < cost.latency}
-        if self._lead_length not in overlapping:
+        self._forget_unstarted_window(n_in_flight)  # The scheduler may have had no memory for the previous proposal.
+        if not self._can_overlap(self._lead_length):
             return []
-        # The prediction starts after the last emitted token, so it is [*unverified tokens, guess, *draft].
+        # The prediction starts after the last emitted token, so it is [*unverified, guess, *longest possible draft].
         n_unverified = len(unverified)
-        draft_start = n_unverified + 1
-        predicted = self._lookup.propose(draft_start + MAX_DRAFT_TOKENS)
-        agrees_with_earlier_windows = predicted[:n_unverified] == list(unverified)
-        lengths = [length for length in overlapping if draft_start + length < self.request.remaining_tokens]
-        if not agrees_with_earlier_windows or not lengths:
+        n_before_draft = n_unverified + 1
+        predicted = self._lookup.propose(n_before_draft + MAX_DRAFT_TOKENS)
+        if predicted[:n_unverified] != list(unverified):  # The prediction contradicts the earlier windows.
             return []
+        draft_length = self._select_follow_up_length(n_before_draft, n_in_flight)
+        if draft_length == 0:
+            return []
+        self._budget.charge_pipelined_window(self._estimates_by_length[draft_length])
+        self._follow_up_lengths.append(draft_length)
+        return predicted[n_unverified : n_before_draft + draft_length]
 
-        # Take the length that yields the most tokens per unit of stage time.
-        rates = self._lookup.acceptance_rates(len(predicted))
-        expected_tokens = _count_expected_tokens(rates[draft_start:])
-        length = max(lengths, key=lambda each: expected_tokens[each] / overlapping[each].stage)
-        p_reaches_draft = prod(rates[:draft_start])
-        if not _is_worth_pipelining(overlapping[length], p_reaches_draft, n_in_flight):
-            return []
-        self._budget.charge_pipelined_window(overlapping[length])
-        self._follow_up_lengths.append(length)
-        return predicted[n_unverified : draft_start + length]
+    def _can_overlap(self, draft_length: int) -> bool:
+        """Whether windows can run concurrently, because no single pipeline stage takes up a window's whole latency."""
+        cost = self._estimates_by_length.get(draft_length)
+        return cost is not None and cost.stage < cost.latency
+
+    def _select_follow_up_length(self, n_before_draft: int, n_in_flight: int) -> int:
+        """Return the draft length that yields the most tokens per unit of stage time, or 0 if no draft would pay off.
+
+        The draft follows `n_before_draft` other predicted tokens, and is useful only if all of those are accepted.
+        """
+        costs = self._estimates_by_length
+        n_tokens_left = self.request.remaining_tokens - n_before_draft
+        lengths = [length for length in costs if length < n_tokens_left and self._can_overlap(length)]
+        if not lengths:
+            return 0
+        rates = self._lookup.acceptance_rates(n_before_draft + MAX_DRAFT_TOKENS)
+        expected_tokens_by_length = _count_expected_tokens(rates[n_before_draft:])
+        best_length = max(lengths, key=lambda length: expected_tokens_by_length[length] / costs[length].stage)
+        p_useful = prod(rates[:n_before_draft])
+        return best_length if _is_worth_pipelining(costs[best_length], p_useful, n_in_flight) else 0
 
     def _forget_unstarted_window(self, n_in_flight: int) -> None:
         """Forget a proposed follow-up window that the scheduler did not start, because it lacked the memory."""
@@ -131,17 +147,17 @@ class Drafter:
         """
         self._budget.refund_accepted(n_accepted)
         lead_estimate = self._estimates_by_length.get(self._lead_length)
-        if lead_estimate is None:  # The measurements have expired or been reset since the lead window began.
-            return
-        # The estimate only supplies a price per token here, so it also serves when the window is a follow-up.
+        if lead_estimate is None:  # The cost measurements have expired, so there is nothing to update.
+            return  # The next `propose` resets the record of the windows in flight.
+        # Each recomputed token is charged at the cost of one draft token in the lead window.
         self._budget.charge_recomputation(n_recomputed, lead_estimate, self._lead_length)
         if self._is_lead_in_flight:  # The lead window is always the first to finish.
             self._finish_lead_window(lead_estimate, stage_seconds)
         elif self._follow_up_lengths:
-            length = self._follow_up_lengths.pop(0)
-            if stage_seconds is not None:  # A follow-up window never runs alone, so its latency is estimated.
-                seconds = self.costs.estimate_latency_seconds(stage_seconds)
-                self.costs.record_window(length, seconds, stage_seconds)
+            follow_up_length = self._follow_up_lengths.pop(0)
+            if stage_seconds is not None:  # A follow-up window never runs alone, so its latency has to be estimated.
+                latency_seconds = self.costs.estimate_latency_seconds(stage_seconds)
+                self.costs.record_window(follow_up_length, latency_seconds, stage_seconds)
 
     def _finish_lead_window(self, estimate: WindowCost, stage_seconds: float | None) -> None:
         """Record the lead window's latency, and charge the budget for that latency in place of the `estimate`.
@@ -169,7 +185,7 @@ class Drafter:
         return draft
 
     def _plan(self) -> tuple[int, ModelProposer | None]:
-        """Return the draft length (0 to decode plainly), and the model to draft with (None for prompt lookup)."""
+        """Return the next draft's length and its draft model (None for prompt lookup). Length 0 means no draft."""
         self._update()  # Catch up with the emitted tokens, and refresh the cost estimates.
         # A run of correct lookup predictions counts as extra budget, because a draft is then likely to be accepted.
         has_budget = self._budget.allows_draft(self._lookup.n_correct)
@@ -177,13 +193,13 @@ class Drafter:
         if has_budget:
             lookup_speedup, lookup_length = self._select_length(self._lookup.acceptance_rates(), token_cost=0.0)
         model = self._model
-        # A request's first draft with the model needs no budget, because earlier requests may have spent it all.
+        # Earlier requests may have spent the shared budget. Each request may still try the draft model once.
         if model is not None and (has_budget or not model.has_drafted):
             model_length = self._select_model_length(model, lookup_speedup)
-            if model_length > 0:
+            if model_length > 0:  # The draft model beats prompt lookup, or is due to be tried again.
                 return model_length, model
         if lookup_speedup < _MIN_SPEEDUP:
-            return 0, None
+            return _NO_DRAFT
         return lookup_length, None
 
     def _select_model_length(self, model: ModelProposer, lookup_speedup: float) -> int:
@@ -198,20 +214,24 @@ class Drafter:
         return length if is_fastest or should_probe else 0
 
     def _update(self) -> None:
-        """Show the proposers the tokens emitted since the last call, and refresh the budget and the cost estimates."""
-        n_seen_output_tokens = len(self._lookup.tokens) - len(self.request.prompt)
+        """Catch up with the tokens emitted since the last call, and refresh the budget and the cost estimates."""
+        n_seen_output_tokens = len(self._lookup.tokens) - len(self.request.prompt)  # `_lookup` stores all seen tokens.
         new_tokens = self.request.output_tokens[n_seen_output_tokens:]
         for token in new_tokens:  # Each proposer compares the token with its prediction, to learn its acceptance rate.
             self._lookup.append(token)
             if self._model is not None:
                 self._model.score(token)
-        self._budget.add_allowance(len(new_tokens))
-        self.costs.set_context(len(self._lookup.tokens))
-        is_copying_text = self._lookup.n_correct >= _VERBATIM_TOKENS
+        self._budget.add_allowance(len(new_tokens))  # The budget grows a little with every emitted token.
+        self._refresh_cost_estimates()
+
+    def _refresh_cost_estimates(self) -> None:
+        """Estimate a window's cost for each draft length, at the current context length."""
+        self.costs.set_context(context_tokens=len(self._lookup.tokens))
+        # A response that copies earlier text gains the most from the longest draft, so make sure that it gets tried.
+        is_copying_text = self._lookup.n_correct >= _VERBATIM_TOKENS  # This counts correct predictions in a row.
         if is_copying_text and self._budget.has_surplus:
-            # Copying gains the most from the longest draft. That length may have been timed while the machine was
-            # busy, and so look too slow. Forget any old timing of it, so that it is tried again.
-            self.costs.retry_longest()
+            self.costs.retry_longest()  # Forget an old timing of the longest draft, which may have been unusually slow.
+        # `explore` assumes that the longest draft is cheap until that draft has been timed.
         self._estimates_by_length = self.costs.estimate_windows(explore=is_copying_text)
 
     def _select_length(self, rates: list[float], token_cost: float) -> tuple[float, int]:
@@ -222,32 +242,31 @@ class Drafter:
         """
         expected_tokens = _count_expected_tokens(rates)
         options = [(0.0, 0)]
-        for length, window in self._estimates_by_length.items():
-            cost = window.latency + length * token_cost  # In plain decode steps, so tokens per cost is the speedup.
+        for length, estimate in self._estimates_by_length.items():
+            cost = estimate.latency + length * token_cost  # In plain decode steps, so tokens per cost is the speedup.
             if self._rejection_causes_recomputation:
-                # After a rejection, the model computes one position again for each token that the window yielded. A
-                # fully accepted window yields `length + 1` tokens and recomputes none, so leave that case out.
-                tokens_from_full_acceptance = (length + 1) * prod(rates[:length])
-                expected_recomputed = expected_tokens[length] - tokens_from_full_acceptance
-                draft_latency = window.latency - 1  # What the `length` drafted positions add to a plain step.
-                cost += expected_recomputed * draft_latency / length
+                # All the tokens that the window yields must be computed again, unless the whole draft is accepted.
+                p_all_accepted = prod(rates[:length])
+                expected_recomputed_tokens = expected_tokens[length] - (length + 1) * p_all_accepted
+                cost_of_draft_positions = estimate.latency - 1  # A recomputed token costs as much as one such position.
+                cost += expected_recomputed_tokens * cost_of_draft_positions / length
             if length < self.request.remaining_tokens:
                 options.append((expected_tokens[length] / cost, length))
         return max(options)
 
 
-def _is_worth_pipelining(cost: WindowCost, p_needed: float, n_in_flight: int) -> bool:
+def _is_worth_pipelining(cost: WindowCost, p_useful: float, n_in_flight: int) -> bool:
     """Return whether to send another window (a pass that verifies a draft) into the pipeline behind those in flight.
 
-    `p_needed` is the probability that all tokens before the window's draft are accepted. Otherwise it is wasted.
+    `cost.latency` is the window's time in the whole pipeline, and `cost.stage` is its time in the slowest stage.
+    `p_useful` is the probability that all earlier tokens are accepted, which the window needs in order to be useful.
     """
-    # The pipeline has room for one window per stage time in a round trip. Further windows would only queue.
-    n_stage_times = int(cost.latency / cost.stage + 0.25)  # Adding 0.25 rounds 2.75 up to 3, but 2.7 down to 2.
-    max_in_flight = min(MAX_WINDOWS, max(2, n_stage_times))  # Always allow one window behind the first.
-    # A needed window delivers its result one stage time after the previous window, instead of a whole latency after.
-    expected_gain = p_needed * (cost.latency - cost.stage)
+    pipeline_depth = int(cost.latency / cost.stage + _UNEVEN_STAGE_MARGIN)  # Any further windows would only queue.
+    max_in_flight = min(MAX_WINDOWS, max(2, pipeline_depth))  # Always allow one window behind the first.
+    # A useful window delivers its result one stage time after the previous window, instead of a whole latency after.
+    expected_gain = p_useful * (cost.latency - cost.stage)
     # A wasted window delays the next forward pass by a fraction of a stage time.
-    expected_loss = (1 - p_needed) * cost.stage * _WASTED_WINDOW_DELAY
+    expected_loss = (1 - p_useful) * cost.stage * _WASTED_WINDOW_DELAY
     return n_in_flight < max_in_flight and expected_gain >= expected_loss
 
 

@@ -24,6 +24,8 @@ from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 RESULT = 2
 """A call is the tree [args, kwargs, result]."""
+OUTSIDE_LAYERS = -1
+"""The `producer` of an activation that no layer outputs, such as the embeddings."""
 PROBE_DTYPE = mx.bfloat16
 _PROBE_BATCH_SIZE, _PROBE_LENGTHS = 11, (2, 5)
 """No model has 11 heads or residual streams, so the batch axis is known by its size."""
@@ -104,10 +106,10 @@ def probing(model: Any) -> Iterator[PromptCache]:
 
 
 class _Call(NamedTuple):
-    """The nodes of a layer's call by path: the arguments `before` the call, and the arguments and result `after` it."""
+    """The values in a layer's call, by path. `values_at_exit` holds both the arguments and the result."""
 
-    before: dict[Path, Any]
-    after: dict[Path, Any]
+    arguments_at_entry: dict[Path, Any]
+    values_at_exit: dict[Path, Any]
 
 
 def _trace_dataflow(model: Any) -> Dataflow:
@@ -116,21 +118,29 @@ def _trace_dataflow(model: Any) -> Dataflow:
     The layers' calls are recorded in a short and a long pass. Comparing the two shows which arrays grow with the number
     of tokens, and object identity shows which layer's output is another's input.
     """
-    slots = find_layer_slots(model)
-    with probing(model) as cache:
-        short_calls, long_calls = (_record_calls(model, slots, cache, length) for length in _PROBE_LENGTHS)
-    # Both maps are keyed by `id(object)`, and grow as the helpers below visit the layers in order.
-    activations_by_id: dict[int, Activation] = {}
-    owners_by_cache_id: dict[int, int] = {}
+    layer_locations = find_layer_slots(model)
+    with probing(model) as cache:  # This keeps the passes lazy, and creates an empty cache for them.
+        short_calls, long_calls = (_record_calls(model, layer_locations, cache, length) for length in _PROBE_LENGTHS)
+    owners_by_cache_id = _find_cache_owners(long_calls)
+    activations_by_id: dict[int, Activation] = {}  # The `_register` functions add each array under its `id`.
     layers = []
     for index, (short_call, long_call) in enumerate(zip(short_calls, long_calls, strict=True)):
         inputs = _register_inputs(short_call, long_call, activations_by_id)
-        owns_cache = _claim_caches(index, long_call, owners_by_cache_id)
         outputs = _register_outputs(index, short_call, long_call, activations_by_id)
-        result_nodes = _find_other_result_nodes(long_call, outputs)
-        layers.append(LayerFlow(inputs, outputs, result_nodes, owns_cache))
+        non_activations = _find_non_activations_in_result(long_call, outputs)
+        layers.append(LayerFlow(inputs, outputs, non_activations, owns_cache=index in owners_by_cache_id.values()))
     cache_owners = [owners_by_cache_id.get(id(leaf)) for leaf in iter_leaf_caches(cache)]
-    return Dataflow(slots, layers, cache_owners)
+    return Dataflow(layer_locations, layers, cache_owners)
+
+
+def _find_cache_owners(layer_calls: list[_Call]) -> dict[int, int]:
+    """Map the `id` of each cache to the index of the first layer that receives the cache as an argument."""
+    owners: dict[int, int] = {}
+    for index, call in enumerate(layer_calls):
+        caches = filter(is_cache, call.arguments_at_entry.values())
+        for leaf in iter_leaf_caches(caches):  # A compound cache is split into its members.
+            owners.setdefault(id(leaf), index)
+    return owners
 
 
 def _register_inputs(
@@ -138,58 +148,53 @@ def _register_inputs(
 ) -> dict[Path, Activation]:
     """Return the activations among a layer's arguments, and add the new ones to `activations_by_id`."""
     inputs = {}
-    for path, node in long_call.before.items():
-        # Producer -1 stands for the code outside the layers, such as the embedding.
-        if activation := _to_activation(short_call.before.get(path), node, producer=-1):
+    for path, long_value in long_call.arguments_at_entry.items():
+        short_value = short_call.arguments_at_entry.get(path)  # An activation grows from the short to the long call.
+        if activation := _to_activation(short_value, long_value, producer=OUTSIDE_LAYERS):
             # If an earlier layer has produced this array, keep the activation that names that layer.
-            inputs[path] = activations_by_id.setdefault(id(node), activation)
+            inputs[path] = activations_by_id.setdefault(id(long_value), activation)
     return inputs
-
-
-def _claim_caches(index: int, call: _Call, owners_by_cache_id: dict[int, int]) -> bool:
-    """Make layer `index` the owner of each cache in its arguments that has no owner yet. Return whether it owns any."""
-    caches = [node for node in call.before.values() if is_cache(node)]
-    owners = [owners_by_cache_id.setdefault(id(leaf), index) for leaf in iter_leaf_caches(caches)]
-    return index in owners
 
 
 def _register_outputs(
     index: int, short_call: _Call, long_call: _Call, activations_by_id: dict[int, Activation]
 ) -> dict[Path, Activation]:
-    """Return the activations that layer `index` returns or stores in an argument. Add them to `activations_by_id`."""
+    """Return an `Activation` record for each array that layer `index` returns, or stores in an argument.
+
+    Only arrays that grow from the short call to the long call count. The records are also added to `activations_by_id`.
+    """
     outputs = {}
-    for path, node in long_call.after.items():
-        is_unchanged_argument = path[0] != RESULT and node is long_call.before.get(path)
+    outputs_by_id: dict[int, Activation] = {}  # An array that is output in several places gets only one record.
+    for path, long_value in long_call.values_at_exit.items():
+        is_unchanged_argument = path[0] != RESULT and long_value is long_call.arguments_at_entry.get(path)
         if is_unchanged_argument:
             continue
-        if activation := _to_activation(short_call.after.get(path), node, producer=index):
-            # A layer may output one array at several paths, which must all share one activation.
-            known = activations_by_id.get(id(node))
-            is_repeated_output = known is not None and known.producer == index
-            if not is_repeated_output:
-                activations_by_id[id(node)] = activation
-            outputs[path] = activations_by_id[id(node)]
+        if activation := _to_activation(short_call.values_at_exit.get(path), long_value, producer=index):
+            outputs[path] = outputs_by_id.setdefault(id(long_value), activation)
+    activations_by_id.update(outputs_by_id)  # A layer that returns an earlier layer's array becomes its new producer.
     return outputs
 
 
-def _find_other_result_nodes(call: _Call, outputs: dict[Path, Activation]) -> dict[Path, Path | None]:
-    """Map each node of a layer's result that is not in `outputs` to the path of the argument that it is, or to None.
+def _find_non_activations_in_result(call: _Call, activations: dict[Path, Activation]) -> dict[Path, Path | None]:
+    """Return the paths in a layer's result that hold no activation, so that a skipped layer can imitate the result.
 
-    For example, a layer may return the cache that it was given. A rank that skips the layer must return that cache too.
+    Where the layer returned one of its arguments, the path maps to that argument's path. Other paths map to None. For
+    example, `return hidden, args[2]` gives {(RESULT,): None, (RESULT, 1): (0, 2)}.
     """
-    argument_paths = {id(node): path for path, node in call.before.items() if _is_mutable(node)}
-    result_nodes: dict[Path, Path | None] = {}
-    for path, node in call.after.items():
-        if path[0] != RESULT or path in outputs:
+    # Skip immutable arguments, because a value such as None or 1 can be identical to an argument by chance.
+    argument_paths = {id(value): path for path, value in call.arguments_at_entry.items() if _is_mutable(value)}
+    sources: dict[Path, Path | None] = {}
+    for path, value in call.values_at_exit.items():  # A container comes before its contents.
+        if path[0] != RESULT or path in activations:
             continue
-        ancestor_paths = (path[:length] for length in range(len(path)))
-        is_inside_returned_argument = any(result_nodes.get(ancestor) for ancestor in ancestor_paths)
+        container_paths = (path[:length] for length in range(len(path)))
+        is_inside_returned_argument = any(sources.get(container) is not None for container in container_paths)
         if not is_inside_returned_argument:  # A returned argument brings its contents along.
-            result_nodes[path] = argument_paths.get(id(node))
-    return result_nodes
+            sources[path] = argument_paths.get(id(value))
+    return sources
 
 
-def _record_calls(model: Any, slots: list[Slot], cache: PromptCache, length: int) -> list[_Call]:
+def _record_calls(model: Any, layer_locations: list[Slot], cache: PromptCache, length: int) -> list[_Call]:
     """Run a forward pass of `length` positions, and return the arguments and the result of each layer's call.
 
     Raises EngineError unless the model calls each layer once, in order.
@@ -198,20 +203,23 @@ def _record_calls(model: Any, slots: list[Slot], cache: PromptCache, length: int
     order = []
 
     def record(index: int, layer: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        # An argument's path has at least two parts, such as (0, 1) for `args[1]`. Shorter paths are the containers.
-        before = {path: node for path, node in iter_nodes([args, kwargs]) if len(path) > 1}
-        result = layer(*args, **kwargs)
-        # The result's path has only one part, `(RESULT,)`. So this time skip only the root, whose path is empty.
-        after = {path: node for path, node in iter_nodes([args, kwargs, result]) if path}
-        calls.append(_Call(before, after))
+        arguments_at_entry = _flatten_arguments(args, kwargs)
+        result = layer(*args, **kwargs)  # The layer may also store values in its arguments.
+        values_at_exit = _flatten_arguments(args, kwargs) | dict(iter_nodes(result, path=(RESULT,)))
+        calls.append(_Call(arguments_at_entry, values_at_exit))
         order.append(index)
         return result
 
-    with hook_layers(slots, range(len(slots)), record):
+    with hook_layers(layer_locations, range(len(layer_locations)), record):
         model(mx.zeros((_PROBE_BATCH_SIZE, length), mx.int32), cache=cache)
-    if order != list(range(len(slots))):
+    if order != list(range(len(layer_locations))):
         raise EngineError("it does not run each of its layers once, in order", "unsupported_model")
     return calls
+
+
+def _flatten_arguments(args: list[Any], kwargs: dict[str, Any]) -> dict[Path, Any]:
+    """Return each argument and each value nested in it, by path: (0, 1) is `args[1]`, and (1, "x") is `kwargs["x"]`."""
+    return {path: value for path, value in iter_nodes([args, kwargs]) if len(path) >= 2}
 
 
 def _is_mutable(node: object) -> bool:

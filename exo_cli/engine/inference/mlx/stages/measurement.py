@@ -19,50 +19,53 @@ from exo_cli.engine.inference.mlx.stages.dataflow import PROBE_DTYPE, get_datafl
 _GROWTH_TOKENS = 256
 """A custom cache is measured after one and two such chunks. The first fills its window."""
 _SHORT_CHUNK_TOKENS = 2
-_Owner = int | None
+_LayerIndex = int | None
 """The index of the layer that uses a cache, or None if no layer does."""
 
 
 def measure_layers(model: Any, fields: Config) -> tuple[list[MeasuredLayer], int]:
     """Return the sizes of each layer, and the bytes of all other weights. `fields` is the language model's config."""
-    cache_sizes, windows = _measure_caches(model)
-    # The size of one head's key and value once latent attention has expanded them.
-    expanded_size = (fields.get("qk_nope_head_dim") or 0) + (fields.get("v_head_dim") or 0)
+    cache_sizes, window_size_sets = _measure_caches(model)
+    # Latent attention stores a compressed cache, which it expands to one key and one value per head.
+    key_and_value_size = (fields.get("qk_nope_head_dim") or 0) + (fields.get("v_head_dim") or 0)
+    has_latent_attention = bool(fields.get("kv_lora_rank"))
     layers = [
         MeasuredLayer(
             weight_bytes=_count_bytes(layer.parameters()),
-            window=windows[index].pop() if len(windows[index]) == 1 else None,  # Only if all of its caches agree.
-            expanded_size=expanded_size if fields.get("kv_lora_rank") else 0,
-            **cache_sizes[index],
+            # A layer can have several caches. Report a sliding window only if they all have the same window size.
+            window=window_size_sets[index].pop() if len(window_size_sets[index]) == 1 else None,
+            expanded_size=key_and_value_size if has_latent_attention else 0,
+            **cache_sizes[index],  # These are `kv_size`, `conv_size` and `state_size`, where they apply.
         )
         for index, layer in enumerate(model.layers)
     ]
     outer_bytes = _count_bytes(model.parameters()) - sum(layer.weight_bytes for layer in layers)
-    return layers, max(0, outer_bytes)
+    return layers, max(0, outer_bytes)  # The difference can be negative if `model.layers` repeats a layer.
 
 
-def _measure_caches(model: Any) -> tuple[defaultdict[_Owner, Counter[str]], defaultdict[_Owner, set[int | None]]]:
-    """Return the cache sizes and the attention windows of each layer, both keyed by the layer's index.
+def _measure_caches(model: Any) -> tuple[dict[_LayerIndex, Counter[str]], dict[_LayerIndex, set[int | None]]]:
+    """Return each layer's cache sizes and its set of attention window sizes, as defaultdicts keyed by layer index.
 
-    The sizes are element counts, named like the fields of `MeasuredLayer`. A window of None is unlimited.
+    `kv_size` counts elements per position. `conv_size` and `state_size` count all elements of a fixed-size state.
+    A window size of None is unlimited.
     """
-    layer_of_each_leaf = get_dataflow(model).cache_owners
-    leaves, first_pass_sizes = _fill_caches(model)
-    sizes = defaultdict[_Owner, Counter[str]](Counter)
-    windows = defaultdict[_Owner, set[int | None]](set)
-    for layer_index, leaf, first_pass_size in zip(layer_of_each_leaf, leaves, first_pass_sizes, strict=True):
-        if is_recurrent(leaf):
-            for state in _list_arrays(leaf.cache):
-                # A convolution's state has the model's dtype, whereas a recurrent state has a dtype of its own.
+    layer_indexes = get_dataflow(model).cache_owners  # The layer that uses each cache.
+    caches, sizes_after_first_pass = _fill_caches(model)  # This runs two forward passes in `PROBE_DTYPE`.
+    sizes = defaultdict[_LayerIndex, Counter[str]](Counter)
+    windows = defaultdict[_LayerIndex, set[int | None]](set)
+    for layer_index, cache, size_after_first_pass in zip(layer_indexes, caches, sizes_after_first_pass, strict=True):
+        if is_recurrent(cache):
+            for state in _list_arrays(cache.cache):
+                # A convolution's state has the dtype of the passes, whereas a recurrent state has a dtype of its own.
                 size_field = "conv_size" if state.dtype == PROBE_DTYPE else "state_size"
                 sizes[layer_index][size_field] += state.size
-        elif _is_custom(leaf):
-            sizes[layer_index].update(_measure_custom_cache(leaf, first_pass_size))
+        elif _is_custom(cache):  # The model defines this cache class, so only the cache's growth can be measured.
+            sizes[layer_index].update(_measure_custom_cache(cache, size_after_first_pass))
             windows[layer_index].add(None)
-        elif leaf.keys is not None:  # An ordinary KV cache, whose keys are [B, n_heads, n_positions, D].
-            n_positions = leaf.keys.shape[2]
-            sizes[layer_index]["kv_size"] += _count_elements([leaf.keys, leaf.values]) // n_positions
-            windows[layer_index].add(getattr(leaf, "max_size", None))
+        elif cache.keys is not None:  # An ordinary KV cache, whose keys are [B, n_heads, n_positions, D].
+            n_positions = cache.keys.shape[2]
+            sizes[layer_index]["kv_size"] += _count_elements([cache.keys, cache.values]) // n_positions
+            windows[layer_index].add(getattr(cache, "max_size", None))
     return sizes, windows
 
 
@@ -82,12 +85,14 @@ def _is_custom(leaf: Any) -> bool:
     return not can_advance(leaf)  # `can_advance` recognizes the standard cache classes.
 
 
-def _measure_custom_cache(leaf: Any, first_pass_size: int) -> dict[str, int]:
-    """Split a cache's size into elements per token and fixed elements, after two passes of `_GROWTH_TOKENS` tokens."""
-    growth_per_pass = max(0, _count_elements(leaf.state) - first_pass_size)
+def _measure_custom_cache(cache: Any, size_after_first_pass: int) -> dict[str, int]:
+    """Return a cache's elements per token as "kv_size", and its fixed number of elements as "conv_size".
+
+    The cache holds two passes of `_GROWTH_TOKENS` tokens. `MeasuredLayer.conv_size` also covers such fixed state.
+    """
+    growth_per_pass = max(0, _count_elements(cache.state) - size_after_first_pass)
     growth_per_token = -(-growth_per_pass // _GROWTH_TOKENS)  # Rounded up.
-    fixed_size = max(0, first_pass_size - growth_per_pass)
-    # Of the two fields for fixed state, `conv_size` is the one that counts elements of the model's dtype.
+    fixed_size = max(0, size_after_first_pass - growth_per_pass)
     return {"kv_size": growth_per_token, "conv_size": fixed_size}
 
 

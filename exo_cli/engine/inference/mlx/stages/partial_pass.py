@@ -16,7 +16,7 @@ import mlx.core as mx
 
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, iter_leaf_caches
 from exo_cli.engine.inference.mlx.caches.rank_cache import advance_placeholders, can_advance
-from exo_cli.engine.inference.mlx.stages.dataflow import RESULT, get_dataflow
+from exo_cli.engine.inference.mlx.stages.dataflow import OUTSIDE_LAYERS, RESULT, get_dataflow
 from exo_cli.engine.inference.mlx.stages.frames import Activation
 from exo_cli.engine.inference.mlx.stages.layer_hooks import hook_layers
 from exo_cli.engine.inference.mlx.stages.trees import Path, get_node, is_cache, set_node
@@ -41,6 +41,14 @@ class _PassState:
     stops_before_head: bool
     zeros_by_layout: dict[object, mx.array] = field(default_factory=dict)
 
+    def get_zeros(self, activation: Activation) -> mx.array:
+        """Return zeros in the shape that `activation` has in this pass. Activations of one layout share one array."""
+        layout = (activation.axes, activation.token_shape)
+        if layout not in self.zeros_by_layout:
+            flat_zeros = mx.zeros((*self.tokens_shape, activation.width))  # [B, L, elements per token]
+            self.zeros_by_layout[layout] = activation.from_rows(flat_zeros)  # This reshapes and transposes.
+        return self.zeros_by_layout[layout]
+
 
 class PartialPass:
     """A forward pass that runs only `layers`, as one stage of a pipeline does.
@@ -60,31 +68,32 @@ class PartialPass:
         self._dataflow = get_dataflow(model)
         self.incoming = incoming
         self.outgoing = outgoing
-        flows = self._dataflow.layers
         to_inject = set(incoming)
         to_collect = set(outgoing) - to_inject  # An incoming array that is also outgoing is passed on unchanged.
-        # Producer -1 is the code outside the layers, such as the embedding. Its arrays appear only as layers' inputs.
-        to_collect_from_inputs = {activation for activation in to_collect if activation.producer < 0}
-        # Each of these lists has one entry per layer, which holds (path, activation) pairs.
-        self._injected_inputs = [_select_activations(flow.inputs, to_inject) for flow in flows]
-        self._collected_inputs = [_select_activations(flow.inputs, to_collect_from_inputs) for flow in flows]
-        self._collected_outputs = [_select_activations(flow.outputs, to_collect) for flow in flows]
-        self._last_layer = len(flows) - 1
-        self._hooked_layers = [index for index in range(len(flows)) if self._needs_hook(index)]
-        self._cache_sources: list[int] | None = None  # Memoizes the result of `_choose_cache_sources`.
+        # No layer outputs arrays such as the embeddings, so those arrays have to be collected from a layer's inputs.
+        made_outside_layers = {activation for activation in to_collect if activation.producer == OUTSIDE_LAYERS}
+        # For each layer, list the activations to inject or collect, and where they are in the layer's call.
+        all_layers = self._dataflow.layers
+        self._inputs_to_inject = [_select_activations(layer.inputs, to_inject) for layer in all_layers]
+        self._inputs_to_collect = [_select_activations(layer.inputs, made_outside_layers) for layer in all_layers]
+        self._outputs_to_collect = [_select_activations(layer.outputs, to_collect) for layer in all_layers]
+        self._last_layer = len(all_layers) - 1
+        self._intercepted_layers = [index for index in range(len(all_layers)) if self._must_intercept(index)]
+        self._cache_sources: list[int] | None = None  # The index of the cache that each layer gets. It is set lazily.
 
-    def _needs_hook(self, index: int) -> bool:
+    def _must_intercept(self, index: int) -> bool:
         """Whether the model's call to the layer at `index` must be intercepted."""
         is_skipped = index not in self._layers
-        is_last = index == self._last_layer  # The hook of the last layer can stop the pass before the LM head.
-        exchanged = self._injected_inputs[index] or self._collected_inputs[index] or self._collected_outputs[index]
+        is_last = index == self._last_layer  # Intercepting the last layer can stop the pass before the LM head.
+        exchanged = self._inputs_to_inject[index] or self._inputs_to_collect[index] or self._outputs_to_collect[index]
         return is_skipped or is_last or bool(exchanged)
 
     def run_layers(self, tokens: mx.array, cache: PromptCache | None, arrays: Arrays, **options: Any) -> Arrays:
         """Run the layers on the incoming `arrays`, without the LM head. Return both incoming and outgoing arrays."""
+        # The model may read its position from a skipped layer's cache, so replace any cache whose offset lags behind.
+        model_cache = self._replace_stale_caches(cache) if cache else cache
         state = _PassState(tokens.shape, dict(arrays), stops_before_head=True)
-        with suppress(_LayersDone):
-            model_cache = self._replace_stale_caches(cache) if cache else cache
+        with suppress(_LayersDone):  # `stops_before_head` interrupts the model's forward pass with this exception.
             self._run(tokens, model_cache, state, options)  # This adds the outgoing arrays to `state.arrays`.
         return state.arrays
 
@@ -94,12 +103,12 @@ class PartialPass:
         return self._run(tokens, cache=None, state=state, options={})
 
     def _run(self, tokens: mx.array, cache: PromptCache | None, state: _PassState, options: dict[str, Any]) -> mx.array:
-        """Run the model's own forward pass, with its calls to the hooked layers redirected to `_call_layer`.
+        """Run the model's own forward pass, with its calls to the intercepted layers redirected to `_call_layer`.
 
         Return the logits. If `state.stops_before_head` is set, `_LayersDone` is raised instead.
         """
         layer_locations = self._dataflow.slots
-        with hook_layers(layer_locations, self._hooked_layers, hook=partial(self._call_layer, state)):
+        with hook_layers(layer_locations, self._intercepted_layers, hook=partial(self._call_layer, state)):
             logits: mx.array = self._model(tokens, cache=cache, **options)
         return logits
 
@@ -109,14 +118,15 @@ class PartialPass:
         If the pass must stop before the LM head, raise `_LayersDone` once no work remains.
         """
         arrays = state.arrays
-        call: list[Any] = [args, kwargs, None]  # The result goes into `call[RESULT]`, the last item.
-        for path, activation in self._collected_inputs[index]:
+        call: list[Any] = [args, kwargs, None]  # A path addresses a value in this list. `call[RESULT]` is the result.
+        # An outgoing array such as the embeddings is taken from the first layer that receives it, even a skipped layer.
+        for path, activation in self._inputs_to_collect[index]:
             arrays.setdefault(activation, get_node(call, path))
         if index in self._layers:
-            for path, activation in self._injected_inputs[index]:
+            for path, activation in self._inputs_to_inject[index]:
                 set_node(call, path, arrays[activation])  # This modifies `args` or `kwargs` in place.
             call[RESULT] = layer(*args, **kwargs)
-            for path, activation in self._collected_outputs[index]:
+            for path, activation in self._outputs_to_collect[index]:
                 arrays[activation] = get_node(call, path)
         else:
             self._skip_layer(state, index, call)
@@ -128,7 +138,7 @@ class PartialPass:
         return call[RESULT]
 
     def _skip_layer(self, state: _PassState, index: int, call: list[Any]) -> None:
-        """Advance a skipped layer's caches, and write into `call` a result with the structure of the real result.
+        """Advance a skipped layer's caches, and imitate its result in `call`, which is [args, kwargs, result].
 
         Each output activation gets its array from `state.arrays` if it is there, and zeros otherwise.
         """
@@ -138,16 +148,13 @@ class PartialPass:
             args, kwargs, _result = call
             layer_caches = filter(is_cache, (*args, *kwargs.values()))
             advance_placeholders(iter_leaf_caches(layer_caches), rows=batch_size, positions=length)
-        # A layer may also return one of its arguments, such as its cache. Any other extra value is set to None.
+        # Fill in the parts of the result that are not activations. Where the real layer returns one of its arguments,
+        # such as its cache, `argument_path` locates that argument. All other parts become None.
         for result_path, argument_path in flow.result_nodes.items():
             returned_argument = get_node(call, argument_path) if argument_path else None
             set_node(call, result_path, returned_argument)
-        zeros = state.zeros_by_layout  # All skipped layers share one array of zeros per layout.
         for path, activation in flow.outputs.items():
-            layout = (activation.axes, activation.token_shape)
-            if layout not in zeros:
-                zeros[layout] = activation.from_rows(mx.zeros((batch_size, length, activation.width)))
-            set_node(call, path, state.arrays.get(activation, zeros[layout]))
+            set_node(call, path, state.arrays.get(activation, state.get_zeros(activation)))
 
     def _replace_stale_caches(self, cache: PromptCache) -> PromptCache:
         """Return the caches to pass to the model, with an up-to-date cache in place of any that cannot be advanced."""

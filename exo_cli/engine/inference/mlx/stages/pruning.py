@@ -46,17 +46,17 @@ def prune_outer_modules(model: Any) -> None:
         parent = to_visit.popleft()
         for name, parameters in parent.parameters().items():
             child = parent[name]
-            if _contains_layer_list(child, layer_list_ids):  # Only some parts of this child must be replaced.
-                to_visit.append(child)
+            if id(child) in layer_list_ids:  # The child is a list of decoder layers, which must stay.
                 continue
-            if id(child) in layer_list_ids or not tree_flatten(parameters):
-                continue  # The child is the decoder layers themselves, or has no weights.
-            # Replace each module as a whole. Modules are dicts, but unlike plain dicts and lists they are callable.
-            stand_in = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)
-            vars(parent)[name] = stand_in  # As a plain attribute, the stand-in is not among the parent's parameters.
+            if _is_ancestor_of_layers(child, layer_list_ids):  # Only some parts of this child must be replaced.
+                to_visit.append(child)
+            elif tree_flatten(parameters):  # The child has weights.
+                # Each module is replaced as a whole. `callable` tells modules from the lists and dicts that hold them.
+                stand_in = tree_map(_create_stand_in, parent.pop(name), is_leaf=callable)
+                vars(parent)[name] = stand_in  # MLX does not count plain attributes among a module's parameters.
 
 
-def _contains_layer_list(child: Any, layer_list_ids: set[int]) -> bool:
+def _is_ancestor_of_layers(child: Any, layer_list_ids: set[int]) -> bool:
     """Whether `child` is a module that stores a list of decoder layers, directly or in any submodule."""
     if not isinstance(child, nn.Module):
         return False

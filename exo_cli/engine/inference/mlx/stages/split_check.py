@@ -142,7 +142,7 @@ class _SegmentTester:
 
         self._expected = _run_unbatched(forward, self._new_cache, self._tokens)  # The recorded arrays of each step.
 
-    def compare_outputs(self, start: int, end: int) -> str | None:
+    def find_failure(self, start: int, end: int) -> str | None:
         """Return the reason why these layers cannot run on their own, if there is one."""
         inputs, outputs = self._activations_by_cut[start], self._activations_by_cut[end]
         segment = PartialPass(self._model, range(start, end), inputs, outputs)
@@ -161,7 +161,7 @@ class _SegmentTester:
                 return describe_exception(error)
         return None
 
-    def reset_shared_state(self, start: int, end: int) -> None:
+    def run_one_token(self, start: int, end: int) -> None:
         """Run the layers `start:end` on one token, so that they overwrite their shared state.
 
         Shared state may hold token positions from an earlier, longer run. In the next trial, those positions would be
@@ -178,20 +178,20 @@ class _SegmentTester:
 def _list_cuts(model: Any) -> list[int]:
     """Return the valid cuts other than layer 0, or [] if even layer 0 fails the test.
 
-    The search works backward. A cut is valid if the layers from it to the next valid cut can run on their own. The
-    shared state of the layers is reset between trials, so that one trial cannot corrupt the next.
+    The search works backward. A cut is valid if the layers from it to the next valid cut can run on their own.
+    A trial can leave shared state behind, such as a global variable, which would corrupt the next trial. Running the
+    same layers on one token overwrites that state.
     """
     tester = _SegmentTester(model)
-    tester.reset_shared_state(0, tester.n_layers)
+    tester.run_one_token(0, tester.n_layers)
     cuts: list[int] = []
     next_cut = tester.n_layers
     for candidate in reversed(range(tester.n_layers)):
-        if failure := tester.compare_outputs(candidate, next_cut):
+        if failure := tester.find_failure(candidate, next_cut):
             log_note(f"no stage can start at layer {candidate}", failure)
-            # A reset runs the layers. These layers cannot run on their own, so the reset has to start at layer 0.
-            tester.reset_shared_state(0, next_cut)
+            tester.run_one_token(0, next_cut)  # No run can start at `candidate`, so start at layer 0.
         else:
-            tester.reset_shared_state(candidate, next_cut)
+            tester.run_one_token(candidate, next_cut)
             cuts.insert(0, candidate)
             next_cut = candidate
     return cuts[1:] if 0 in cuts else []

@@ -46,6 +46,6 @@ def set_node(node: Any, path: Path, value: object) -> Any:
         items += [None] * (key + 1 - len(items))  # Pad up to `key`.
         items[key] = set_node(items[key], rest, value)
         return items if isinstance(node, list) else tuple(items)
-    fields = node if isinstance(node, dict) else vars(node)
+    fields = node if isinstance(node, dict) else vars(node)  # Unlike a tuple, a dict or object must already exist.
     fields[key] = set_node(fields.get(key), rest, value)
     return node

@@ -75,8 +75,9 @@ class VisionEncoder:
         return mx.array([[axes]], mx.float32)
 
     def measure(self, data: str) -> ImageLayout:
-        """Return an image's cached or computed layout. Raises EngineError if the image or the encoder is unusable."""
+        """Return how a base64 image expands to tokens. Raises EngineError if the image or the encoder is unusable."""
         model, processor = self._model_and_processor
+        # The digest also becomes the image's key in the prefix cache, whose KV entries depend on mlx-vlm's version.
         digest = hashlib.sha256((version("mlx-vlm") + data).encode()).digest()[:16]
         if digest not in self._layouts:
             self._layouts[digest] = self._compute_layout(model, processor, data, digest)
@@ -198,12 +199,13 @@ def _select_embedding_dtype(weights: dict[str, mx.array]) -> mx.Dtype:
 
 
 def _reduce_to_stub(language_model: Any, hidden_size: int, dtype: mx.Dtype) -> None:
-    """Drop a language model's weights. `get_input_embeddings` needs it only for text embeddings, which we discard."""
-    backbone = language_model.get("model", language_model)
+    """Drop a language model's weights, but keep the attributes that mlx-vlm reads while it encodes an image."""
+    backbone = language_model.get("model", language_model)  # An MLX module is a dict of its weights and submodules.
     language_model.pop("lm_head", None)
     backbone.clear()
+    # mlx-vlm also embeds the text around an image. We discard the text embeddings, so zeros are enough.
     backbone.embed_tokens = lambda tokens: mx.zeros((*tokens.shape, hidden_size), dtype)
-    backbone.hidden_size_per_layer_input = 0
+    backbone.hidden_size_per_layer_input = 0  # This makes Gemma 4 skip its additional embeddings for each layer.
 
 
 def _prepare_for_cpu(model: Any, threads: int) -> None:

@@ -63,23 +63,27 @@ class ImageInputs:
 class _MultimodalRope:
     """Calls a layer's RoPE with explicit positions instead of the cache offset (M-RoPE, from Qwen2-VL)."""
 
-    def __init__(self, rope: Any, positions: mx.array, axes: mx.array | None) -> None:
+    def __init__(self, rope: Any, positions: mx.array, frequency_coordinates: mx.array | None) -> None:
         self._rope = rope
         self._positions = positions.astype(mx.int32)
-        self._axes = axes
+        self._frequency_coordinates = frequency_coordinates
 
     def __call__(self, x: mx.array, **_options: Any) -> Any:
-        """Rotate x [B, n_heads, L, D]. Text, which has no `_axes`, only needs each row's first position."""
-        if self._axes is None:
+        """Rotate x [B, n_heads, L, D] by the stored positions.
+
+        In a pass with images, B is 1 and a position has three coordinates: time (0), height (1) and width (2).
+        `_frequency_coordinates` says which of the three each RoPE frequency uses.
+        """
+        if self._frequency_coordinates is None:  # The pass has only text, so each row needs only its first position.
             return self._rope(x, offset=self._positions.reshape(-1))
-        rows = x.swapaxes(0, 2)  # [L, n_heads, 1, D], because RoPE takes one offset per row.
-        # Rotate by the positions of each axis, and then take each feature from the axis of its frequency.
-        positions_by_axis = self._positions[0].T  # [3, L]
-        time, height, width = (self._rope(rows, offset=mx.contiguous(positions)) for positions in positions_by_axis)
-        rotated_axes = mx.tile(self._axes.reshape(-1), 2)  # Each frequency rotates two features, one in each half.
-        n_unrotated = x.shape[-1] - rotated_axes.size
-        feature_axes = mx.pad(rotated_axes, (0, n_unrotated))  # [D]: 0 is time, 1 is height and 2 is width.
-        return mx.where(feature_axes == 1, height, mx.where(feature_axes == 2, width, time)).swapaxes(0, 2)
+        rows = x.swapaxes(0, 2)  # [L, n_heads, 1, D]. RoPE takes one offset per row, so each token becomes a row.
+        # Rotate all features once by each coordinate, and then pick the right version of each feature.
+        coordinates = self._positions[0].T  # [3, L]
+        by_time, by_height, by_width = (self._rope(rows, offset=mx.contiguous(offsets)) for offsets in coordinates)
+        choices = mx.tile(self._frequency_coordinates.reshape(-1), 2)  # A frequency rotates one feature in each half.
+        n_unrotated_features = x.shape[-1] - choices.size
+        choices = mx.pad(choices, (0, n_unrotated_features))  # [D]
+        return mx.where(choices == 1, by_height, mx.where(choices == 2, by_width, by_time)).swapaxes(0, 2)
 
 
 class _ImageLayer:

@@ -12,7 +12,7 @@ from exo_cli.engine.core.images import InputImage
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
-from exo_cli.engine.inference.text.image_markers import IMAGE_MARKER, format_marker
+from exo_cli.engine.inference.text.image_markers import IMAGE_MARKER, KIND_AFTER_PLACEHOLDER, format_marker
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
 
 if TYPE_CHECKING:
@@ -47,6 +47,8 @@ class PromptImages:
        with markers in place of the images, and `tokenizer` expands those markers.
     2. A *placeholder* is the single token with which the model's chat template denotes an image, such as `<image>`.
     3. The placeholder expands to many *image tokens*, whose embeddings are replaced by the image's features.
+
+    A *tile* is what the encoder processes at once: a whole image, or one piece if the model cuts images into pieces.
     """
 
     def __init__(
@@ -100,11 +102,14 @@ class PromptImages:
         return keys
 
     def align_chunk(self, start: int, end: int) -> int:
-        """Return the end of the prefill chunk `start:end`, moved so that a bidirectional image gets its own chunk."""
+        """Return the end of the prefill chunk `start:end`, moved if an image needs a chunk of its own."""
         tiles = self._find_tiles(start, end)
         if not tiles or not self._encoder.is_bidirectional:
             return end
-        return tiles[0].start if start < tiles[0].start else tiles[0].end
+        # In bidirectional models, an image's tokens all attend to each other, so they must be in the same chunk.
+        first_image = tiles[0]  # In these models, a tile is a whole image.
+        has_text_before_image = start < first_image.start
+        return first_image.start if has_text_before_image else first_image.end
 
     def rope_position(self, index: int) -> int:
         """Return the position of a text token. With M-RoPE, an image takes as many positions as its longer side."""
@@ -112,36 +117,26 @@ class PromptImages:
         return index - sum(layout.n_tokens - max(layout.grid) for layout in layouts if layout.grid)
 
     def prefill_inputs(self, start: int, end: int) -> ImageInputs:
-        """Return what images add to the prefill of tokens `start:end`, encoding the tiles that the chunk reaches."""
+        """Return the image embeddings and RoPE positions for the prefill chunk `start:end`. Encode images as needed."""
         inputs = ImageInputs()
         tiles = self._find_tiles(start, end)
-        if not tiles:  # Only text, whose RoPE positions earlier images may have shifted.
+        if not tiles:  # The chunk has only text, for which the first RoPE position determines all the others.
             first_position = self.rope_position(start)
-            if first_position != start:  # The positions of the other tokens count up from the first.
+            if first_position != start:  # Earlier images have shifted the positions.
                 inputs.positions = mx.full((1, 1, 1), first_position, mx.float32)
             return inputs
 
-        # Collect each tile's features within the chunk, and the offsets of their tokens from the start of the chunk.
-        parts = list[mx.array]()
-        image_offsets = list[int]()
-        for tile in tiles:
-            features = tile.features
-            if features is None:
-                features = self._encoder.encode(tile.data, tile.layout, tile.index)
-            tile.features = features if tile.end > end else None  # Keep the features only if the next chunk needs them.
-            in_chunk = slice(bisect_left(tile.token_indexes, start), bisect_left(tile.token_indexes, end))
-            parts.append(features[:, in_chunk])  # [level, token, hidden]
-            image_offsets += (index - start for index in tile.token_indexes[in_chunk])
-        if not image_offsets:
-            # The chunk has only a separator token from inside an image. Models with separators never shift positions.
+        tile_features = [self._encode_for_chunk(tile, start, end) for tile in tiles]
+        image_offsets = [index - start for tile in tiles for index in tile.token_indexes if start <= index < end]
+        if not image_offsets:  # The chunk has only a separator token from inside an image, which needs no inputs.
             return inputs
 
-        # Scatter the features over the chunk. Level 0 has the embeddings, and the other levels are DeepStack features.
-        n_levels, _, hidden_size = parts[0].shape
-        levels = mx.zeros((n_levels, end - start, hidden_size), parts[0].dtype)
-        levels[:, mx.array(image_offsets)] = mx.concatenate(parts, axis=1)
-        inputs.embeddings = levels[:1]
-        inputs.deepstack = levels[1:] if len(levels) > 1 else None
+        # Each token has a stack of vectors: its embedding, and then any DeepStack features for Qwen3-VL's early layers.
+        n_vectors, _, hidden_size = tile_features[0].shape
+        features = mx.zeros((n_vectors, end - start, hidden_size), tile_features[0].dtype)
+        features[:, mx.array(image_offsets)] = mx.concatenate(tile_features, axis=1)
+        inputs.embeddings = features[:1]
+        inputs.deepstack = features[1:] if n_vectors > 1 else None
         inputs.is_image = mx.array(np.isin(np.arange(end - start), image_offsets))[None, :, None]  # [1, L, 1]
         if self._encoder.is_bidirectional:
             inputs.is_bidirectional = mx.ones((1, 1, 1))  # This means True. Only arrays can be sent to other ranks.
@@ -149,6 +144,15 @@ class PromptImages:
             inputs.positions = self._mrope_positions(start, end)
             inputs.rope_axes = self._encoder.rope_axes
         return inputs
+
+    def _encode_for_chunk(self, tile: _Tile, start: int, end: int) -> mx.array:
+        """Return the features [vectors per token, tokens, D] of the tile's tokens that lie in the chunk `start:end`."""
+        features = tile.features
+        if features is None:
+            features = self._encoder.encode(tile.data, tile.layout, tile.index)
+        tile.features = features if tile.end > end else None  # Keep the features only if the next chunk needs them.
+        in_chunk = slice(bisect_left(tile.token_indexes, start), bisect_left(tile.token_indexes, end))
+        return features[:, in_chunk]
 
     def _mrope_positions(self, start: int, end: int) -> mx.array:
         """Return the time, height and width positions of a chunk, [1, L, 3]."""
@@ -184,27 +188,26 @@ class PromptImages:
         """Replace each image's marker and placeholder in `text` with its image tokens.
 
         Return the new text, and one pair per marker: the image's number, and how many image tokens precede the image.
-        That count includes any image token that a message happens to contain as ordinary text.
+        `locate` uses that count to find the image after tokenization, even if a message quotes an image token.
         """
         family = self._encoder.family
         expanded = ""
         start = 0
         occurrences = list[tuple[int, int]]()
         for marker in IMAGE_MARKER.finditer(text):
-            segment = text[start : marker.start()]
-            start = marker.end()
             number = int(marker["index"])
-            # The chat template has written a placeholder before a "part" marker, but not before a "text" marker.
-            if marker["kind"] == "text":
+            preceding_text = text[start : marker.start()]
+            if marker["kind"] == KIND_AFTER_PLACEHOLDER:  # The chat template should have written a placeholder.
+                before_image, placeholder, after_image = preceding_text.rpartition(family.placeholder)
+                if not placeholder:
+                    raise EngineError("the chat template does not support images", "bad_template")
+            else:  # The chat template has written nothing for this image, so add the image's delimiters here.
                 opener, closer = family.delimiters
-                segment += opener + family.placeholder + closer
-            before, placeholder, after = segment.rpartition(family.placeholder)  # The last placeholder is this image's.
-            if not placeholder:
-                raise EngineError("the chat template does not support images", "bad_template")
-            expanded += before
+                before_image, after_image = preceding_text + opener, closer
+            expanded += before_image
             image_token = self._text_tokenizer.decode([self._encoder.image_token_id])
             occurrences.append((number, expanded.count(image_token)))
             _, layout = self._images[number]
-            image_tokens_as_text = layout.text
-            expanded += image_tokens_as_text + after
+            expanded += layout.text + after_image  # `layout.text` spells out the image's tokens.
+            start = marker.end()
         return expanded + text[start:], occurrences
