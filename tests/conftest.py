@@ -3,6 +3,7 @@
 import gc
 import itertools
 import os
+import random
 import re
 import signal
 import sys
@@ -63,10 +64,20 @@ def pytest_ignore_collect(collection_path, config):
     return None
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let each worker import the test modules in its own order, so that it reuses the bytecode of the others."""
+    report = yield
+    worker = getattr(collector.config, "workerinput", None)
+    if worker and isinstance(collector, pytest.Directory):
+        random.Random(worker["workerid"]).shuffle(report.result)
+    return report
+
+
 @pytest.hookimpl(trylast=True)  # after tests have been deselected
 def pytest_collection_modifyitems(items):
     """Keep every core busy: mix the end-to-end modules, which often wait, with the others, and end with short ones."""
-    modules = dict.fromkeys(item.nodeid.partition("::")[0] for item in items)
+    modules = sorted({item.nodeid.partition("::")[0] for item in items})
     end_to_end = [module for module in modules if module.startswith("tests/e2e/")]
     others = [module for module in modules if module not in end_to_end]
     others.sort(key=lambda module: _SLOW_SUITES.isdisjoint(module.split("/")))

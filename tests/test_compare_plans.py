@@ -1,6 +1,10 @@
 """The tool that compares the plans of two commits."""
 
+import pytest
+
 from tools.compare_plans import ROOT, collect_answers, print_differences
+
+pytestmark = pytest.mark.long
 
 
 def test_differences_are_grouped_by_kind(tmp_path, capsys):

@@ -31,6 +31,7 @@ def test_moved_module_is_the_same_object():
         assert importlib.import_module(old) is importlib.import_module(new)
 
 
+@pytest.mark.long
 def test_every_import_form_works_in_a_fresh_process():
     program = """
 from exo_cli.engine.core.history import *

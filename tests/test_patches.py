@@ -88,12 +88,14 @@ def test_stand_in_weights(tmp_path, name):
     assert mx.load(str(file))["w"].dtype == STORED_DTYPES[name]
 
 
+@pytest.mark.long
 def test_fp8_decoding():
     """mlx-lm calls `sanitize` on the instance, and `mx.from_fp8` reads E4M3."""
     assert "weights = model.sanitize(weights)" in inspect.getsource(import_mlx_lm_full("utils").load_model)
     assert mx.from_fp8(mx.array([0x38, 0xFE, 0x01], mx.uint8), mx.float32).tolist() == [1, -448, 2**-9]
 
 
+@pytest.mark.long
 def test_cpu_ops():
     """A model that was imported before the patch calls every replacement."""
     run_python("""

@@ -63,6 +63,7 @@ def test_doctor_recognizes_itself_behind_the_symlink_of_an_isolated_install(make
     assert finding.detail == f"exo is {tmp_path}/exo, exo-cli {doctor.__version__}"
 
 
+@pytest.mark.long
 def test_doctor_reports_unresponsive_home_lock_holder(exo):
     with HomeLock(find_paths()):
         outcome = exo("doctor", "-o", "jsonl")
@@ -74,6 +75,7 @@ def test_doctor_reports_unresponsive_home_lock_holder(exo):
     assert {"program", "engine", "memory", "disk", "ports"} <= set(items)
 
 
+@pytest.mark.long
 def test_doctor_runs_and_reports_invalid_config(exo):
     file = find_paths().config / "config.toml"
     file.parent.mkdir(parents=True)
@@ -84,6 +86,7 @@ def test_doctor_runs_and_reports_invalid_config(exo):
     assert str(file) in first["detail"]
 
 
+@pytest.mark.long
 def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home, tmp_path):
     state = make_state(
         nodes={"n-aaaaaaaaaaaa": make_node_facts("annas-laptop", addresses=("192.168.1.7:7101",))},

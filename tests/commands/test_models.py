@@ -159,6 +159,7 @@ def test_fit_prints_memory_and_speed_estimates(exo, node):
     assert fake_node.requests[0]["params"] == {"words": "a 4bit"}
 
 
+@pytest.mark.long
 def test_fit_uses_local_machine_without_a_node(exo):
     [item] = [json.loads(line) for line in exo("models", "fit", "smollm2-360m", "-o", "jsonl").out.splitlines()]
     assert item["n_nodes"] == 1
@@ -251,6 +252,7 @@ def test_unknown_size_lists_the_family_with_the_exit_code_of_0_3(exo, name, code
     assert (outcome.code, outcome.err.splitlines()[1]) == (code, "  gemma3-1b")
 
 
+@pytest.mark.long
 def test_fit_takes_a_tag_and_says_when_nothing_matches(exo):
     assert exo("models", "fit", "smollm2:360m", "-o", "value=.name").out == "smollm2-360m\n"
     assert "no model in the catalog matches 'nosuch'" in exo("models", "fit", "nosuch").err

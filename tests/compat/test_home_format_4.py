@@ -39,6 +39,7 @@ def home(tmp_path_factory):
         yield restored
 
 
+@pytest.mark.long
 def test_log_ends_with_a_paused_placement():
     state = run_exo_json("replay", V0_3 / "home")["item"]["state"]
     pending = state["pending_placements"][IDS["paused_id"]]

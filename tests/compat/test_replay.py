@@ -82,6 +82,7 @@ def test_rerun_command():
     assert run_exo_json("replay", RELEASE / "recordings" / "node.jsonl.zst", "--rerun")["item"]["difference"] is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("function", "exit_code"), [("unchanged", 0), ("ignore_ready", 10)])
 def test_reducer_module(function, exit_code):
     reducer = f"compat_reducer:{function}"

@@ -112,8 +112,8 @@ def run_with_autojump_clock(
     params=[
         pytest.param(MemoryRig, id="memory", marks=pytest.mark.trio(run=run_with_autojump_clock)),
         pytest.param(NngRig, id="nng"),
-        pytest.param(SecretRig, id="secret"),
-        pytest.param(FaultyRig, id="chaos"),
+        pytest.param(SecretRig, id="secret", marks=pytest.mark.long),
+        pytest.param(FaultyRig, id="chaos", marks=pytest.mark.long),
     ]
 )
 async def rig(request: pytest.FixtureRequest) -> AsyncIterator[Rig]:

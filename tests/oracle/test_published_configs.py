@@ -9,13 +9,15 @@ from exo_cli.engine.system.software.model_libraries import find_implementation
 from tests.oracle import cases
 from tests.support.published_configs import FAMILY_CONFIGS
 
+pytestmark = pytest.mark.long
+
 SAMPLE = ("kimi_k3", "llama4", "llava", "qwen4_exp", "step3p7")
 
 
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=pytest.mark.long if config["model_type"] in SAMPLE else pytest.mark.accept)
+        pytest.param(name, marks=() if config["model_type"] in SAMPLE else pytest.mark.accept)
         for name, config in FAMILY_CONFIGS.items()
     ],
 )

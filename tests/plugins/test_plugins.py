@@ -154,6 +154,7 @@ def test_corrupt_or_unwritable_plugin_cache_is_ignored(site, home):
     assert "hello" in _get_plugin_statuses()
 
 
+@pytest.mark.long
 def test_plugin_doctor_imports_each_plugin_in_isolation(exo, site):
     (healthy,) = json.loads(exo("plugin", "doctor", "hello", "-o", "json").out)["items"]
     assert healthy["error"] is None
@@ -283,6 +284,7 @@ def test_plugin_doctor_distinguishes_plugins_with_same_name(exo, site):
     assert "no_such_module" in health_by_dist["another-where"]
 
 
+@pytest.mark.long
 def test_plugin_exec_runs_executable_shadowed_by_builtin(program, site, bin_dir):
     path = _write_executable(bin_dir, "exo-node")
     assert program("plugin", "exec", "node", "list").out == "another node ['list']\n"

@@ -45,6 +45,7 @@ def client(context, openai):
         yield client
 
 
+@pytest.mark.long
 def test_openai_sdk_chats_with_and_without_streaming(node, client):
     node(chat=reply_with_chat("Hel", "lo"))
     response = client.chat.completions.create(model="m", messages=MESSAGES, max_tokens=9, temperature=0.5, n=2, seed=3)

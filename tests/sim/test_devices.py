@@ -13,6 +13,8 @@ from tests.sim.test_placements import Cluster
 from tests.support.machines import make_card_device, make_machine
 from tests.support.real_width_ggufs import read_real_width_model
 
+pytestmark = pytest.mark.long
+
 
 def equip(node, *devices, ram_gib=64, **overrides):
     machine = make_machine(node.name, ram_gib, *devices, **overrides)

@@ -17,6 +17,8 @@ from tests.sim.scenario import FAULTS_SECONDS, enable_placements, make_world, ru
 from tests.sim.test_placements import Cluster
 from tests.support.builders import make_card, make_place_command
 
+pytestmark = pytest.mark.long
+
 
 def start(n_nodes):
     cluster = Cluster(n_nodes)
@@ -161,7 +163,6 @@ def sever(cluster, first, second):
     cluster.run(60)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("pair", [("n0", "n1"), ("n0", "n2"), ("n1", "n2")])
 def test_split_moves_off_nodes_that_cannot_reach_each_other(pair):
     cluster = Cluster(3)
@@ -180,7 +181,6 @@ def test_split_moves_off_nodes_that_cannot_reach_each_other(pair):
     assert cluster.settle() == [moved]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("options", [{"min_nodes": 3}, {"min_nodes": 2, "nodes": ["n1", "n2"]}])
 def test_split_without_an_alternative_waits_for_its_link(options):
     cluster = Cluster(3)
@@ -226,7 +226,6 @@ def test_split_model_returns_when_a_laptop_wakes_elsewhere_without_its_cable(lap
     assert (ring_hosts(cluster), problems(cluster)) == ({"moved", f"n{1 - laptop}"}, [])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_links_converge_after_random_faults(seed):
     world = make_world(seed, 2 + seed % 2)

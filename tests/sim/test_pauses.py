@@ -16,7 +16,8 @@ from tests.sim.node import SimNode
 from tests.sim.scenario import enable_placements
 from tests.sim.test_placements import Cluster
 from tests.support.builders import MIB, make_card, make_place_command
-from tests.support.tiers import sample
+
+pytestmark = pytest.mark.long
 
 
 def start_split(**options):
@@ -41,7 +42,7 @@ def set_memory(node, size_bytes):
 
 @pytest.mark.parametrize(
     "case",
-    sample([*product((15, 60), (0, 1), (0, 1))], (15, 1, 0)),
+    [*product((15, 60), (0, 1), (0, 1))],
 )
 def test_dropout_ends_with_the_answer_and_no_reload(case):
     seconds, rank0, client = case
@@ -58,7 +59,7 @@ def test_dropout_ends_with_the_answer_and_no_reload(case):
     )
 
 
-@pytest.mark.parametrize("seconds", sample([1, 20], 20))
+@pytest.mark.parametrize("seconds", [1, 20])
 def test_survivor_keeps_its_weights_while_the_other_node_restarts(seconds):
     cluster, _ = start_split()
     stopping = cluster.nodes[1]
@@ -111,7 +112,7 @@ def test_instance_that_served_through_a_partition_is_kept(host):
     assert [*cluster.nodes[host].executor.processes.values()] == [process]
 
 
-@pytest.mark.parametrize("meanwhile", sample(["nothing", "placed again", "host dies"], "nothing"))
+@pytest.mark.parametrize("meanwhile", ["nothing", "placed again", "host dies"])
 def test_no_reschedule_instance_outlives_a_cut_off_master(meanwhile):
     cluster = Cluster(2)
     master, host = cluster.nodes

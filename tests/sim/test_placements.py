@@ -17,6 +17,8 @@ from tests.sim.workload import Clients, resolve_placement
 from tests.sim.world import InvariantViolationError
 from tests.support.builders import make_card, make_place_command
 
+pytestmark = pytest.mark.long
+
 
 class Cluster:
     """A simulated cluster without random faults. `n0` starts as the master."""
@@ -160,7 +162,6 @@ def test_invariant_detects_mutation(monkeypatch, mutation, scenario, argument, v
         scenario(argument)
 
 
-@pytest.mark.long
 def test_draft_model_is_downloaded_by_rank_0_and_follows_rescheduling():
     cluster = Cluster(4)
     cluster.place(min_nodes=2, nodes=("n1", "n2", "n3"), draft=make_card("small"))

@@ -15,6 +15,8 @@ from tests.sim.workload import Clients
 from tests.sim.world import InvariantViolationError
 from tests.support.builders import make_card, make_place_command
 
+pytestmark = pytest.mark.long
+
 
 def start_cluster(n_nodes):
     """Start a cluster, with n0 as master, that serves one model split over all nodes."""

@@ -16,11 +16,13 @@ def test_invariants_hold_after_faults(seed):
     run(seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [3, 4])
 def test_invariants_hold_with_drains_and_leadership_transfers(seed):
     run(seed, admin_operations=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [4, 5])
 def test_invariants_hold_when_models_compete_for_memory(seed):
     run(seed, admin_operations=True, hardware=True)

@@ -1,5 +1,7 @@
 """Invented facts of machines with GPUs, and placement of real models' headers on them."""
 
+import functools
+
 from exo_cli.engine.core.devices import Device, Host
 from exo_cli.engine.core.errors import Rejection, rejection_to_error
 from exo_cli.engine.core.placement import plan_placement
@@ -50,7 +52,11 @@ def make_unified_machine(name, ram_gib, gpu_gib, backend="metal", **overrides):
 
 def resolve_engine(state, command, headers=(), **fields):
     """Return the command with the engine that a node chooses, or raise why none can take it."""
-    variant = choose_variant(state, PlacementRequest(command, [ModelFormat(command.model_card, headers)], **fields))
+    return _resolve_request(state, PlacementRequest(command, [ModelFormat(command.model_card, headers)], **fields))
+
+
+def _resolve_request(state, request):
+    variant = choose_variant(state, request)
     if variant.error:
         raise variant.error
     return variant.command
@@ -71,15 +77,20 @@ def list_options(state, command):
 
 def request_real_model(name, **options):
     """Return the request of `exo place NAME.gguf`."""
-    card, headers = read_real_width_model(name)
-    command = PlaceInstance(model_card=card, **{"engine": "auto"} | options)
-    return PlacementRequest(command, [ModelFormat(card, headers)])
+    model_format = _read_real_format(name)
+    command = PlaceInstance(model_card=model_format.card, **{"engine": "auto"} | options)
+    return PlacementRequest(command, [model_format])
+
+
+@functools.cache
+def _read_real_format(name):
+    """Share one format per model, because each plans the conversion of every tensor."""
+    return ModelFormat(*read_real_width_model(name))
 
 
 def resolve_real_model(state, name, **options):
     """Return the command that a node submits for `exo place NAME.gguf`."""
-    request = request_real_model(name, **options)
-    return select_context(state, resolve_engine(state, request.command, request.formats[0].headers))
+    return select_context(state, _resolve_request(state, request_real_model(name, **options)))
 
 
 def plan_real_model(state, name, **options):

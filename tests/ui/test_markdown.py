@@ -28,6 +28,7 @@ def paint(*chunks, is_final=True):
     return terminal
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("source", DOCUMENTS.values(), ids=DOCUMENTS.keys())
 def test_result_does_not_depend_on_chunk_boundaries(source):
     cuts = sorted(Random(0).sample(range(len(source)), 60))

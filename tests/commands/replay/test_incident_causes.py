@@ -412,6 +412,7 @@ def name_fault(fault):
     return fault.condition.kind if fault.condition else (fault.kind, fault.node_id)
 
 
+@pytest.mark.long
 @settings(max_examples=100)
 @given(st.lists(st.tuples(st.sampled_from(FAULTS), st.sampled_from([0, 3, 12, 25, 50, 90, 3600])), max_size=8))
 def test_no_symptom_precedes_its_cause(faults):

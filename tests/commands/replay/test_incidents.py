@@ -442,6 +442,7 @@ def test_sidecar_restores_incidents_and_names(write_log, monkeypatch, tmp_path):
     assert list(cache.glob("*.sqlite"))
 
 
+@pytest.mark.long
 def test_old_incidents_are_dropped_before_ongoing_ones(exo, write_log):
     stopping = events.NodeGatheredInfo(node_id="n-c", facts=make_node_facts("mini", is_stopping=True))
     n_restarts = incidents.MAX_INCIDENTS + 4

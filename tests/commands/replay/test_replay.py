@@ -83,6 +83,7 @@ def test_findings_exit_1_only_with_check(exo, write_log):
     assert exo("replay", path).code == 0
 
 
+@pytest.mark.long
 def test_follow_prints_index_gap_with_remedy(start_program, write_log):
     process = start_program("replay", write_log(_make_record_line(0), _make_record_line(5)), "--follow")
     lines = [process.stdout.readline().decode().split() for _ in range(4)]

@@ -135,6 +135,7 @@ def test_node_error_is_not_retried(path, start_node):
 SNAPSHOTS = st.dictionaries(st.sampled_from("abc"), st.integers(0, 2), max_size=3)
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(SNAPSHOTS, st.booleans()), min_size=1, max_size=8))
 def test_deltas_reconstruct_list_despite_gaps(snapshots):
     tracker, actual, synced = ListTracker("id"), {}, 0

@@ -173,6 +173,7 @@ def test_random_corruption_raises_only_value_error(data):
         card_from_gguf("tiny", bytes(file), len(file))
 
 
+@pytest.mark.long
 def test_worst_case_header_parses_in_bounded_time():
     empty = bytes(8 * (1 << 21))
     file = make_gguf([pack_metadata_entry("a", ARRAY, struct.pack("<IQ", STRING, 1 << 21) + empty)])

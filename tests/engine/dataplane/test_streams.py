@@ -93,6 +93,7 @@ def test_finished_stream_ignores_further_frames(stream):
     assert [frame.type for frame in stream.read_nowait(-1)] == ["Finish"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["text", "image"])
 def test_buffer_limit_is_exceeded_only_when_reader_stalls(stream, kind):
     chunk_length = MAX_IMAGE_CHARS // (MAX_JSON_BYTES_PER_CHAR if kind == "text" else 1)

@@ -217,6 +217,7 @@ class TestCorruption:
             path = write_segment(tmp_path / "log", corrupt)
             assert_rejected(path, record=line - 1 if line else None, byte=starts[line])
 
+    @pytest.mark.long
     def test_bit_flip_in_last_record_is_not_treated_as_torn_write(self, tmp_path):
         lines = make_lines(3)
         valid = b"".join(lines)

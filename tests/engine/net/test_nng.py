@@ -184,6 +184,7 @@ async def raise_not_a_socket(descriptor: int) -> None:
     raise OSError("not a socket")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wait_readable", [never_readable, raise_not_a_socket])
 async def test_receive_works_when_descriptor_polling_is_broken(
     wait_readable: Callable[[int], object], nursery: trio.Nursery

@@ -200,6 +200,7 @@ async def test_download_can_be_cancelled_before_starting(hub, tmp_path):
     assert (harness.kinds, hub.requests) == (["Pending"], [])
 
 
+@pytest.mark.long
 async def test_concurrent_downloads_of_model_are_deduplicated(hub, tmp_path):
     harness = DownloadHarness(hub, tmp_path)
     instance = make_instance("i", ("n-a",), CARD)

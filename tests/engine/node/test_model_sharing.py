@@ -114,6 +114,7 @@ async def test_model_on_peer_is_not_requested_from_hub(cluster, hub):
     assert read_manifest(folder) == MANIFEST
 
 
+@pytest.mark.long
 async def test_concurrent_nodes_download_from_hub_once(cluster, hub):
     for node_id in "abcd":
         cluster.join(node_id)
@@ -327,6 +328,7 @@ async def test_fetch_waits_for_locked_model_directory(cluster, hub):
                 assert read_files(folder) == {}
 
 
+@pytest.mark.long
 async def test_hashing_partial_file_can_be_cancelled(cluster):
     """The sparse 1 TiB file uses no disk space but would take an hour to read."""
     size = 1 << 40

@@ -164,6 +164,7 @@ def test_step_exception_is_recorded_as_last_line(file, monkeypatch):
     ]
 
 
+@pytest.mark.long
 def test_sigkill_loses_no_executed_step(file):
     """Each line is written to the OS before its effects are executed."""
     script = f"""

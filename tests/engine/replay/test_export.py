@@ -102,6 +102,7 @@ def test_upstream_range_export_preserves_state(tmp_path):
     assert replay(str(tmp_path / "out.log"))["item"]["state"] == replay(str(path), at=80)["item"]["state"]
 
 
+@pytest.mark.long
 def test_export_preserves_hash_mismatch(tmp_path, native_log):
     lines = [line for path in sorted(native_log.glob("*.log")) for line in path.read_bytes().splitlines(keepends=True)]
     last = decode_line(lines[-1])

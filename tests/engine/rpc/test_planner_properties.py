@@ -106,6 +106,7 @@ def test_no_pool_is_overcommitted(seeds):
     assert n_placed > len(seeds)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_place_refuses_only_what_no_engine_or_format_can_hold(seeds):
     for seed in seeds:
@@ -171,6 +172,7 @@ def test_no_option_moves_a_model_off_gpus_that_could_run_it(seeds):
                 assert 2 * chosen.expected_seconds < 1.25 * other.expected_seconds, seed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_fit_dry_run_and_place_agree(seeds):
     for seed in seeds:

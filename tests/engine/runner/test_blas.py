@@ -56,6 +56,7 @@ def test_concurrent_builds_produce_one_complete_library(cache):
     assert not list(cache.glob(".*draft*"))
 
 
+@pytest.mark.long
 def test_mlx_uses_preloaded_library(cache):
     environment = blas.blas_environment(cache, 2)
     assert environment["OPENBLAS_NUM_THREADS"] == "2"
@@ -69,6 +70,7 @@ def test_library_is_preloaded_from_any_path(cache, tmp_path, name):
     assert run_python(MATMUL_SCRIPT, env=blas.blas_environment(tmp_path / name, 2)) == "True 1"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_wheel", [True, False])
 def test_kernels_need_no_preload(has_wheel):
     script = f"""

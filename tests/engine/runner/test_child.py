@@ -308,6 +308,7 @@ def test_runner_exits_within_one_second_of_stdin_eof(child, script, text):
     assert time.monotonic() - start < 1
 
 
+@pytest.mark.long
 def test_runner_exits_when_report_pipe_closes(script):
     commands = (
         Assign(instance=make_instance(script(ENDLESS_SCRIPT)), runner_id="i-1-0", threads=1),
@@ -417,6 +418,7 @@ def test_maximum_size_image_round_trips_through_edit(child, script):
     assert child.generated_images("t-1") == [Image(number=0, data=data)]
 
 
+@pytest.mark.long
 def test_runner_imports_heavy_modules_lazily():
     """A runner may wait for a download for hours."""
     heavy = ("mlx", "mlx_lm", "transformers", "tokenizers", "trio", "numpy", "psutil")
@@ -425,6 +427,7 @@ def test_runner_imports_heavy_modules_lazily():
     assert result.stdout.strip() == "[]"
 
 
+@pytest.mark.long
 def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
     (tmp_path / "mlx").mkdir()
     (tmp_path / "mlx" / "__init__.py").write_text("raise ImportError('not here')")

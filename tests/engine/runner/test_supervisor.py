@@ -513,6 +513,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.long
 def test_runners_exit_when_node_is_killed(tmp_path):
     """No runner inherits another's pipe, so each sees EOF on stdin."""
     command = [sys.executable, "-S", "-E", FAKE_CHILD, "healthy"]

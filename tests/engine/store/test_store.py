@@ -202,6 +202,7 @@ def test_progress_is_monotonic():
 # The hub
 
 
+@pytest.mark.long
 async def test_resolve_fetches_metadata_and_fetch_downloads_files(home, hub):
     store = make_store(home, hub, HF_TOKEN="hf_secret")
     card = await store.resolve("org/tiny")
@@ -270,6 +271,7 @@ async def test_fetch_fails_if_hub_weights_differ_from_placed_copy(home, hub):
         await make_store(home, hub).fetch(card, lambda *_: None)
 
 
+@pytest.mark.long
 async def test_unreachable_hub_is_transient_error(home):
     with expect_error(
         errors.UnavailableError, permanent=False, match=r"org/tiny: 127.0.0.1:1 cannot be reached .Connection"

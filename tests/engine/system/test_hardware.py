@@ -155,6 +155,7 @@ def test_link_speed_is_unknown_when_permission_is_denied(monkeypatch):
     assert probe._link_megabits("10.0.0.5:7101") is None
 
 
+@pytest.mark.long
 def test_real_probe_detects_mlx_cpu(tmp_path):
     backends = probe_backends(tmp_path)
     assert "mlx_cpu" in backends.names, backends.fault

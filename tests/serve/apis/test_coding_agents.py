@@ -141,6 +141,7 @@ async def test_codex_tool_round_trip(node, api):
     assert "start: W" in params["tools"][2]["description"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("streams", [False, True])
 @pytest.mark.parametrize(
     ("thinking", "expected"),

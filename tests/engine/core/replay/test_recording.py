@@ -163,6 +163,7 @@ def _dump(value: Any) -> object:
     return {field.name: _dump(getattr(value, field.name)) for field in fields(value)} if is_dataclass(value) else value
 
 
+@pytest.mark.long
 def test_effects_round_trip():
     @settings(max_examples=25, deadline=None, database=None)
     @given(

@@ -112,6 +112,7 @@ class Split:
         self.relay.close()
 
 
+@pytest.mark.long
 def test_only_the_first_load_sends_weights_and_prompts_are_never_stored(stack, program, tmp_path):
     _, connect = start_server(stack, program)
     sent, cache_root = [], tmp_path / "cache"

@@ -25,6 +25,8 @@ from tests.engine.inference.rank_worker import load_stage
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import CONFIGS, VARIANTS, write_tiny_model
 
+pytestmark = pytest.mark.long
+
 TEMPLATE = "{% for m in messages %}[{{ m.role[0] }}]{{ m.content }}{% endfor %}[a]{{ '(hm' if add_generation_prompt }}"
 SYSTEM = "Answer briefly and politely."
 
@@ -95,7 +97,10 @@ class Server:
         CONFIGS | VARIANTS,
         "qwen3_5",
         "gpt_oss",
-        long=("deepseek_v32", "gemma4_shared_kv", "nemotron_h", "step3p5"),
+        "deepseek_v32",
+        "gemma4_shared_kv",
+        "nemotron_h",
+        "step3p5",
         rest=pytest.mark.accept,
     ),
 )
@@ -107,7 +112,7 @@ def test_later_requests_reuse_the_common_prefix(tmp_path, name):
         server.assert_matches_cold_run(request, params)
 
 
-@pytest.mark.parametrize("name", sample(["llama", "gpt_oss", "nemotron_h"], "gpt_oss"))
+@pytest.mark.parametrize("name", ["llama", "gpt_oss", "nemotron_h"])
 def test_conversation_that_fills_the_context_is_reused_within_the_reservation(tmp_path, name):
     server, turns = Server(write_model(tmp_path / "m", name), context=512), ["word " * 60]
     previous = server.run(chat(*turns))
@@ -153,7 +158,7 @@ def test_user_turn_keeps_its_checkpoint_through_tool_steps(tmp_path):
     assert last.cached_tokens >= len(first.prompt) - 8
 
 
-@pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss"], "qwen3_5"))
+@pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss"])
 def test_part_of_a_system_prompt_is_reused_while_memory_is_spare(tmp_path, monkeypatch, name):
     monkeypatch.setattr(prefixes, "_MIN_INTERVAL_TOKENS", 64)
     server, system = Server(write_model(tmp_path / "m", name), context=512), "word " * 90
@@ -177,7 +182,7 @@ def test_checkpoints_in_a_system_prompt_give_way_to_the_conversation(tmp_path, m
     server.assert_matches_cold_run(second, params)
 
 
-@pytest.mark.parametrize("name", sample(["gpt_oss", "nemotron_h"], "gpt_oss"))
+@pytest.mark.parametrize("name", ["gpt_oss", "nemotron_h"])
 def test_overlapping_and_cancelled_requests_leak_no_checkpoints(tmp_path, name):
     server, rng, cancelled, requests = Server(write_model(tmp_path / "m", name)), random.Random(0), set(), []
     for index in range(16):
@@ -218,12 +223,10 @@ def check_split_reuse(tmp_path, name, ranks, kv_bits=None, **instance):
         group.stop()
 
 
-@pytest.mark.long
 def test_pipeline_reuses_checkpoints_and_quantized_caches_of_later_ranks(tmp_path):
     check_split_reuse(tmp_path, "gemma4", 2, kv_bits=8)
 
 
-@pytest.mark.long
 def test_pipeline_whose_first_rank_has_only_recurrent_state(tmp_path):
     check_split_reuse(tmp_path, "qwen3_5", 2, borders=(0, 1, 6))
 

@@ -96,6 +96,7 @@ def test_key_is_that_of_the_last_release_until_the_corrections_change(tmp_path, 
     assert keys.fingerprint_model(tmp_path, "stored") != released
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss", rest=pytest.mark.accept))
 def test_new_process_continues_a_conversation(tmp_path, name):

@@ -57,6 +57,7 @@ def test_convert_mode_prints_single_line_error(tmp_path):
     assert result.stdout == ""
 
 
+@pytest.mark.long
 def test_probe_reports_backends_engines_and_memory():
     result = subprocess.run(build_runner_argv("--probe"), capture_output=True, text=True, timeout=60, check=True)
     capabilities = json.loads(result.stdout)

@@ -8,6 +8,8 @@ from exo_cli.engine.inference.prefixes import PrefixEntry
 from tests.engine.inference.mlx.test_checkpoints import Server, chat, write_model
 from tests.support.tiers import sample
 
+pytestmark = pytest.mark.long
+
 CONTEXT = 640
 MAIN, SUBAGENT = ("a" * 560, "Done.", "Go on."), chat("b" * 150, system="Search the files.")
 

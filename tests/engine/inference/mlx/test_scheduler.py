@@ -138,6 +138,7 @@ def test_batched_output_equals_unbatched(models, architecture, runner_factory):
     assert [(result.reason, result.usage.tokens) for result in results] == [("length", 12)] * len(PROMPTS)
 
 
+@pytest.mark.long
 @parametrize_model_runner
 def test_seeded_output_is_stable_as_batch_changes(models, runner_factory):
     model = models("qwen3")
@@ -166,6 +167,7 @@ def test_decode_continues_during_chunked_prefill(models):
     assert harness.order == ["long", "decoding"] * 10
 
 
+@pytest.mark.long
 def test_short_prompts_share_prefill_pass(models, monkeypatch):
     model = models("llama")
     prompts = {"t" * number: "words" + "!" * number for number in (3, 1, 4)}
@@ -186,6 +188,7 @@ def test_short_prompts_share_prefill_pass(models, monkeypatch):
     assert shapes[2][1] < min(len(harness.requests[task_id].prompt) for task_id in prompts)
 
 
+@pytest.mark.long
 def test_simultaneous_requests_prefill_shared_prefix_once(models, monkeypatch):
     model = models("llama")
     questions = {name: "word " * 12 + name for name in ("ab", "c", "def")}
@@ -221,6 +224,7 @@ def test_prefill_alternates_between_prompts(models):
     assert sum(output.tokens for output in harness.outputs["short"]) > 0
 
 
+@pytest.mark.long
 def test_cached_prefix_is_not_prefilled_again(models):
     model = models("llama")
     first, second = "same words " * 8, "same words " * 8 + "and more"
@@ -253,6 +257,7 @@ def test_next_turn_reuses_kv_cache(models, architecture):
     assert next_text == uncached.finish()["second"]
 
 
+@pytest.mark.long
 @parametrize_model_runner
 def test_memory_pressure_evicts_prefixes_without_changing_output(models, monkeypatch, runner_factory):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
@@ -267,6 +272,7 @@ def test_memory_pressure_evicts_prefixes_without_changing_output(models, monkeyp
         assert cached_bytes <= make_budget(cache_tokens).reserved_bytes[0]
 
 
+@pytest.mark.long
 @parametrize_model_runner
 def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_factory):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
@@ -282,7 +288,8 @@ def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_fac
     assert harness.finish() == generate_unbatched(models("llama"), {"first": "first", "last": "last"}, max_tokens=40)
 
 
-@pytest.mark.parametrize("seed", sample(range(15), 0, long=(1, 2), rest=pytest.mark.accept))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", sample(range(15), 0, 1, 2, rest=pytest.mark.accept))
 def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, seed):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     rng, lengths = random.Random(seed), {}
@@ -305,6 +312,7 @@ def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, 
         assert texts[task_id] == expected if is_complete else expected.startswith(texts[task_id].rstrip("\ufffd"))
 
 
+@pytest.mark.long
 @parametrize_model_runner
 def test_cancellation_does_not_affect_other_requests(models, runner_factory):
     model = models("mistral")
@@ -375,6 +383,7 @@ def test_context_overflow_is_rejected_on_submission(models):
     assert not harness.scheduler.has_unfinished_requests
 
 
+@pytest.mark.long
 @parametrize_model_runner
 def test_sampling_settings_are_isolated_per_request(models, runner_factory):
     settings = {
@@ -421,6 +430,7 @@ def test_sampler_error_fails_only_affected_request(models, runner_factory):
     assert harness.result("bad").code == "bad_request"
 
 
+@pytest.mark.long
 def test_microbatches_are_rebalanced_and_stay_in_flight(models):
     harness, expected = SchedulerHarness(models("llama"), runner_factory=MicrobatchRunner), {}
     lengths = {"a": 30, "b": 6, "c": 30, "d": 6}

@@ -24,6 +24,8 @@ from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import CONFIGS
 
+pytestmark = pytest.mark.long
+
 COSTS = {3: 1.3, 7: 2.0}
 TOLERANCE = 1e-5
 QUANTIZED_CACHE_TOLERANCE = 1e-3
@@ -67,9 +69,7 @@ def compare_with_plain(monkeypatch, server, params, tolerance=TOLERANCE):
 
 @pytest.mark.parametrize(
     "name",
-    sample(
-        CONFIGS, "qwen3_5", "gpt_oss", long=("deepseek_v32", "gemma4", "llama", "nemotron_h"), rest=pytest.mark.accept
-    ),
+    sample(CONFIGS, "qwen3_5", "gpt_oss", "deepseek_v32", "gemma4", "llama", "nemotron_h", rest=pytest.mark.accept),
 )
 def test_every_architecture_speculates_exactly(monkeypatch, tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
@@ -94,7 +94,6 @@ def test_sampling_and_limits_are_unchanged(monkeypatch, llama, eager, sampling, 
     assert 0 < request.accepted_draft_tokens < request.draft_tokens
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss", "nemotron_h"], "qwen3_5", rest=pytest.mark.accept))
 def test_speculation_stays_within_the_reservation_and_saves_a_correct_prefix(monkeypatch, tmp_path, name):
     folder = write_model(tmp_path / "m", name)
@@ -149,7 +148,7 @@ def test_windows_are_not_timed_while_another_request_prefills(monkeypatch, llama
     assert len(timed) == 1
 
 
-@pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss"], "qwen3_5"))
+@pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss"])
 def test_draft_model_with_untrimmable_caches_recovers_from_rejections_and_new_turns(tmp_path, name):
     folder = write_model(tmp_path / "m", name)
     stage, card = load_stage(folder), card_from_folder(folder, "m", "folder")
@@ -204,7 +203,6 @@ def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
     assert drafts[-1] == noise[20:27]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
 def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
     server = Server(llama)

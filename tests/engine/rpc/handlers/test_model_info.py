@@ -10,6 +10,8 @@ from exo_cli.engine.rpc.handlers.model_info import ModelInfoHandlers
 from tests.engine.inference.tiny_models import write_gguf_model
 from tests.support.builders import make_card, make_instance, make_state
 
+pytestmark = pytest.mark.long
+
 
 async def test_node_without_files_gets_capabilities_from_rank_0(tmp_path):
     state = make_state(instances=[make_instance("i", ("a",))])

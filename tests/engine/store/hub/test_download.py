@@ -87,6 +87,9 @@ def hub():
 @pytest.fixture
 def fetch(hub, tmp_path, monkeypatch):
     monkeypatch.setattr(download, "_PROGRESS_INTERVAL_SECONDS", 0.0)
+    # The fake hub needs no CA certificates, which are slow to load.
+    monkeypatch.setenv("SSL_CERT_FILE", "")
+    monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
     return Downloader(hub, tmp_path / "org--tiny")
 
 
@@ -505,13 +508,8 @@ def test_full_disk_fails_without_retry(hub, fetch, size, message):
 def fork_server(hub, fetch):
     """A function that starts, polls or kills the download subprocess and returns its exit code."""
     command = [sys.executable, "-P", hub_fork_server.__file__, "files", "org/tiny", "all", fetch.folder]
-    # Looking up macOS's proxy settings is not fork-safe, and loading CA certificates is slow.
-    environment = os.environ | {
-        "HF_ENDPOINT": hub.url,
-        "no_proxy": "*",
-        "SSL_CERT_FILE": "",
-        "SSL_CERT_DIR": str(fetch.folder.parent),
-    }
+    # Looking up macOS's proxy settings is not fork-safe.
+    environment = os.environ | {"HF_ENDPOINT": hub.url, "no_proxy": "*"}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True) as server:
 
         def send(request):

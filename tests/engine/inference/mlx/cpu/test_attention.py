@@ -12,6 +12,8 @@ from exo_cli.engine.inference.mlx.cpu.sdpa.attention import attention, key_range
 from exo_cli.engine.inference.mlx.cpu.sdpa.decode_attention import compile_decode_attention, compile_merge_parts
 from tests.support.tiers import sample
 
+pytestmark = pytest.mark.long
+
 SCALE = 0.2
 FLOAT_TOLERANCE = 1e-5
 INT16_TOLERANCE = 2**-10
@@ -75,7 +77,7 @@ def check(mask_name, length, kv_len, dtype, heads=(6, 2), widths=(48, 0, 32), ha
         np.testing.assert_array_equal(alone[:, :, 0], actual[:, :, index])
 
 
-@pytest.mark.parametrize("dtype", sample(["float16", "float32"], "float16"))
+@pytest.mark.parametrize("dtype", ["float16", "float32"])
 @pytest.mark.parametrize(("length", "kv_len"), [(1, 1), (3, 700), (9, 9), (40, 300)])
 @pytest.mark.parametrize("mask", ["none", "causal", "window", "padded", "sparse", "additive"])
 def test_masks(mask, length, kv_len, dtype):
@@ -104,7 +106,6 @@ def test_head_shapes(shape, length):
     check("window", length, 100, "float16", *shape)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("missing", sample([{"avx512bw"}, {"avx512bw", "avx2"}], {"avx512bw"}, rest=pytest.mark.accept))
 def test_narrower_instruction_sets(missing, monkeypatch):
     compilers = prefill_attention.compile_prefill_attention, compile_decode_attention, compile_merge_parts

@@ -148,6 +148,7 @@ def test_matrices_with_different_sum_limits_share_an_input():
         assert_product(out, x, values, name)
 
 
+@pytest.mark.long
 def test_padded_panels_and_other_formats_share_an_input():
     (first, first_weights), (last, last_weights) = make_matrix("Q4_K", 5, 512), make_matrix("Q6_K", 33, 512)
     affine, x = interleave(make_module(normal(512, 512)))[0], normal(9, 512)

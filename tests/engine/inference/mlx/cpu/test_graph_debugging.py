@@ -13,6 +13,8 @@ from exo_cli.engine.inference.mlx.cpu.runtime import all_reduce
 from tests.engine.inference.mlx.cpu import test_graph_primitives
 from tests.engine.inference.mlx.cpu.test_graph_replay import LAYERS, assert_same, insert, make_adapters, step
 
+pytestmark = pytest.mark.long
+
 LISTING = """\
 example(t0:float32[2,3,37], t1:int32[]) -> t3:float32[2,3,1]
 operations: 2, rounds: 2, Python steps: 0, arena: 1792 bytes

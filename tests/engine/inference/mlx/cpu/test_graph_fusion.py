@@ -13,6 +13,8 @@ from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.system.machine.cpu_threads import thread_limit
 from tests.engine.inference.mlx.cpu.test_graph_primitives import replay
 
+pytestmark = pytest.mark.long
+
 ROPE = {"traditional": False, "base": 1e4, "scale": 1.0, "offset": 0}
 
 

@@ -30,6 +30,8 @@ from tests.engine.inference.tiny_models import LAYERS
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import ALL_CONFIGS, build_tiny_model
 
+pytestmark = pytest.mark.long
+
 CACHE = import_model_module("cache")
 SCALING = {"factor": 4.0, "original_max_position_embeddings": 32}
 STABLELM = {"model_type": "stablelm", "use_qkv_bias": True, "partial_rotary_factor": 0.5, "layer_norm_eps": 1e-5}
@@ -133,18 +135,11 @@ def batch(adapter, _cache):
         yield step(adapter, store.get(1), 1)
 
 
-def select_tier(name):
-    if name == "qwen3_moe":
-        return ()
-    return pytest.mark.long if name in LAYER_KINDS.values() else pytest.mark.accept
-
-
-@pytest.mark.parametrize("name", [pytest.param(name, marks=select_tier(name)) for name in CONFIGS])
+@pytest.mark.parametrize("name", sample(CONFIGS, "qwen3_moe", *LAYER_KINDS.values(), rest=pytest.mark.accept))
 def test_every_architecture_is_captured_and_matches_mlx_lm(name):
     assert_same(lambda *args: [*chat(*args), *batch(*args)], name)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss"])
 def test_forks_do_not_overwrite_each_other(name):
     def scenario(adapter, cache):
@@ -159,14 +154,13 @@ def test_forks_do_not_overwrite_each_other(name):
     assert_same(scenario, name)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", sample(range(4), 1, rest=pytest.mark.accept))
 @pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5", "gpt_oss", rest=pytest.mark.accept))
 def test_programs_roll_back_like_mlx_lm(name, seed):
     assert_same(lambda adapter, _: run_random_rollbacks(LocalModelRunner(adapter), seed, lengths=(1, 4))[1], name)
 
 
-@pytest.mark.parametrize("name", sample(["gpt_oss", "llama", "gemma4", "glm4_moe_lite"], "gpt_oss"))
+@pytest.mark.parametrize("name", ["gpt_oss", "llama", "gemma4", "glm4_moe_lite"])
 def test_prompts_of_similar_lengths_share_a_program(name, monkeypatch):
     def scenario(adapter, cache):
         for length in (9, 14, 16, 11):
@@ -236,7 +230,6 @@ def test_a_draft_has_the_same_bits_as_single_steps_and_can_be_trimmed():
     np.testing.assert_array_equal(together, np.concatenate(apart, axis=1))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", sample(sorted(ALL_CONFIGS.keys()), "qwen3_5", rest=pytest.mark.accept))
 def test_logits_do_not_depend_on_draft_lengths(name):
     """Draft lengths follow timings, so a seeded request would not be repeatable otherwise."""
@@ -252,7 +245,7 @@ def test_logits_do_not_depend_on_draft_lengths(name):
         np.testing.assert_array_equal(decode(length), decode(1))
 
 
-@pytest.mark.parametrize("name", sample(["llama", "qwen3_5", "gpt_oss", "glm4_moe_lite"], "qwen3_5"))
+@pytest.mark.parametrize("name", ["llama", "qwen3_5", "gpt_oss", "glm4_moe_lite"])
 def test_pipeline_stages_have_the_same_bits_as_the_whole_model(name):
     def create_stage(layers):
         model, spec = build_tiny_model(CONFIGS[name]), StageSpec(layers, is_first_rank=layers.start == 0)
@@ -268,7 +261,6 @@ def test_pipeline_stages_have_the_same_bits_as_the_whole_model(name):
     assert not any(stage.replayer.failures for stage in stages)
 
 
-@pytest.mark.long
 def test_images_are_inputs_of_a_program():
     spec = StageSpec(range(LAYERS))
     prune_to_stage(model := build_tiny_model(LLAMA), spec)
@@ -290,7 +282,6 @@ def test_images_are_inputs_of_a_program():
     assert not list_fallbacks(), "that concerned only one request"
 
 
-@pytest.mark.long
 def test_a_prompt_with_images_gets_no_fillers():
     spec = StageSpec(range(LAYERS))
     prune_to_stage(model := build_tiny_model(LLAMA), spec)

@@ -18,7 +18,8 @@ from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attent
 from exo_cli.engine.inference.mlx.cpu.sdpa.kv_quantization import quantize, rotate
 from tests.engine.inference.mlx.cpu.test_attention import INT16_TOLERANCE, SCALE, attend, make_mask, normal
 from tests.engine.inference.mlx.test_quantized_cache import CACHE, decode_features, relative_error
-from tests.support.tiers import sample
+
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(("bits", "width"), [(4, 32), (8, 96), (4, 256)])
@@ -54,12 +55,11 @@ def check(bits, key_width, value_width, group_size):
 SHAPES = [(4, 96, 32, 3), (8, 64, 64, 1), (8, 192, 128, 2), (4, 128, 128, 8), (8, 512, 512, 4)]
 
 
-@pytest.mark.parametrize("shape", sample(SHAPES, SHAPES[0]), ids=str)
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_prefill_matches_numpy_and_decode_has_its_bits(shape):
     check(*shape)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("bits", [4, 8])
 def test_float_kernels_of_other_processors(bits, monkeypatch):
     compilers = prefill_attention.compile_prefill_attention, decode_attention.compile_decode_attention

@@ -77,6 +77,7 @@ def test_tls_carries_strided_arrays_exactly(dtype, own):
     assert mx.array_equal(last.receive(hidden.shape, dtype), hidden)
 
 
+@pytest.mark.long
 def test_last_rank_sends_large_replies_before_rank_0_reads(own):
     _, (first, last) = connect_tls(2, own)
     replies = [bytes([index]) * (8 << 20) for index in range(4)]

@@ -141,6 +141,7 @@ def test_any_pattern_of_rejections_keeps_the_output(monkeypatch, get_folder, cas
     assert server.logprobs[actual.task_id] == pytest.approx(plain.logprobs[reference.task_id], abs=1e-3)
 
 
+@pytest.mark.long
 def test_rank_that_fails_between_windows_fails_only_that_request(monkeypatch, get_folder):
     expected = create_server(get_folder("llama")).run(REQUESTS[0]).output_tokens
     server = enable_speculation(create_server(get_folder("llama"), 3))
