@@ -335,4 +335,5 @@ def all_sum(x: mx.array, *, group: Any, all_reduce: SocketAllReduce | None) -> m
         return tensor_channel.all_sum(x, group=group)
     is_encrypted = isinstance(group, tensor_channel.TensorChannel)
     native_all_reduce = _get_encrypted_all_reduce(group) if is_encrypted else all_reduce
-    return apply(_AllSum(native_all_reduce, group), inputs=[x], outputs=[(x.shape, x.dtype)])[0]
+    [total] = apply(_AllSum(native_all_reduce, group), [x], [(x.shape, x.dtype)])
+    return total
