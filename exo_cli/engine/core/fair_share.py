@@ -74,7 +74,7 @@ class ClientRotation:
             for key in (_get_account(client), client):  # An account's key is the first part of its clients' IDs.
                 turns[key] = self._turns[key] if key in self._turns else next(self._next_turn)
         if served is not None:
-            for key in {_get_account(served), served}:
+            for key in _list_levels(served):
                 if key in turns:  # This account or client still has work.
                     turns[key] = next(self._next_turn)
         self._turns = turns

@@ -83,3 +83,13 @@ def test_only_a_client_without_a_seat_gets_the_spare_one():
     assert not queue.can_seat(n_free=0, n_spare=1)
     queue.add("b1", ("account", "b"), "b1")
     assert [queue.can_seat(0, 1), queue.can_seat(0, 0), queue.can_seat(-1, 1)] == [True, False, False]
+
+
+def test_served_user_goes_behind_its_accounts_unnamed_client():
+    for account in map(str, range(64)):  # Enough names that no hash seed passes by luck.
+        user = (account, "user")
+        queue = make_queue(("first", user), ("second", user))
+        assert queue.seat_next() == "first"
+        queue.add("unnamed", (account,), "unnamed")
+        queue.remove("first")
+        assert queue.seat_next() == "unnamed"
