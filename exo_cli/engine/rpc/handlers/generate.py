@@ -520,7 +520,7 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     command = copy_with(replacement_command(instance), changes)
     suggestion = suggest_context(state, PlacementRequest.for_command(command))
     if suggestion is None:  # Memory has no room for a context longer than the current one.
-        return Hint("exo models fit", "no longer context fits in memory: shorten the prompt or switch models")
+        return Hint("exo models fit", "a longer context does not fit in memory: shorten the prompt or switch models")
     if not suggestion.contexts:  # It names no context, because it suggests deleting instances to make room.
         return Hint(suggestion.command, suggestion.what)
     if suggestion.contexts[0].context_tokens < target_tokens:  # It falls short of the target.

@@ -104,7 +104,7 @@ async def test_request_fails_over_to_another_instance():
     [
         (100_000, 8192, "exo place tiny --context 32768"),
         (100_000, 450, "exo delete i && exo place tiny --context"),
-        (100_000, 100, "no longer context fits"),
+        (100_000, 100, "a longer context does not fit"),
         (512, 8192, "maximum context"),
     ],
 )
