@@ -11,8 +11,9 @@ from exo_cli.engine.core.chunks import FinishReason
 from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
 from exo_cli.engine.inference import EngineError, EngineOutput
 from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID
 from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
-from exo_cli.engine.inference.mlx.generation.request import NO_CACHE_ID, Request
+from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, concatenate, localize, to_mlx
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner

@@ -18,6 +18,7 @@ from exo_cli.engine.inference import (
     TextDelta,
     check_tokens,
 )
+from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID
 from exo_cli.engine.inference.mlx.generation.prompt_logprobs import PromptScorer
 from exo_cli.engine.inference.mlx.generation.sampler import LogprobCollector, Sampler, make_logits_processors
 from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, to_mlx
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
     from exo_cli.engine.inference.text.structured_output import Constraint, Grammar
 
-NO_CACHE_ID = 0
 _SLICE_CHARACTERS = 1 << 14
 _Logprob = TypeVar("_Logprob", bound=TokenLogprob)
 
