@@ -320,7 +320,9 @@ def _compute_rotations(
 def _attention(
     queries: mx.array, keys: Any, values: Any, *, scale: float, mask: Any = None, sinks: mx.array | None = None
 ) -> mx.array:
-    """Record attention to a KV cache. The first layer that attends to a cache also appends the new keys and values.
+    """Record attention to a KV cache. Only the first layer that attends to a cache reserves the new positions.
+
+    Every layer writes the new keys and values, so one that shares a cache rewrites the same positions.
 
     Raises CaptureError unless `keys` and `values` come straight from `update_and_fetch` and the mask is causal.
     """
