@@ -380,6 +380,8 @@ def fold_native_log(
     for entry in source.iter_lines(skip_policy, start):
         if not isinstance(entry, ScannedLine):
             _record_unreadable_entry(fold, entry)
+            if fold.is_done:
+                break
             continue
         has_entries = True
         try:

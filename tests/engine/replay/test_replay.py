@@ -238,6 +238,11 @@ def test_unknown_event_is_rejected_unless_skipped(write_log):
 # Stop points
 
 
+def test_replay_reads_nothing_after_skipped_unknown_event_at_index(write_log):
+    path = write_log(*LINES, UNKNOWN_EVENT_LINE, b"corrupt\n", encode_record(make_record(LATE_JOIN, 7, seconds=7)))
+    assert replay(path, at=6, skip_unknown=True)["revision"] == 6
+
+
 @pytest.mark.parametrize("at", range(6))
 def test_replay_returns_state_at_index(tmp_path, write_log, at):
     write_segments(tmp_path / "log")

@@ -112,6 +112,8 @@ class LogFold:
 
     def skip_line(self, *, unknown: bool) -> None:
         """Count a skipped line. Unlike a corrupt line, a record of `unknown` type takes an index and is a finding."""
+        if self.is_done:
+            return
         self._is_gap_free = False
         self._count_skipped("unknown_events" if unknown else "damaged_lines")
         if unknown:
@@ -119,6 +121,7 @@ class LogFold:
             message = f"record {self.state.index} has an unknown event type"
             diagnostic = Diagnostic(message, Hint("exo --version", "upgrade exo"))
             self.findings.add(make_log_finding("unknown_event", self.state.index, diagnostic))
+            self.is_done = self.state.index >= self._stop_index
 
     def record_torn_tail(self, path: str, offset: int, n_bytes: int) -> None:
         """Record that the log ends with an incomplete write of `n_bytes` at `offset`."""

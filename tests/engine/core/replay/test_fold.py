@@ -217,6 +217,16 @@ def test_skipped_unknown_event_consumes_its_index():
     assert not fold.diverged
 
 
+def test_fold_stops_at_skipped_unknown_event():
+    fold = fold_lines(make_header(), *RECORDS[:3])
+    fold.stop_at(3)
+    fold.skip_line(unknown=True)
+    fold.skip_line(unknown=True)
+    fold.feed(RECORDS[5])
+    assert (fold.is_done, fold.state.index) == (True, 3)
+    assert summarize_findings(fold) == [("unknown_event", 3)]
+
+
 def test_skipped_corrupt_line_leaves_gap():
     fold = fold_lines(make_header(), *RECORDS[:3])
     fold.skip_line(unknown=False)
