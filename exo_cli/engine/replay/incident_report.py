@@ -7,6 +7,7 @@ diagnostic file. A fold is a replayed log; `fold.is_done` means that it stopped 
 """
 
 import shlex
+from collections import Counter
 from collections.abc import Iterator
 from copy import deepcopy
 from datetime import UTC, datetime
@@ -281,15 +282,14 @@ def _describe_absences(incident: Incident) -> Iterator[str]:
     faults = sorted(incident.faults, key=lambda fault: fault.detected.index)
     absences = [fault for fault in faults if fault.kind in ABSENCE_KINDS]
     last_absence_by_node = {fault.node_id: fault for fault in absences}
-    has_node_with_several_faults = len(absences) > len(last_absence_by_node)
     # A node with another version is first lost and then refused, which is one absence recorded as two faults.
-    was_any_node_absent_twice = has_node_with_several_faults and incident.kind != "version_mismatch"
+    absence_counts = Counter(fault.node_id for fault in absences if fault.kind != "version_mismatch")
     for node_id, fault in last_absence_by_node.items():
         if fault.is_retired:
             yield f"{node_id} was retired"
         elif fault.cleared is None:
             yield f"{node_id} has not rejoined"
-        elif was_any_node_absent_twice:
+        elif absence_counts[node_id] > 1:
             yield f"{node_id} rejoined each time"
         else:
             yield f"{node_id} rejoined {_format_delay(incident.start, fault.cleared)}"

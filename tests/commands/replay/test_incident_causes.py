@@ -376,6 +376,13 @@ def test_wifi_drops_of_any_length_are_one_incident_with_a_pattern():
     assert "use a cable" in incident["advice"]
 
 
+def test_only_a_node_that_was_absent_twice_rejoined_each_time():
+    fold = fold_steps(*CLUSTER, lost("n-b"), lost("n-c"), 5, join("n-b"), 1, lost("n-b"), 5, join("n-b"), join("n-c"))
+    [incident] = describe_incidents(fold, "-")
+    assert "laptop.local rejoined each time" in incident["effect"]
+    assert "mini rejoined after" in incident["effect"]
+
+
 def test_flapping_node_is_counted_beyond_the_history_and_evicts_nothing():
     n_flaps = MAX_INCIDENTS + 50
     crash, flapping = replay(
