@@ -265,7 +265,8 @@ def select_mode(args: ReplayArgs) -> ReplayMode:
     """Return the mode that the options select.
 
     Raises:
-        UsageError: the options select two modes, or the mode does not accept one of them.
+        UsageError: the options select two modes, or the mode does not accept one of them. Only options on the
+            command line cause this error.
     """
     active_options = _list_active_options(args)
     matching_modes = [mode for mode in MODES if any(name in active_options for name in mode.selected_by)]
@@ -275,10 +276,11 @@ def select_mode(args: ReplayArgs) -> ReplayMode:
         mode = COMPARE_MODE
     else:
         mode = REPORT_MODE
-    unsupported = [name for name in active_options if name not in (*mode.selected_by, *mode.accepts)]
+    given_options = [name for name in active_options if name not in args.implicit_options]
+    unsupported = [name for name in given_options if name not in (*mode.selected_by, *mode.accepts)]
     if unsupported:
         raise _unsupported_option_error(mode, unsupported[0], active_options)
-    if "node" in active_options and "why" not in active_options:
+    if "node" in given_options and "why" not in active_options:
         raise UsageError("--node requires --why", "exo replay LOG --why ID --node NODE")
     return mode
 
@@ -287,12 +289,15 @@ def _list_active_options(args: ReplayArgs) -> list[str]:
     """Return the names of the options that have a non-default value. An empty list counts as a default.
 
     `args.implicit_options` are those that are not on the command line, but may be set by the config or environment.
-    They count only if the command line sets no option, so that they cannot conflict with the command line.
+    They count only if the command line sets no option and names at most one log, so that they cannot conflict with it.
     """
     options = [field for field in fields(ReplayOptions) if field.name != "logs"]  # `logs` is the positional argument.
     non_default = [option.name for option in options if getattr(args, option.name) not in (option.default, [])]
     on_command_line = [name for name in non_default if name not in args.implicit_options]
-    return on_command_line or non_default
+    has_several_logs = len(args.logs or ()) > 1
+    if on_command_line or has_several_logs:
+        return on_command_line
+    return non_default
 
 
 def _unsupported_option_error(mode: ReplayMode, option: str, active_options: list[str]) -> UsageError:

@@ -2,7 +2,7 @@
 
 import os
 import re
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -88,6 +88,21 @@ def test_each_option_has_an_effect_or_is_rejected(exo, logs, mode):
 )
 def test_multiple_logs_select_compare_mode(names, mode):
     assert select_mode(make_args(*names, logs=("a", "b"))) is mode
+
+
+@pytest.mark.parametrize(
+    ("names", "logs", "handler"),
+    [
+        (("redact",), ("a",), REPORT_MODE.handler),
+        (("node",), ("a",), REPORT_MODE.handler),
+        (("stats",), ("a", "b"), COMPARE_MODE.handler),
+        (("timeline",), ("a", "b"), COMPARE_MODE.handler),
+        (("timeline", "redact"), ("a",), "timeline:run_timeline"),
+    ],
+)
+def test_configured_option_is_ignored_by_a_mode_that_lacks_it(names, logs, handler):
+    args = replace(make_args(*names, logs=logs), implicit_options=frozenset(names))
+    assert select_mode(args).handler == handler
 
 
 @pytest.mark.parametrize(
