@@ -15,7 +15,14 @@ from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.scheduler.planner import RULES, Action, LocalRunner, LocalState, PlannerView
+from exo_cli.engine.core.scheduler.planner import (
+    RULES,
+    Action,
+    LocalRunner,
+    LocalState,
+    PlannerView,
+    is_connecting_to_stale_group,
+)
 from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
 
@@ -229,6 +236,10 @@ def _explain_no_connect(context: _RunnerContext) -> str:
         return f"runner is {context.status_name}, not RunnerIdle"
     if blocker := context.describe_blocker(allowed_statuses=frozenset({"RunnerIdle", "RunnerConnecting"})):
         return blocker
+    runners = context.view.state.runners
+    for sibling in context.siblings():
+        if is_connecting_to_stale_group(idle=runners[context.shard.runner_id], connecting=runners[sibling.runner_id]):
+            return f"{context.describe_wait_for(sibling)}, to leave an earlier group"
     # Every rank is idle or connecting, so assume that this runner is waiting for its turn.
     if context.instance.transport == "rdma":
         return "rank 0 connects first, because it coordinates the RDMA group"

@@ -341,10 +341,10 @@ def _has_sibling_left(state: State, runner: LocalRunner, sibling_id: str) -> boo
         return True  # The sibling has restarted, and waits to form a new process group.
     # Whatever its attempt number, an idle sibling never joins a runner that was connecting before the sibling started.
     logged_runner = state.runners.get(runner.runner_id)
-    return logged_runner is not None and _is_connecting_to_stale_group(idle=sibling, connecting=logged_runner)
+    return logged_runner is not None and is_connecting_to_stale_group(idle=sibling, connecting=logged_runner)
 
 
-def _is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
+def is_connecting_to_stale_group(idle: Runner, connecting: Runner) -> bool:
     """Return whether `connecting` began to connect before `idle` started, and so targets an earlier process group.
 
     Both nodes evaluate this condition: the idle runner waits, and the connecting runner shuts down.
@@ -446,7 +446,7 @@ def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
         return False
     for sibling_id in runner.instance.runner_ids:
         sibling = view.state.runners.get(sibling_id)
-        if sibling is not None and _is_connecting_to_stale_group(idle=logged_runner, connecting=sibling):
+        if sibling is not None and is_connecting_to_stale_group(idle=logged_runner, connecting=sibling):
             return True
     return False
 

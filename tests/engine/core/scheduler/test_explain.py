@@ -99,6 +99,17 @@ def test_explanation_reports_permanent_download_failure():
     assert by_rule["load model"].endswith("DownloadFailed, 0 of 0: 404")
 
 
+@pytest.mark.parametrize("transport", [TWO_RANKS.transport, "rdma"])
+@pytest.mark.parametrize(("idle", "connecting"), [("i-0", "i-1"), ("i-1", "i-0")])
+def test_idle_rank_waits_for_sibling_in_stale_group(transport, idle, connecting):
+    instance = TWO_RANKS.model_copy(update={"transport": transport})
+    state = make_state(instances=[instance], runners={idle: "Idle", connecting: "Connecting"})
+    state.runners[idle].since_index = 1
+    reason = {verdict.rule: verdict.reason for verdict in explain_runner(state, idle, wall_time(0))}["connect group"]
+    assert reason.startswith(f"waits for {connecting} on node ")
+    assert reason.endswith("is RunnerConnecting since record 0, to leave an earlier group")
+
+
 def test_restarted_sibling_deadlocks_only_upstream_planner():
     state = make_state(
         instances=[TWO_RANKS], runners={"i-0": "Ready", "i-1": "Idle"}, downloads=map(make_download, "ab")
