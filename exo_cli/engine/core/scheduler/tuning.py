@@ -191,8 +191,9 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
         return command, None
     tuned = copy_with(command, options)
     flags = TunableOptions.model_validate(options).format()
-    is_draft_valid = validate_draft(tuned.model_card, tuned.draft, tuned.engine) is None
-    if is_draft_valid and _plan_node_ids(state, tuned) == node_ids:
+    if draft_problem := validate_draft(tuned.model_card, tuned.draft, tuned.engine):
+        return command, f"not using {flags} from exo bench --tune: {draft_problem}"
+    if _plan_node_ids(state, tuned) == node_ids:
         return tuned, f"using {flags} from exo bench --tune"
     return command, f"not using {flags} from exo bench --tune, which would not fit on the same nodes now"
 

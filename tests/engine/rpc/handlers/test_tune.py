@@ -76,6 +76,17 @@ def test_winners_are_kept_and_become_the_defaults_on_those_nodes(run_tune):
     assert TunableOptions.of(find_instance(node)) == TunableOptions(threads=2, batch_tokens=4096)
 
 
+def test_note_says_why_a_saved_draft_is_not_used(run_tune):
+    node = make_node(make_gpu(12, llamacpp="cuda"))
+    node.place(DENSE)
+    run_tune(node, lambda each: 20 if each.batch_tokens == 4096 else 10)
+    delete(node)
+    [tuning] = node.state.tunings
+    node.state.tunings = (tuning.model_copy(update={"options": TunableOptions(draft="mtp")}),)
+    note = node.place(DENSE, dry_run=True)["item"]["tuning_note"]
+    assert note.startswith("not using --draft mtp from exo bench --tune: found no MTP head in ")
+
+
 def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
     node = make_node(make_gpu(12, llamacpp="cuda"))
     node.place(MOE, context_tokens=16384)
