@@ -62,7 +62,7 @@ class ProgressTracker:
         A few bytes per connection must not qualify. Near the end of a download, an eighth of the remainder does.
         """
         required_bytes = min(_MIN_PROGRESS_BYTES, (self._total - previous_bytes) // 8)
-        return self.peak_bytes - previous_bytes >= required_bytes
+        return self.peak_bytes - previous_bytes >= max(1, required_bytes)
 
     def update(self, file: str, count: int) -> None:
         """Record that `count` bytes of a file have arrived. Report the total if it has reached a new peak."""

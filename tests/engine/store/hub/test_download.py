@@ -279,6 +279,12 @@ def test_retry_after_is_honored_up_to_limit(hub, fetch, headers):
     assert re.fullmatch(r"org/tiny: 127.0.0.1:\d+ returned HTTP 429; retrying in 0.1 s", *fetch.notes)
 
 
+@pytest.mark.parametrize("downloaded_bytes", [93, 100])
+def test_stall_near_the_end_is_not_progress(downloaded_bytes):
+    progress = download.ProgressTracker(100, {WEIGHTS_FILE: downloaded_bytes}, lambda *_: None)
+    assert not progress.has_advanced(downloaded_bytes)
+
+
 def test_disk_space_is_checked_before_download(hub, fetch, monkeypatch):
     free = shutil.disk_usage(fetch.folder.parent)._replace(free=1000)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: free)
