@@ -3,6 +3,7 @@
 These functions run only after a model has been refused, so they never refuse one themselves. They block on disk I/O.
 """
 
+import errno
 import os
 import re
 import stat
@@ -72,13 +73,11 @@ def _download_hint(file: Path) -> str:
 
 def diagnose_path(path: Path) -> ExoError:
     """Return the error for a path that is neither a model directory nor a GGUF file, saying what it is instead."""
-    error = diagnose_file(path)
     # `diagnose_file` calls a broken symlink bad data. For the model's own path, it means that the model is not found.
-    is_broken_symlink = isinstance(error, BadDataError) and not path.exists()
-    if is_broken_symlink:
+    if _is_broken_symlink(path):
         message = f"{path} not found: it is a broken symlink to {os.path.realpath(path)}"
         return NotFoundError(message, _list_hint(path), details=PERMANENT)
-    if error:
+    if error := diagnose_file(path):
         return error
     if not os.path.lexists(path):
         return NotFoundError(f"{path} not found", _list_hint(path.parent), details=PERMANENT)
@@ -114,9 +113,19 @@ def _inspect_file(file: Path) -> ExoError | None:
     return _diagnose_safetensors(file) if file.suffix == ".safetensors" else None
 
 
+def _is_broken_symlink(path: Path) -> bool:
+    """Return whether `path` is a symlink whose target does not exist, as opposed to one that cannot be read."""
+    try:
+        path.stat()
+    except OSError as error:
+        has_no_target = error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
+        return has_no_target and os.path.islink(path)  # noqa: PTH114 - Path.is_symlink raises for some errors
+    return False
+
+
 def _explain_read_error(file: Path, error: OSError) -> ExoError | None:
     """Build the error for a file that cannot be read. Return None if the file is merely absent."""
-    if os.path.islink(file):  # noqa: PTH114 - Path.is_symlink raises for some errors
+    if _is_broken_symlink(file):
         copy_hint = Hint(f"cp -RL ORIGINAL {quote_path(file.parent)}", "copies the files behind the links")
         return _bad_data(f"{file} is a broken symlink to {file.readlink()}", copy_hint, _download_hint(file))
     return _bad_data(f"cannot read {file}: {error.strerror}", _list_hint(file)) if os.path.lexists(file) else None

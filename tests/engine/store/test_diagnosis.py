@@ -1,5 +1,6 @@
 """Each ordinary way for a model directory to be unusable gets its own cause and remedy."""
 
+import errno
 import json
 import os
 import shutil
@@ -91,6 +92,22 @@ def test_snapshot_copied_without_its_blobs(folder, name):
 def test_link_to_an_unmounted_disk(tmp_path):
     (tmp_path / "m").symlink_to(tmp_path / "disk" / "m")
     assert refusal(tmp_path / "m", NotFoundError).message.endswith(f"broken symlink to {tmp_path}/disk/m")
+
+
+@pytest.mark.parametrize("method", ["open", "stat"])
+def test_io_error_behind_a_link_is_not_a_broken_symlink(folder, method, monkeypatch):
+    link = folder / "link"
+    link.symlink_to(WEIGHTS_FILE)
+    original = getattr(type(link), method)
+
+    def fail(path, *arguments, **options):
+        if path == link:
+            raise OSError(errno.EIO, "Input/output error")
+        return original(path, *arguments, **options)
+
+    monkeypatch.setattr(type(link), method, fail)
+    for diagnose in (diagnosis.diagnose_file, diagnosis.diagnose_path):
+        assert diagnose(link).message == f"cannot read {link}: Input/output error"
 
 
 def test_pipe_is_not_opened(folder):
