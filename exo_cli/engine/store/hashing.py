@@ -6,7 +6,6 @@ digest that this machine already had, and a *replica* is one that peers transfer
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 
 import trio
 
@@ -99,8 +98,11 @@ async def _has_original(lookup: ModelLookup, card: ModelCard, on_progress: Calla
     """
     candidates = await trio.to_thread.run_sync(lookup.pinned.candidates, card)
     for path, files in candidates.items():
-        with suppress(PermissionError):  # An unreadable copy is treated like a copy that differs.
+        try:
             await integrity.hash_files(lookup.checksums, files.values(), on_progress)
+        except PermissionError as error:
+            _LOG.warning("not using %s: cannot read %s: %s", path, error.filename or path, error.strerror)
+            continue
         # `find_original` compares the digest with the checksums that `hash_files` has just put in `lookup.checksums`.
         if await trio.to_thread.run_sync(lookup.pinned.find_original, card):
             return True

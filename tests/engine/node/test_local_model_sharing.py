@@ -208,6 +208,22 @@ async def test_own_copy_is_used_only_while_identical(cluster, tmp_path):
     assert read_files(copy) == changed
 
 
+async def test_unreadable_copy_is_logged_as_unreadable(cluster, tmp_path, monkeypatch, caplog):
+    await cluster.place_path(write_files(tmp_path / "mine"))
+    copy = write_files(tmp_path / "copy")
+    path_open = type(copy).open
+
+    def deny(path, *arguments, **options):
+        if path == copy / WEIGHTS_FILE and options.get("buffering") == 0:  # Hashing reads without a buffer.
+            raise PermissionError(13, "Permission denied", str(path))
+        return path_open(path, *arguments, **options)
+
+    monkeypatch.setattr(type(copy), "open", deny)
+    assert await cluster.load("b", copy) not in (None, copy)
+    assert f"not using {copy}: cannot read {copy / WEIGHTS_FILE}: Permission denied" in caplog.messages
+    assert "differs" not in caplog.text
+
+
 async def test_node_without_sharing_refuses_differing_copy(cluster, tmp_path):
     await cluster.place_path(write_files(tmp_path / "mine"))
     cluster.nodes["b"] = models.ModelStore(tmp_path / "b/models", {"HOME": str(tmp_path / "b")})
