@@ -171,7 +171,7 @@ def _find_header(head: list[Line], placeholders: set[str]) -> tuple[int, str] | 
         n_columns_by_delimiter = dict[str, int]()
         for delimiter in _DELIMITERS:
             cells = next(csv.reader([text[:100_000]], delimiter=delimiter), [])  # Within csv's default field limit.
-            if placeholders <= {_normalize_name(cell) for cell in cells}:
+            if placeholders <= {_normalize_name(cell) for cell in cells if cell.strip()}:
                 n_columns_by_delimiter[delimiter] = len(cells)
         if n_columns_by_delimiter:
             return number, max(n_columns_by_delimiter, key=lambda delimiter: n_columns_by_delimiter[delimiter])
@@ -185,7 +185,8 @@ def _read_csv(
     found = _find_header(head, placeholders)
     if found is None:
         number, text = head[0]
-        reason = f"no header has the columns {', '.join(sorted(placeholders))}; the first line is: {text[:200]}"
+        columns = ", ".join(name or "''" for name in sorted(placeholders))
+        reason = f"no header has the columns {columns}; the first line is: {text[:200]}"
         raise row_error(file, number, reason, Hint("exo batch --template '{COLUMN}'", "names the columns to use"))
     header_line, delimiter = found
     table_lines = ((number, text) for number, text in lines if number >= header_line)

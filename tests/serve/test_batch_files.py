@@ -49,6 +49,11 @@ def test_unreadable_file_is_refused(tmp_path, name, text, message):
         read(tmp_path, name, text)
 
 
+def test_blank_placeholder_matches_no_column(tmp_path):
+    with pytest.raises(BadDataError, match="no header has the columns '';"):
+        read(tmp_path, "a.csv", ",,\n1,2,3\n", "{ }")
+
+
 def test_csv_cell_can_hold_a_long_document(tmp_path):
     assert read(tmp_path, "a.csv", "prompt\n" + "a" * 200_000) == [(2, "a" * 200_000)]
 
