@@ -201,6 +201,13 @@ def test_openai_messages_load_as_text(write):
     assert warnings == [f"warning: {path}: ignoring unknown key 'model'"]
 
 
+@pytest.mark.parametrize("key", ["role", "content", "images", "contents"])
+def test_message_key_outside_a_message_is_unknown(write, key):
+    path, warnings = write(json.dumps({key: "a", "messages": []})), []
+    load_transcript(path, warnings.append)
+    assert warnings == [f"warning: {path}: ignoring unknown key {key!a}"]
+
+
 @pytest.mark.parametrize(
     ("fields", "cause"),
     [

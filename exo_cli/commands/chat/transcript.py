@@ -49,16 +49,17 @@ def load_saved_chat(
         case _:
             raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
     messages = []
-    ignored_keys = [key for key in fields if key not in known_fields]
+    message_keys = list[str]()
     for number, entry in enumerate(entries, 1):
         try:
             messages.append(_parse_message(entry))
         except ValueError as error:
             raise BadDataError(f"{path} is not a saved conversation: message {number}: {error}", hint) from None
         # A key with an empty value gets no warning, because ignoring it loses nothing.
-        ignored_keys += [str(key) for key, value in entry.items() if value and key not in _MESSAGE_KEYS]
-    # `known` supplies the "did you mean" suggestions.
-    for warning in format_unknown_keys(str(path), ignored_keys, known=_MESSAGE_KEYS):
+        message_keys += [str(key) for key, value in entry.items() if value]
+    for warning in format_unknown_keys(str(path), fields, known=known_fields):
+        warn(warning)
+    for warning in format_unknown_keys(str(path), message_keys, known=_MESSAGE_KEYS):
         warn(warning)
     return fields, messages
 
