@@ -53,6 +53,7 @@ def _render_blocks(text: str) -> Iterator[str]:
         is_code = index % 2 == 1  # Splitting at the fences alternates prose and code.
         if is_code:
             yield from (".PP", ".nf", *map(escape_roff, piece.rstrip().split("\n")), ".fi")
+            follows_heading = False
             continue
         for block in filter(None, piece.strip().split("\n\n")):
             is_heading = block.startswith("## ")

@@ -94,6 +94,11 @@ def test_roff_special_characters_are_escaped(text, escaped):
     assert manual.escape_roff(text) == escaped
 
 
+def test_text_after_a_heading_and_code_starts_a_paragraph():
+    page = manual.markdown_to_man("# Title\n\n## Usage\n\n```sh\nexo\n```\n\nText\n", "exo", ".TH")
+    assert page.endswith(".fi\n.PP\nText\n")
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_pages_are_plain_ascii_with_a_name_line(page):
     text = page.read_bytes().decode("ascii")
