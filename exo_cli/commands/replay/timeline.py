@@ -13,7 +13,7 @@ from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.replay import debug_modes
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.query import ReplayQuery, parse_timestamp, resolve_negative_indexes
-from exo_cli.engine.replay.source import STANDARD_INPUT, is_url
+from exo_cli.engine.replay.source import STANDARD_INPUT, STANDARD_OUTPUT, is_url
 from exo_cli.engine.replay.time_range import find_last_index
 from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path, write_error
 from exo_cli.ui import replay_timeline, views
@@ -156,9 +156,6 @@ def _handle_search_key(prompt: str, search_text: str, key: str) -> tuple[str | N
         case _:
             character = key if len(key) == 1 else ""
             return prompt + character, search_text, None
-
-
-STANDARD_OUTPUT = "-"
 
 
 def run_timeline(args: ReplayArgs) -> int:

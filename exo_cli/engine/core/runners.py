@@ -158,6 +158,7 @@ def is_valid_transition(earlier: str, later: str) -> bool:
     return later in REACHABLE[earlier] or (earlier == later == "RunnerLoading")
 
 
+PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
 SERVING = frozenset({"RunnerReady", "RunnerRunning"})
 
 

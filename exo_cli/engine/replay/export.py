@@ -33,10 +33,9 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.replay.query import resolve_negative_indexes
-from exo_cli.engine.replay.source import LogSource, SkipPolicy, fold_source
+from exo_cli.engine.replay.source import STANDARD_OUTPUT, LogSource, SkipPolicy, fold_source
 from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path
 
-_STANDARD_OUTPUT = "-"
 _MISMATCHED_HASH = "0" * 64
 _DEFAULT_HEADER = SegmentHeader(
     version=__version__, cluster_id="", node_id=UNKNOWN_AUTHOR.node, base_index=-1, base_term=0, state_hash="", state={}
@@ -72,7 +71,7 @@ def export_log(
 @contextmanager
 def _open_output(file: str) -> Iterator[BinaryIO]:
     """Open stdout for "-", or create a file, compressed if its name ends in .zst."""
-    if file == _STANDARD_OUTPUT:
+    if file == STANDARD_OUTPUT:
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
         return

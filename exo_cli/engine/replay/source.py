@@ -131,6 +131,7 @@ def _translate_network_errors(url: str) -> Iterator[None]:
 
 
 STANDARD_INPUT = "-"
+STANDARD_OUTPUT = "-"
 # The path may be the log directory itself, a data directory or a node's home (EXO_HOME).
 _LOG_SUBDIRS = ("", "log", "data/log")
 _MAX_SUGGESTED_HOMES = 16

@@ -7,10 +7,10 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.instance import Draft
 from exo_cli.engine.core.models.layout import DraftHead, GgufLayer
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
+from exo_cli.engine.core.placement.runtime_memory import FLOAT32_BYTES
 
 LOOKUP_DRAFT_TOKENS = 7
 _MODEL_DRAFT_TOKENS = 3
-_FLOAT32_BYTES = 4
 _HEAD_INPUT_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
@@ -60,9 +60,9 @@ def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:
 
 def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
     """Return the RAM for verifying drafts: their logits, a recurrent state to roll back to, and any head's buffers."""
-    state_bytes = _FLOAT32_BYTES * sum(layer.state_size for layer in memory.layout.layers)
+    state_bytes = FLOAT32_BYTES * sum(layer.state_size for layer in memory.layout.layers)
     max_draft_tokens = LOOKUP_DRAFT_TOKENS  # No drafting method proposes more tokens than prompt lookup does.
-    logits_bytes = _FLOAT32_BYTES * max_draft_tokens * memory.card.vocab_size
+    logits_bytes = FLOAT32_BYTES * max_draft_tokens * memory.card.vocab_size
     size = memory.n_slots * (logits_bytes + state_bytes)
     if head is not None:
         # The draft head's inputs are hidden states of the model, of which llama.cpp keeps several copies.
@@ -73,4 +73,4 @@ def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
 
 
 def _count_input_bytes(memory: GgufMemory, head: DraftHead) -> int:
-    return _FLOAT32_BYTES * memory.batch_tokens * head.n_inputs * head.hidden_size
+    return FLOAT32_BYTES * memory.batch_tokens * head.n_inputs * head.hidden_size

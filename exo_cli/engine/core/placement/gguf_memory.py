@@ -11,9 +11,9 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout
+from exo_cli.engine.core.placement.runtime_memory import FLOAT32_BYTES
 
 _KV_BLOCK_VALUES, _KV_BLOCK_BYTES = 32, {None: 64, 8: 34, 4: 18}
-_FLOAT32_BYTES = 4
 _CACHE_ALIGNMENT_TOKENS = 256
 _MASK_BYTES = 6
 """Per batch token and cache position: the attention mask in float32, and its float16 copy."""
@@ -58,7 +58,7 @@ class GgufMemory:
             n_tokens = min(n_tokens, self.n_slots * layer.window + self.batch_tokens)
         n_tokens += -n_tokens % _CACHE_ALIGNMENT_TOKENS  # Round up.
         n_states = self.n_slots * (1 + self.n_snapshots)
-        return self._kv_bytes(layer, n_tokens) + _FLOAT32_BYTES * n_states * layer.state_size
+        return self._kv_bytes(layer, n_tokens) + FLOAT32_BYTES * n_states * layer.state_size
 
     def _kv_bytes(self, layer: GgufLayer, n_tokens: int) -> int:
         return n_tokens * layer.kv_size * _KV_BLOCK_BYTES[self.kv_bits] // _KV_BLOCK_VALUES
@@ -68,7 +68,7 @@ class GgufMemory:
         size = 0
         for layer, count in self._count_layers():
             window_tokens = min(context_tokens, layer.window or 0)
-            size += count * (self._kv_bytes(layer, window_tokens) + _FLOAT32_BYTES * layer.state_size)
+            size += count * (self._kv_bytes(layer, window_tokens) + FLOAT32_BYTES * layer.state_size)
         return size
 
     def sequence_bytes(self, context_tokens: int) -> int:
@@ -89,17 +89,17 @@ class GgufMemory:
         """
         values_per_token = self.layout.activation_size
         if self.layout.pooling and not self.layout.has_cache:  # An encoder attends only within its batch.
-            return self.batch_tokens * (_FLOAT32_BYTES * values_per_token + _ENCODER_MASK_BYTES * self.batch_tokens)
+            return self.batch_tokens * (FLOAT32_BYTES * values_per_token + _ENCODER_MASK_BYTES * self.batch_tokens)
         if has_head:
             head_values = self.card.vocab_size + 2 * self.card.hidden_size  # The logits, and two hidden states.
             values_per_token = max(values_per_token, head_values)
-        return self.batch_tokens * (_FLOAT32_BYTES * values_per_token + _MASK_BYTES * self.cache_tokens)
+        return self.batch_tokens * (FLOAT32_BYTES * values_per_token + _MASK_BYTES * self.cache_tokens)
 
     def pooling_bytes(self) -> int:
         """Return the RAM for the outputs of an embedding or reranking model, with unused logits for every token."""
         if self.layout.pooling is None:
             return 0
-        return _VECTOR_BYTES + _FLOAT32_BYTES * self.batch_tokens * (self.card.vocab_size + self.card.hidden_size)
+        return _VECTOR_BYTES + FLOAT32_BYTES * self.batch_tokens * (self.card.vocab_size + self.card.hidden_size)
 
     def resident_bytes(self) -> int:
         """Return the size of all but the embeddings, if one device holds the whole model."""

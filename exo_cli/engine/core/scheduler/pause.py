@@ -9,10 +9,9 @@ from exo_cli.engine.core.events import DeleteReason, Event
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
+from exo_cli.engine.core.runners import PRE_LOAD_STATUSES
 from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
 from exo_cli.engine.core.state import PendingPlacement, State
-
-_PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
 
 
 def pause_events(state: State, instance: Instance, reason: DeleteReason) -> list[Event]:
@@ -54,7 +53,7 @@ def _is_host_about_to_load(state: State, ledger: Ledger, node_id: str) -> bool:
     host_node_ids = ledger.neighbors(node_id)  # These are all the nodes on the same host, including this node.
     shards = (shard for instance in state.instances.values() for shard in instance.shards)
     runners = (state.runners.get(shard.runner_id) for shard in shards if shard.node_id in host_node_ids)
-    return any(runner is None or runner.status.type in _PRE_LOAD_STATUSES for runner in runners)
+    return any(runner is None or runner.status.type in PRE_LOAD_STATUSES for runner in runners)
 
 
 def fits_again(state: State, pending: PendingPlacement) -> bool:

@@ -21,7 +21,7 @@ from typing import Literal
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.links import should_move_ring
-from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerStatus
+from exo_cli.engine.core.runners import PRE_LOAD_STATUSES, SERVING, RunnerFailed, RunnerStatus
 from exo_cli.engine.core.scheduler.pause import find_pause, is_memory_needed
 from exo_cli.engine.core.scheduler.recovery import may_be_replaced
 from exo_cli.engine.core.state import Runner, State
@@ -383,14 +383,11 @@ def _create_runner(view: PlannerView) -> Iterator[Action]:
         yield CreateRunner(instance_id=instance.instance_id, runner_id=shard.runner_id)
 
 
-# Ranks connect while downloading, so a failed download must also be retried after connecting.
-_PRE_LOAD_STATUSES = frozenset({"RunnerIdle", "RunnerConnecting", "RunnerConnected"})
-
-
 def _download_model(view: PlannerView) -> Iterator[Action]:
     """Download the next missing model of each runner that has not started loading."""
     for runner in view.local.runners.values():
-        if runner.status_name not in _PRE_LOAD_STATUSES or not runner.is_placed(view.state):
+        # Ranks connect while downloading, so a failed download must also be retried after connecting.
+        if runner.status_name not in PRE_LOAD_STATUSES or not runner.is_placed(view.state):
             continue
         instance_id = runner.instance.instance_id
         model_id = view.missing_model(runner.instance, view.local.node_id)

@@ -12,6 +12,7 @@ from functools import cache
 from exo_cli.engine.core.models.tool_syntax import INDEX, KEY, NAME, POSITION, TYPE
 from exo_cli.engine.inference.text.structured_output import GAP
 
+OPTIONAL_SPACE = "\n"
 NAME_PATTERN = r"[\w.:/-]{1,256}"
 _ATOM = re.compile(r"\$(?:name|key|type|index|position|[()])|.", re.DOTALL)
 _PATTERNS = {
@@ -20,7 +21,7 @@ _PATTERNS = {
     TYPE: r"\w*",
     INDEX: r"[\w-]{0,64}",
     POSITION: r"\d*",
-    "\n": r"\s*+",
+    OPTIONAL_SPACE: r"\s*+",
 }
 _OPTIONAL_BRACKETS = {"$(": "(?:", "$)": ")?"}
 

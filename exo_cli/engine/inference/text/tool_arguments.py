@@ -5,13 +5,18 @@ from collections.abc import Mapping
 from typing import Any
 
 from exo_cli.engine.core.models.tool_syntax import KEY, NAME, ToolSyntax
-from exo_cli.engine.inference.text.call_templates import Partial, PrefixMatcher, strip_optional, to_regex
+from exo_cli.engine.inference.text.call_templates import (
+    OPTIONAL_SPACE,
+    Partial,
+    PrefixMatcher,
+    strip_optional,
+    to_regex,
+)
 from exo_cli.engine.inference.text.exact_json import DECODER
 from exo_cli.engine.inference.text.tool_literals import decode_literal, ends_in_string, find_literal_end
 from exo_cli.engine.inference.text.tool_values import decode_untyped_value
 
 _BETWEEN_CALLS = re.compile(r"[\s,]*(?:\[(?=\s*\w)|\](?=\s*\Z))?\s*")
-_OPTIONAL_SPACE = "\n"  # In a template, a line break stands for optional whitespace.
 
 
 class CallReader:
@@ -37,7 +42,7 @@ class CallReader:
         next_tag_pattern = "|".join(map(to_regex, next_tag_templates))
         self._next_tag = rf"\s*(?:{next_tag_pattern})"
         self._next_tag_or_end_of_text = rf"\s*(?:{next_tag_pattern}|\Z)"
-        self._partial_tag = PrefixMatcher(_OPTIONAL_SPACE + template for template in next_tag_templates)
+        self._partial_tag = PrefixMatcher(OPTIONAL_SPACE + template for template in next_tag_templates)
 
         self.header = self._compile_header(header, names)
         bracket_or_comma = f"{re.escape(syntax.arguments.opening)}|{re.escape(syntax.arguments.separator)}"

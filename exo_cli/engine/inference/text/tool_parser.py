@@ -13,7 +13,13 @@ from typing import Any, NamedTuple
 from exo_cli.engine.core.chunks import CallIssue
 from exo_cli.engine.core.models.tool_syntax import INDEX, JSON_ARGUMENTS, KEY, NAME, ToolSyntax
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference.text.call_templates import NAME_PATTERN, Partial, PrefixMatcher, strip_optional
+from exo_cli.engine.inference.text.call_templates import (
+    NAME_PATTERN,
+    OPTIONAL_SPACE,
+    Partial,
+    PrefixMatcher,
+    strip_optional,
+)
 from exo_cli.engine.inference.text.exact_json import DECODER, encode_json
 from exo_cli.engine.inference.text.json_schema import matches_argument_schema
 from exo_cli.engine.inference.text.tool_arguments import CallReader
@@ -32,9 +38,8 @@ CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 _NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function", "tool"), ("arguments", "parameters", "args", "input")
 _CALL_KEYS = frozenset({*_NAME_KEYS, *_ARGUMENT_KEYS, "id", "type", "tool_call_id"})
-_OPTIONAL_SPACE = "\n"
 _OPTIONAL_LIST_BRACKET = "$([\n$)"
-_JSON_OPENER = _OPTIONAL_SPACE + _OPTIONAL_LIST_BRACKET + "{"
+_JSON_OPENER = OPTIONAL_SPACE + _OPTIONAL_LIST_BRACKET + "{"
 _BARE_JSON_OPENERS = tuple(
     f"{_JSON_OPENER}\n{quote}{key}{quote}" for quote in PYTHON_QUOTES for key in sorted(_CALL_KEYS)
 )
@@ -194,7 +199,7 @@ class ToolCallParser:
         """The templates that recognize the start of a call, each long enough that prose does not match by chance."""
         syntax = self.format.arguments
         list_bracket = _OPTIONAL_LIST_BRACKET if self.format.allows_list else ""
-        header = _OPTIONAL_SPACE + list_bracket + self.format.header_template
+        header = OPTIONAL_SPACE + list_bracket + self.format.header_template
         if not strip_optional(header).endswith(NAME):
             return [header]
         # The header ends with the tool's name, which any word would match, so add what must follow the name.
@@ -203,7 +208,7 @@ class ToolCallParser:
         argument_start, _, _ = syntax.argument.partition(KEY)  # Such as `<arg_key>`.
         call_end = syntax.closing or self.end  # Such as `</tool_call>`, for a call without arguments.
         json_start = "{"
-        return [header + _OPTIONAL_SPACE + text for text in (argument_start, call_end, json_start)]
+        return [header + OPTIONAL_SPACE + text for text in (argument_start, call_end, json_start)]
 
     @cached_property
     def _header(self) -> PrefixMatcher:
@@ -219,7 +224,7 @@ class ToolCallParser:
         if before_name.startswith("{"):  # The call is a JSON object.
             return PrefixMatcher([_JSON_OPENER])
         # Also accept two variations: a plain JSON call, and Mistral's habit of writing an ID after the name.
-        name_with_id = f"{_OPTIONAL_SPACE}{NAME}[CALL_ID]"
+        name_with_id = f"{OPTIONAL_SPACE}{NAME}[CALL_ID]"
         return PrefixMatcher([*self._list_opener_templates(before_name), *_BARE_JSON_OPENERS, name_with_id])
 
     def _list_opener_templates(self, before_name: str) -> list[str]:
@@ -228,13 +233,13 @@ class ToolCallParser:
         `before_name` is the header's template up to the tool's name, such as `<function=`.
         """
         is_too_short_to_tell_from_prose = len(before_name) <= 1
-        templates = self._header_templates if is_too_short_to_tell_from_prose else [_OPTIONAL_SPACE + before_name]
+        templates = self._header_templates if is_too_short_to_tell_from_prose else [OPTIONAL_SPACE + before_name]
         if INDEX not in before_name:
             return templates
         # Also recognize the header before the call's number, so that the grammar can force the right number.
         before_index, _, _ = before_name.partition(INDEX)
         before_index = before_index.replace("$(", "")  # Cutting `$(<call>INDEX$)` leaves an unclosed `$(<call>`.
-        return [*templates, _OPTIONAL_SPACE + before_index]
+        return [*templates, OPTIONAL_SPACE + before_index]
 
     @cached_property
     def bare_opener(self) -> PrefixMatcher:

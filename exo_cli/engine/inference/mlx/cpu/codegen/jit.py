@@ -24,6 +24,7 @@ from exo_cli.engine.inference.mlx.cpu.codegen.object_cache import ObjectCacheEnt
 llvm: Any = llvmlite.binding  # llvmlite has no type annotations.
 ir: Any = llvmlite.ir
 Array = np.ndarray[Any, Any]
+FLOAT_BYTES = 4
 _POINTER = ir.PointerType()
 _CACHE_LINE_BYTES = 64
 _CODEGEN_LEVEL, _SPEED_LEVEL = 3, 2

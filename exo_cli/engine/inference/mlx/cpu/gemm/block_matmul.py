@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, jit
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
+    FLOAT_BYTES,
     LANES,
     CompiledKernel,
     WeightDecoder,
@@ -26,7 +27,6 @@ _BLOCK_ROWS, _BLOCK_COLUMNS, _BLOCK_POSITIONS = 32, 512, 264
 _ROW_STRIDE = _BLOCK_COLUMNS + 16
 """With a power of two, the rows of a tile would compete for the same cache sets."""
 _TILE_ROWS = 4
-_FLOAT_BYTES = 4
 
 
 @cache
@@ -160,4 +160,4 @@ class _BlockEmitter:
             # Each row has two vectors of partial sums. Add the two vectors, and then add up the lanes of the result.
             row_vectors = [partial.load(LANES) + (partial + LANES).load(LANES) for partial in partials]
             target.store(sum_each(row_vectors))
-        out.copy_from(staging, size_bytes=n_rows * _FLOAT_BYTES)
+        out.copy_from(staging, size_bytes=n_rows * FLOAT_BYTES)

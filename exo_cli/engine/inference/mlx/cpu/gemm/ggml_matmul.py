@@ -24,7 +24,7 @@ from functools import cache, partial
 
 from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet, Tile
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, CompiledKernel
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, FLOAT_BYTES, INT, CompiledKernel
 from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BlockFormat
 from exo_cli.engine.inference.mlx.cpu.gemm.ggml_panels import (
     HALF_SUM_WORDS,
@@ -44,7 +44,7 @@ from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, RUN_C
 _PACKED_TILE_SIZES = (8, 4, 3, 2, 1)
 """Positions that share each load of packed weights. The largest that fits is used first."""
 _MIN_UNPACKED_POSITIONS = 16
-_CACHE_LINE_BYTES, _FLOAT_BYTES = 64, 4
+_CACHE_LINE_BYTES = 64
 _PREFETCH_BYTES, _PREFETCH_LEVEL = 8192, 2
 
 
@@ -166,7 +166,7 @@ class _GgmlEmitter:
         yield target, stride
         with emitter.when(is_padded), emitter.loop(self._n_positions) as position:
             destination = out + position * self._out_stride
-            destination.copy_from(staging + position * PANEL_ROWS, size_bytes=n_remaining_rows * _FLOAT_BYTES)
+            destination.copy_from(staging + position * PANEL_ROWS, size_bytes=n_remaining_rows * FLOAT_BYTES)
 
     def _unpack_panel(self, panel: Value) -> None:
         """Unpack a panel into scratch. Each run stores its 8-bit weights, and then each group's scale and bias."""

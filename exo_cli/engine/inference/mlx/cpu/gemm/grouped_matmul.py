@@ -14,7 +14,13 @@ from functools import cache, lru_cache
 import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, aligned_zeros, buffer_address
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
+    FLOAT_BYTES,
+    Array,
+    CompiledKernel,
+    aligned_zeros,
+    buffer_address,
+)
 from exo_cli.engine.inference.mlx.cpu.gemm.matmul import (
     MAX_JIT_POSITIONS,
     WeightMatrix,
@@ -30,7 +36,7 @@ _BATCH_POSITIONS, _MAX_TASK_ROWS = 128, 4096
 _TASKS_PER_THREAD = 16
 _SLOTS_ARG, _GROUP_ARG, _INPUT_ARG, _OUTPUT_ARG = 1, 2, 3, 4
 """Columns of a task row that hold addresses."""
-_INT64_BYTES, _FLOAT_BYTES = 8, 4
+_INT64_BYTES = 8
 
 
 def gather_scratch_bytes(matrices: Sequence[WeightMatrix], positions: int, top_k: int) -> int:
@@ -117,7 +123,7 @@ def _plan_groups(matrices: tuple[WeightMatrix, ...], n_slots: int, top_k: int, t
             0,  # The offset in the sorted slots.
             _INT64_BYTES * _GROUP_FIELDS * groups,  # The offset in the table of groups, which the sort task fills.
             0,  # The offset in x.
-            _FLOAT_BYTES * (out_column + first_rows),  # The offset in the output.
+            FLOAT_BYTES * (out_column + first_rows),  # The offset in the output.
             *matrix.locate_rows(first_rows),  # The addresses of the first expert's weights, scales and biases.
             buffer_address(descriptor),  # The arguments that all of this matrix's tasks share.
             np.minimum(block_rows, matrix.rows - first_rows),  # The number of rows to compute.
@@ -240,7 +246,7 @@ def _compile_group_matmul() -> CompiledKernel:
             emitter.call_task(matmul, matmul_scratch, *expert_tensors, inputs, outputs, *sizes)
             with emitter.loop(batch_size) as index:  # Scatter the outputs.
                 slot = (slots + index).load()
-                (out + slot * out_stride).copy_from(outputs + index * rows, size_bytes=rows * _FLOAT_BYTES)
+                (out + slot * out_stride).copy_from(outputs + index * rows, size_bytes=rows * FLOAT_BYTES)
 
     return kernel
 

@@ -23,6 +23,7 @@ import numpy as np
 
 from exo_cli.engine.inference.mlx.cpu.codegen import dot_products
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
+    FLOAT_BYTES,
     Array,
     CompiledKernel,
     WeightFormat,
@@ -61,7 +62,6 @@ _MIN_EXPERT_PANEL_SIZE = 128
 _INPUT_AND_OUTPUT_ARGS, _SOURCE_AND_TARGET_ARGS = slice(4, 6), slice(1, 3)
 """Columns of a task row that hold addresses: a matmul's input and output, and a conversion's source and target."""
 _TENSOR_NAMES = ("weight", "scales", "biases")
-_FLOAT_BYTES = 4
 
 
 class WeightMatrix:
@@ -225,7 +225,7 @@ def plan_conversion(
         address_by_format[matrix.input_format] = copy_address
         tasks.append(_build_conversion_tasks(matrix, bounds, x_address, copy_address))
         used_bytes += matrix.input_format.size_bytes(n_values)
-    if used_bytes > _FLOAT_BYTES * scratch_floats(positions, matrices[0].columns):
+    if used_bytes > FLOAT_BYTES * scratch_floats(positions, matrices[0].columns):
         raise ValueError("the matrices that share an input have too many formats")
     rounds = [np.concatenate(tasks)] if tasks else []
     return rounds, [address_by_format[matrix.input_format] for matrix in matrices]
@@ -236,7 +236,7 @@ def _build_conversion_tasks(matrix: WeightMatrix, bounds: Array, x_address: int,
     values_per_block = matrix.input_format.block_columns  # The format stores values in blocks of a fixed size.
     block_bytes = matrix.input_format.size_bytes(values_per_block)
     starts = bounds[:-1]
-    sources = x_address + _FLOAT_BYTES * starts
+    sources = x_address + FLOAT_BYTES * starts
     targets = copy_address + starts // values_per_block * block_bytes
     return build_tasks(matrix.select_input_kernel(), sources, targets, np.diff(bounds))
 
@@ -281,7 +281,7 @@ def _plan_rounds(matrices: tuple[WeightMatrix, ...], positions: int, threads: in
 
     The plan assumes that the input buffer and the output are both at address 0. The caller adds the real addresses.
     """
-    x_bytes = _FLOAT_BYTES * padded_positions(positions) * matrices[0].columns  # The converted copies follow x.
+    x_bytes = FLOAT_BYTES * padded_positions(positions) * matrices[0].columns  # The converted copies follow x.
     conversion_rounds, input_addresses = plan_conversion(matrices, positions, x_address=0, scratch_address=x_bytes)
     tasks = _plan_matmul_tasks(matrices, input_addresses, positions, threads)
     return [*conversion_rounds, tasks[::-1].copy()]  # Reversed, because the pool runs a round from back to front.
@@ -302,7 +302,7 @@ def _plan_matmul_tasks(matrices: Sequence[WeightMatrix], x_addresses: list[int],
         first_rows, row_counts, first_positions, lengths = _list_task_ranges(row_bounds, position_bounds)
         weights, scales, biases = matrix.locate_rows(first_rows)
         x = x_address + first_positions * matrix.input_format.size_bytes(columns)
-        out = _FLOAT_BYTES * (first_positions * out_width + out_column + first_rows)
+        out = FLOAT_BYTES * (first_positions * out_width + out_column + first_rows)
         kernel = matrix.select_kernel(positions)
         tasks.append(build_tasks(kernel, weights, scales, biases, x, out, row_counts, columns, lengths, out_width))
         out_column += matrix.rows

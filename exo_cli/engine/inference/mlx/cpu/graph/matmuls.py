@@ -13,7 +13,7 @@ from typing import Any
 import mlx.core as mx
 import mlx.nn
 
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT_BYTES, Array
 from exo_cli.engine.inference.mlx.cpu.gemm import grouped_matmul, matmul
 from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix
 from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import InputFormat
@@ -23,7 +23,6 @@ from exo_cli.engine.inference.mlx.cpu.graph.views import Buffer, Expression, Val
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import Operation, Step, apply
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
-_FLOAT_BYTES = 4
 
 
 class Projection(Operation):
@@ -79,7 +78,7 @@ class _ActivationConversion(RangeOperation):
         if outputs:
             copies_address = outputs[0].ctypes.data
         else:
-            copies_address = x_address + _FLOAT_BYTES * matmul.padded_positions(positions) * columns
+            copies_address = x_address + FLOAT_BYTES * matmul.padded_positions(positions) * columns
         task_arrays, _ = matmul.plan_conversion(
             self._matrices, positions, x_address, copies_address, bounds=split.list_bounds()
         )
@@ -165,7 +164,7 @@ def _project_dense(schedule: Schedule, operation: Projection, x: Value, width: i
 
 def _pad_buffer(buffer: Buffer, total_floats: int) -> None:
     """Grow a buffer's padding, if needed, until the buffer and its padding hold `total_floats` float32 values."""
-    buffer.padding_bytes = max(buffer.padding_bytes, _FLOAT_BYTES * total_floats - buffer.size_bytes)
+    buffer.padding_bytes = max(buffer.padding_bytes, FLOAT_BYTES * total_floats - buffer.size_bytes)
 
 
 def _flatten_expert_inputs(
