@@ -109,7 +109,7 @@ def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Seque
     if nodes:
         selected_ids = list(node_gpu_by_id)
     selected_gpus = [gpu for gpu in facts.devices if gpu.device_id in selected_ids]
-    # `advise` says how to enable each idle GPU. If it is given an engine that has no GPU, it covers all the GPUs.
+    # `advise` says how to enable idle GPUs. Given an engine that has no GPU, it also covers the other engine's GPUs.
     llamacpp_advice = advise(selected_gpus, engine="llamacpp") if "llamacpp" in facts.engines else {}
     idle_gpu_advice = advise(selected_gpus)
     for gpu in facts.devices:

@@ -287,8 +287,8 @@ def _count_common_prefix(earlier: Sequence[bytes], messages: Sequence[bytes]) ->
 def _is_branch(n_old_tail: int, n_recurring: int, *, first_change_is_reply: bool) -> bool:
     """Return whether a request replaced the end of the conversation, instead of extending or editing it.
 
-    The previous turn has `n_old_tail` messages from the first changed message onward. The request still contains
-    `n_recurring` of those. An edit keeps most of these messages, and a branch drops most of them.
+    The previous turn has `n_old_tail` messages from the first changed message onward. `n_recurring` counts those that
+    the request still contains, plus the turn's reply if it recurs. An edit keeps most of them, and a branch drops most.
     """
     if n_old_tail == 0:
         return False

@@ -15,8 +15,8 @@ lost, the master or else the node with the most up-to-date log *starts an epoch*
 without an election, at the first term of a higher epoch. A *strict* cluster waits for a quorum instead.
 
 A partition can therefore have a master on each side, and each is the other's *rival*. When it heals, the master with
-more followers (on a tie, the earlier one) continues in an epoch above both. The other steps down and reports the
-acknowledged commands that were rolled back.
+more followers (on a tie, the earlier one) continues, in a higher epoch than its rival. The rival steps down and reports
+the acknowledged commands that were rolled back.
 
 In messages, `trial` marks a pre-vote. `leads` counts a master and its live followers, and is 0 for any other sender.
 Each `*_PROTOCOL` constant is the protocol version that introduced a rule. An older version applies only when the

@@ -323,7 +323,7 @@ class Follower:
             address=self.address,
             facts=self.facts,
             term=self.term,
-            leads=self.follower_count,  # how many nodes follow this node, or 0 if it is not master
+            leads=self.follower_count,  # this node and its live followers, or 0 if it is not master
             since=self.master_since_term,  # the term in which this node became master
         )
 

@@ -119,7 +119,7 @@ class PeerMessageHandler:
         if isinstance(body, Heartbeat):
             follower.handle_heartbeat(body, context.state.term, now, effects)
             if follower.link.log_matches:  # Otherwise the master's indexes may denote other records than ours.
-                context.set_fully_replicated_index(body.held)  # `held` is the highest index that every live node has
+                context.set_fully_replicated_index(body.held)  # `held` is the highest index that every member has
             self._verify_state_hash(body, effects)
             self._check_own_membership(now, effects)
         elif follower.check_log_match(body.term, context.state.term, effects):

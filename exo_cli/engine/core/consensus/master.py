@@ -4,7 +4,7 @@
 the proposed records that are not yet durable. Commands are decided against the tentative state and acknowledged from
 the committed state. Each gets exactly one result: "committed", "refused", or "unknown" after its deadline.
 
-A "member" is a node in the state's `nodes`. A "peer" is any other node whose heartbeats this node tracks.
+A "member" is a node in the state's `nodes`. A "peer" is a node, member or not, whose heartbeats this node tracks.
 An "instance" is a running model. Its "placement" is the request to keep that model running, even after a node is lost.
 A "report" is a command that tells the master a node's own status. A "condition" is an impairment of a node or link.
 A "strict" cluster acknowledges a client's command only once a quorum has stored it.

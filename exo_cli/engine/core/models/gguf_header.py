@@ -275,7 +275,7 @@ def card_from_headers(model_id: str, headers: Sequence[Header], *, path: str | N
     hidden = _require_positive_int(metadata, f"{architecture}.embedding_length")
     # A recurrent model has zeros in its attention settings. Drop the zeros, so that the defaults below apply.
     metadata = {key: value for key, value in metadata.items() if not (".attention." in key and value == 0)}
-    # With a default of one head, a recurrent model is budgeted a small KV cache, which makes room for its state.
+    # With a default of one head, a recurrent model is budgeted a KV cache, which makes room for its state.
     heads = _require_positive_int(metadata, f"{architecture}.attention.head_count", default=1)
     n_layers = _require_positive_int(metadata, f"{architecture}.block_count")
     _check_layer_count(n_layers, tensors)

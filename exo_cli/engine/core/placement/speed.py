@@ -616,7 +616,7 @@ class SpeedModel:
         """Return the mean time per token with speculative decoding, corrected by any observed slowdown.
 
         `COPIED_FRACTION` of the output is assumed to be copied from the prompt, so prompt lookup can draft that part.
-        The rest is new text, which only a draft model can speed up.
+        The rest is new text, which only a draft model or an MTP head can speed up.
         """
         if calibration := self._find_calibration(ranks):
             return calibration.slowdown * calibration.uncalibrated_model.speculative_seconds(ranks)
@@ -626,7 +626,7 @@ class SpeedModel:
             return new_token_seconds
 
         lookup_seconds = self._estimate_prompt_lookup_seconds(ranks)
-        if draft != "lookup":  # There is a draft model, so each step of new text also verifies one draft token.
+        if draft != "lookup":  # With a draft model or MTP head, each step of new text verifies one draft token.
             drafted_seconds = self.step_seconds(ranks, n_positions=2) / (1 + _MODEL_ACCEPTANCE)
             new_token_seconds = min(new_token_seconds, drafted_seconds)
         copied_token_seconds = min(new_token_seconds, lookup_seconds)

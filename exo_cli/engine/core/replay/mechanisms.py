@@ -1,7 +1,7 @@
 """Rules for which fault can cause which, by host and mechanism. Nearness in time is necessary, but never sufficient.
 
-A fault is an `Incident`. It began at `start`, was logged at `detected`, and ended at `cleared` (None while it lasts).
-Its `end` is when its models had recovered too. All four are log positions: `a.is_within(s, b)` means `a <= b + s`
+A fault is an `Incident`. It began at `start`, was last logged at `detected`, and ended at `cleared` (None if ongoing).
+Its `end` is when its models had recovered. All four are log positions: `a.is_within(s, b)` means `a <= b + s`
 seconds. A condition is a health problem of a host, link or runner, such as a slow disk or packet loss. It is tracked
 as an incident whose `condition` field is set. An incident's `root_cause` is a category, such as "disk" or "version".
 `LOST_SECONDS` is the heartbeat timeout. The `*DETECTION_SECONDS` constants bound how late a fault is logged.
@@ -269,7 +269,7 @@ def _can_block_work(cause: Incident) -> bool:
     """Return whether the condition `cause` can hold up the work of a host, link or runner."""
     is_host_condition = not _is_link_condition(cause) and not cause.runner_id
     if is_host_condition and impact_of(_get_condition(cause)) is Impact.NONE:
-        return False  # The scheduler still uses such a host as usual.
+        return False  # The scheduler does not act on such a condition.
     return cause.root_cause != "version"  # Version problems have separate rules, in `_version_problem_explains`.
 
 

@@ -29,7 +29,7 @@ def diff_placements(
     Args:
         is_running: Whether the instances in `local` are still running. Only then can they keep serving after the merge.
         yields_to_rejoining: With several losing sides, let only the first side that merges keep its instance of a
-            placement. Without this rule, added in protocol 6, the sides would displace each other's instance forever.
+            placement, or the sides would displace each other's instance forever. This applies from protocol 6 on.
     """
     deleted_ids = _find_missing_deletions(local, snapshot)
     missing_instances, duplicate_ids = _find_missing_instances(local, snapshot)

@@ -130,7 +130,7 @@ class LlamaCppEngine:
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Open a tunnel from this engine, which is always rank 0, to every other rank.
 
-        The scheduler lets the last rank start listening only while all other ranks are still connecting. A rank is done
+        The planner lets the last rank start listening only while all other ranks are still connecting. A rank is done
         connecting as soon as its tunnel is open, so the last rank's tunnel must be opened first.
         """
         resources = self._config.resources

@@ -82,7 +82,7 @@ class Request:
     - A *prompt* is a list of token IDs and strings. The *response* is the output of all completions together.
     - The *constraint* is the grammar that the output must follow at present. The server takes one grammar per
       completion, so a change of constraint stops the completion, and a new completion resumes from the KV cache.
-    - The *segment* is the list of tokens generated since the constraint last changed.
+    - The *segment* is the tokens generated since the constraint last changed. Without a checkpoint, it stays empty.
     - A `Step` is the constraint for one part of a tool call. The parser checks a step, and the server is told to
       enforce the step only after a token has violated it. A valid tool call thus needs no new completion.
     - The *checkpoint* is the caller's record of the generated tokens, from which an interrupted response is resumed.

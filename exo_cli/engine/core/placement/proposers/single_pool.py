@@ -68,7 +68,7 @@ def _validate_architecture(card: ModelCard, strategy: str) -> str | None:
     if not _supports_family(card, strategy):
         return f"{card.model_id} has architecture {card.family}, which does not support {strategy} sharding"
 
-    # A card is marked unsplittable if the model runs remote code, or if its layers share state.
+    # A card is marked unsplittable if the model runs remote code, fails its trial split, or has no layer to cut at.
     is_marked_unsplittable = card.splittable is False  # None means unknown.
     if is_marked_unsplittable and card.own_code:
         return f"{card.model_id} cannot be split, because it runs remote code"

@@ -4,7 +4,7 @@ Each `on_*` function handles a signal at the log position `now`. An `Incident` i
 until it is `cleared`. An instantaneous fault has both set to `now`. An incident's `root_cause` is a category, and its
 `cause` is a message. It has an outage for each model instance that it kept from serving.
 
-An absence is an incident that lasts until a node is back. A loss is an absence that began without a clean stop. The
+An absence is an incident that lasts until a node is back. A loss is the absence of a silent or impaired node. The
 master deletes a lost node's instances just before it logs the loss, so `history.lost_instance_ids` saves their IDs.
 """
 

@@ -100,7 +100,7 @@ class PrefixIndex:
 
         Each step shortens or frees one cache, and then frees the checkpoints that no entry uses any more.
         """
-        index_copy = PrefixIndex(self.entries.items())  # Entries are immutable, so the copy can share them.
+        index_copy = PrefixIndex(self.entries.items())  # `shrink` mutates no entry, so the copy can share them.
         n_users = Counter(saved_id for entry in self.entries.values() for saved_id in entry.checkpoints.values())
         while index_copy.entries:
             first_entry = next(iter(index_copy.entries.values()))

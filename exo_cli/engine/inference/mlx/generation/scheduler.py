@@ -530,8 +530,8 @@ class Scheduler:
     def _preempt_one_request(self) -> None:
         """Discard the KV cache of one decoding request, and send that request back to the prefill queue.
 
-        The victim belongs to the client with the most requests. Among that client's requests, those in a larger decode
-        batch are preempted first. Within a batch, the newest request is preempted first.
+        The victim belongs to the busiest client of the account with the most decoding requests. Among that client's
+        requests, those in a larger decode batch are preempted first. Within a batch, the newest one is preempted first.
         """
         # `select_excess` returns the last of the client's requests in the given order. So list the batches from
         # smallest to largest. Each batch already lists its requests from oldest to newest.

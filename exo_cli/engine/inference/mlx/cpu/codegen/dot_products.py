@@ -3,7 +3,7 @@
 A *word* is 32 bits of one position's activations: four adjacent int8 values. A *weight vector* has one 32-bit lane per
 output row, and each lane holds the four unsigned weight *codes* that multiply one word. `load(word)` returns the weight
 vectors for a word index, and `x[position]` points to a position's words. The results form a `Tile`, in which
-`sums[vector][position]` has one sum per row of that weight vector. Every instruction set gives the same exact sums.
+`sums[vector][position]` has one sum per row of that weight vector. The sums are exact on every instruction set.
 """
 
 from collections.abc import Callable, Sequence
