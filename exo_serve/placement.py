@@ -79,7 +79,7 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
 
 
 def _convert_keep_alive(ollama_seconds: int | None) -> int | None:
-    """Convert Ollama's `keep_alive` to the node's idle timeout in seconds, or to None if it sets no timeout."""
+    """Convert Ollama's `keep_alive` to the node's idle timeout in seconds, or to None if it is unset or 0."""
     if not ollama_seconds:  # Ollama's 0 means "unload after this request", which the caller does itself.
         return None
     return max(0, ollama_seconds)  # "Forever" is a negative number for Ollama, and 0 for the node.

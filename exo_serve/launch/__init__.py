@@ -134,7 +134,7 @@ def _run_session(host: Host, request: ModelRequest) -> int:
 
 
 def _choose_alias(model: str, instance: rpc.Instance) -> str:
-    """Return the model name to give the agent: `model` if it is a preset or short name, else the full model ID."""
+    """Return the model name for the agent: `model` if `instance` lists it as a preset or short name, else the ID."""
     # The reply to a placement has the one `preset` that was placed. A listing has all such names in `presets`.
     is_preset = model == instance.get("preset") or model in instance.get("presets", ())
     return model if is_preset else instance["model"]

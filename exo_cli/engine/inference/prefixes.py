@@ -56,7 +56,7 @@ def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Call
     These checkpoints help a later prompt that shares only part of the system prompt, such as one with other tools. The
     spacing doubles until `is_affordable` accepts the positions.
 
-    `boundaries` are the ascending positions at which the prompt's turns end. The first is the end of the system prompt.
+    `boundaries` are the ascending positions at which later prompts may diverge. The first is the system prompt's end.
     """
     has_system_prompt = len(boundaries) > 1  # A lone boundary marks only the end of the prompt, as in a raw prompt.
     system_end = boundaries[0] if has_system_prompt else 0

@@ -516,7 +516,7 @@ class ActionExecutor:
 
         def is_rank0_active() -> bool:
             is_current_attempt = self._local_runner(rank0.runner_id) is rank0
-            return is_current_attempt and rank0.can_pause  # `can_pause` is true for a runner that is serving or idle.
+            return is_current_attempt and rank0.can_pause  # `can_pause` is true only for a serving or idle runner.
 
         are_notified = await self._requests.notify_worker_ranks(task, rank0.instance, should_retry=is_rank0_active)
         if not are_notified and is_rank0_active():

@@ -394,7 +394,7 @@ class Node:
         known_keys = {condition.key for condition in known}
         # The monitors' reports reach the replica through its input queue, which stalls while the log's disk hangs.
         local_only = (condition for condition in self.condition_board.conditions if condition.key not in known_keys)
-        # Client nodes run no models, so drop the conditions that only keep models off such a node.
+        # Client nodes run no models, so drop the conditions that only keep models off another client node.
         relevant = self.replica.context.conditions.without_clients(local_only, self.state)
         return [*known, *(name_hosts(condition, self.state) for condition in relevant)]
 

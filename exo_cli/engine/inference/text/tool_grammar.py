@@ -431,7 +431,7 @@ class GuidedCalls:
         string_form = self._constrain_tagged_string(self._start_form(key, string_label), schema, is_strict=is_strict)
         if string_form:
             yield string_form
-            allows_non_string_values = string_form.kind != "constrained"  # A constrained form is a list of strings.
+            allows_non_string_values = string_form.kind != "constrained"  # A constrained form is a string enum.
             all_types_share_opening_tag = not non_string_labels
             if allows_non_string_values and all_types_share_opening_tag:
                 return  # A second form would add nothing.

@@ -16,7 +16,7 @@ _CUTS_PER_CONTEXT = 4
 async def fit_conversation(
     request: ChatParams, context_tokens: int, count_tokens: Callable[[ChatParams], Awaitable[float]]
 ) -> ChatParams:
-    """Drop just enough of the oldest messages to leave room in the context for a response.
+    """Drop the oldest messages, in coarse steps, to leave room in the context for a response.
 
     Aim to leave an eighth of the context or `max_tokens`, whichever is less. If that is impossible, settle for room for
     one token. If that is impossible too, return the request unchanged.
@@ -28,7 +28,7 @@ async def fit_conversation(
         if prompt_bound + response_tokens <= context_tokens:
             return request
     typical_context_bytes = context_tokens * _TYPICAL_BYTES_PER_TOKEN
-    # A cut is the index of the first message to keep. The cuts ascend from 0, which keeps every message.
+    # A cut is the index before which messages may be dropped. The cuts ascend from 0, which drops none.
     cuts = find_cut_points(request.messages, step_bytes=typical_context_bytes // _CUTS_PER_CONTEXT)
     if len(cuts) <= 1:
         return request

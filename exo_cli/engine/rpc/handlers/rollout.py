@@ -58,7 +58,7 @@ class RolloutHandlers:
         resolved = dict[str, PlacementRequest]()
         distinct_requests = dict(zip(keys, requests, strict=True))
         for key, request in distinct_requests.items():
-            # The resolver checks that the engine can load a model only if the model fits in memory or is forced.
+            # Unless a model fits in memory or is forced, the resolver may skip checking that the engine can load it.
             # This model may fit only after the rollout's deletions, so set `force` just while resolving.
             forced: rpc.PlaceParams = {**request, "force": True}
             placement = await self._resolver.resolve(forced)

@@ -95,7 +95,7 @@ class FileDownload:
         self._next_attempt_tries_xet = is_weight_file(file)
 
     def run(self, copy: Path | None) -> None:
-        """Download and verify the file, in up to two attempts. The first attempt reuses the local `copy`, if given.
+        """Download and verify the file, in up to two attempts. The first attempt may reuse the local `copy`.
 
         Raises:
             ExoError: the download failed; `details["permanent"]` is false if a retry may succeed.
