@@ -110,6 +110,7 @@ def test_fallback_socket_path_can_be_bound(tmp_path):
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(paths.control_socket))
+    paths.control_socket.unlink()  # It can be in /tmp, where it would outlive the test.
 
 
 def test_ensure_private_dir_creates_and_restricts_directory(tmp_path):
