@@ -141,6 +141,8 @@ def accept_stage(*targets):
 
 XDIST = ["--max-worker-restart", "0", "--dist", "loadfile", "--no-loadscope-reorder"]
 MLX_TESTS = "tests/engine/inference/mlx"
+# Without the CPU kernels, the real test model takes longer to start than its tests allow.
+EMULATED_LONG_TESTS = "long and not model and not system and not accept"
 MODEL_CACHE = os.environ.get("MODEL_CACHE", "build/test-models")
 STAGES = {
     "sim": CommandStage([f"-m tests.sim --first {first} --seeds 10" for first in range(0, 200, 10)]),
@@ -149,7 +151,7 @@ STAGES = {
         [*XDIST, "-n", "3", "-m", "not system and not long and not accept"], {"EXO_EMULATE_GPU": "1"}
     ),
     "gpu-path-long": PytestStage(
-        [*XDIST, "-n", "2", "-m", "long and not system and not accept", "--ignore", f"{MLX_TESTS}/cpu", MLX_TESTS],
+        [*XDIST, "-n", "2", "-m", EMULATED_LONG_TESTS, "--ignore", f"{MLX_TESTS}/cpu", MLX_TESTS],
         {"EXO_EMULATE_GPU": "1"},
     ),
     "sweeps": PytestStage([*XDIST, "-n", "2", "-m", "accept", "--ignore", "tests/accept"]),

@@ -67,6 +67,7 @@ def test_spare_memory_keeps_a_conversation_until_it_is_withdrawn(tmp_path, name)
     assert store._detached.keys() == manager._prefixes.entries.keys() | manager._used_checkpoints()
 
 
+@pytest.mark.cpu_path  # A GPU releases its buffers after every prefill chunk.
 def test_full_cache_returns_memory_to_the_system_only_once_enough_is_free(tmp_path, monkeypatch):
     server, releases = Server(write_model(tmp_path / "m", "llama"), context=CONTEXT), []
     monkeypatch.setattr(rank_cache.mx, "clear_cache", lambda: releases.append(None))
