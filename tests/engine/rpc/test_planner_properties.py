@@ -36,7 +36,7 @@ OPTIONS = (
 SEEDS = [
     pytest.param(range(4), id="quick"),
     pytest.param(range(4, 20), id="long", marks=pytest.mark.long),
-    pytest.param(range(20, 1000), id="sweep", marks=pytest.mark.accept),
+    pytest.param(range(20, 1000), id="sweep", marks=[pytest.mark.accept, pytest.mark.timeout(1800)]),
 ]
 
 
