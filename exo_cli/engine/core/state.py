@@ -216,6 +216,10 @@ class State:
         """Return the nodes whose runners may hold memory."""
         return self.nodes
 
+    def runner_attempts(self, instance: Instance) -> dict[str, int | None]:
+        """Return the attempt number of each of an instance's runners that is in the state, by runner ID."""
+        return {key: self.runners[key].attempt for key in instance.runner_ids if key in self.runners}
+
     def is_sole_member(self, node_id: str) -> bool:
         """Return whether the cluster has no member or voter other than `node_id`. Lost nodes may still be voters."""
         return not (self.nodes.keys() | set(self.voters)) - {node_id}

@@ -12,12 +12,11 @@ from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Su
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.protocol.messages import AddressUpdate, Envelope
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
-from exo_cli.engine.core.scheduler.planner import LocalRunner
+from exo_cli.engine.core.scheduler.planner import KEEP_WEIGHTS_PROTOCOL, LocalRunner
 from exo_cli.engine.core.tasks import Shutdown
 from exo_cli.engine.core.topology import Endpoint, NodeFacts, address_host
 
 ANNOUNCE_INTERVAL_SECONDS = 1.0
-_FIRST_PROTOCOL_THAT_KEEPS_WEIGHTS = 4
 _FIRST_PROTOCOL_THAT_KEEPS_RINGS = 4
 
 
@@ -77,7 +76,7 @@ class AddressAnnouncer:
                 continue
             runner.pending_command = "Shutdown"
             # Only the ring is obsolete. A serving runner has loaded its weights, so its replacement can reuse them.
-            protocol_allows_reuse = self._context.protocol_version >= _FIRST_PROTOCOL_THAT_KEEPS_WEIGHTS
+            protocol_allows_reuse = self._context.protocol_version >= KEEP_WEIGHTS_PROTOCOL
             keeps_weights = protocol_allows_reuse and runner.status_name in SERVING
             instance_id = runner.instance.instance_id
             shutdown = Shutdown(instance_id=instance_id, runner_id=runner.runner_id, keeps_weights=keeps_weights)

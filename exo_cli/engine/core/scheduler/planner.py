@@ -87,7 +87,7 @@ class KeyedBackoff:
 
 
 UnloadRule = Callable[[State, Shard], bool]
-_KEEP_WEIGHTS_PROTOCOL = 4
+KEEP_WEIGHTS_PROTOCOL = 4
 
 
 def must_unload(state: State, shard: Shard) -> bool:
@@ -264,7 +264,7 @@ def _may_keep_weights(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether a runner that shuts down may leave its loaded process to its successor in the same instance."""
     state = view.state
     node = state.nodes.get(view.local.node_id)
-    if node is None or (node.facts.protocol or 1) < _KEEP_WEIGHTS_PROTOCOL:
+    if node is None or (node.facts.protocol or 1) < KEEP_WEIGHTS_PROTOCOL:
         return False  # This node is not known to support it.
     is_serving_rank_of_split = runner.shard.world_size > 1 and runner.status_name in SERVING
     if not is_serving_rank_of_split:

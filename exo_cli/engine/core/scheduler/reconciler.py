@@ -429,7 +429,7 @@ class Reconciler:
                 runner = local.runners[action.runner_id or ""]
                 runner.pending_command = action.type
                 if isinstance(action, ConnectToGroup):
-                    runner.group_attempts = _logged_attempts(state, runner.instance)
+                    runner.group_attempts = state.runner_attempts(runner.instance)
                 elif isinstance(action, Shutdown):
                     self._unblock_downloads_on_user_restart(runner, state)
             case CancelTask():
@@ -513,10 +513,6 @@ def _is_minor_change(reported: RunnerStatus | None, status: RunnerStatus) -> boo
     is_load_progress = transition == ("RunnerLoading", "RunnerLoading")
     became_idle = transition == ("RunnerRunning", "RunnerReady")
     return is_load_progress or became_idle or status.type == "RunnerRunning"
-
-
-def _logged_attempts(state: State, instance: Instance) -> dict[str, int | None]:
-    return {key: state.runners[key].attempt for key in instance.runner_ids if key in state.runners}
 
 
 def _deleted_instance_error(state: State, instance_id: str) -> tuple[str, str]:

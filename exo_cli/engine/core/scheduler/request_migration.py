@@ -88,7 +88,7 @@ class MigrationPolicy:
             self._has_retried_after_crash = True
         self.instance = instance
         self.cause = None
-        self._runner_attempts = _read_runner_attempts(state, instance)
+        self._runner_attempts = state.runner_attempts(instance)
         self._incarnations = _read_incarnations(state, instance)
 
     def interrupt(self, code: str, now: float, progress: int = 0) -> None:
@@ -244,7 +244,7 @@ class MigrationPolicy:
             return progress
         # The runners that interrupted the request may look ready only because the state does not show their failure
         # yet. Trust those runners again once the state has had time to catch up.
-        has_runners_of_last_attempt = _read_runner_attempts(state, instance) == self._runner_attempts
+        has_runners_of_last_attempt = state.runner_attempts(instance) == self._runner_attempts
         max_lag_seconds = CRASH_REPORT_SECONDS if self.cause == "runner_failed" else SETTLE_SECONDS
         state_may_lag = now - self._last_error_at < max_lag_seconds
         return "interrupted" if has_runners_of_last_attempt and state_may_lag else ""
@@ -265,10 +265,6 @@ def _model_identity(instance: Instance) -> tuple[object, ...]:
     """Return what an equivalent instance has in common with this one: the model, any adapter, and the engine."""
     base, served = instance.model_card, instance.served_card
     return base.model_id, base.revision, served.model_id, served.revision, instance.engine
-
-
-def _read_runner_attempts(state: State, instance: Instance) -> dict[str, int | None]:
-    return {key: state.runners[key].attempt for key in instance.runner_ids if key in state.runners}
 
 
 def _read_incarnations(state: State, instance: Instance) -> dict[str, int] | None:

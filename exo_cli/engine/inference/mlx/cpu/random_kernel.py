@@ -8,7 +8,7 @@ from functools import cache
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, jit, where
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, INT, Array, CompiledKernel, buffer_address
 
 _LANES = 16
@@ -47,20 +47,15 @@ def _compile_uniform() -> CompiledKernel:
             # middle index is paired with 0.
             index = (indices + start).load(_LANES)
             is_in_first_half = index.less_than(half)
-            counter = _where(is_in_first_half, index, index - half)  # The i of this index's pair.
+            counter = where(is_in_first_half, index, index - half)  # The i of this index's pair.
             has_partner = (counter + half).less_than(size)
-            partner = _where(has_partner, counter + half, emitter.constant([0] * _LANES, INT))
+            partner = where(has_partner, counter + half, emitter.constant([0] * _LANES, INT))
             first_hash, second_hash = _threefry(counter, partner, key_schedule)
-            bits = _where(is_in_first_half, first_hash, second_hash)
+            bits = where(is_in_first_half, first_hash, second_hash)
             uniform = bits.convert("uitofp", FLOAT) * 2.0**-32
             (results + start).store(uniform.at_most(1 - 2.0**-24))  # The largest float32 below 1.
 
     return kernel
-
-
-def _where(condition: Value, if_true: Value, if_false: Value) -> Value:
-    """Select lane by lane, like `np.where`."""
-    return if_false.replace(condition, if_true)
 
 
 def _threefry(x: Value, y: Value, key_schedule: tuple[Value, Value, Value]) -> tuple[Value, Value]:

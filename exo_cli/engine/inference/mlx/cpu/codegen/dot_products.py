@@ -39,14 +39,14 @@ class SumLimit(NamedTuple):
         The scale is max|value| / 127, or larger if the quantized values would otherwise exceed this limit.
         """
         magnitudes = values.math("fabs")
-        scale = _reduce_max(magnitudes).at_least(1e-30) * (1 / 127)  # The floor keeps the scale above zero.
+        scale = magnitudes.reduce_max().at_least(1e-30) * (1 / 127)  # The floor keeps the scale above zero.
         if self == NO_LIMIT:
             return scale
         # If the positive values add up to P and the negative values to -N, this is (P + N) + |P - N| = 2 * max(P, N).
         doubled_sums = self._sum_int16_lanes(magnitudes) + self._sum_int16_lanes(values).math("fabs")
         values_per_sum = 2 * self.words
         allowed_sum = self.total - 0.5 * values_per_sum  # Rounding to int8 may add 0.5 to each value.
-        scale_for_limit = _reduce_max(doubled_sums) * (0.5 / allowed_sum)  # max(P, N) / allowed_sum
+        scale_for_limit = doubled_sums.reduce_max() * (0.5 / allowed_sum)  # max(P, N) / allowed_sum
         return scale.at_least(scale_for_limit)
 
     def _sum_int16_lanes(self, values: Value) -> Value:
@@ -63,10 +63,6 @@ class SumLimit(NamedTuple):
 
 
 NO_LIMIT = SumLimit(1, 2 * 127)
-
-
-def _reduce_max(values: Value) -> Value:
-    return values.reduce(Value.at_least)  # `a.at_least(b)` is the element-wise maximum.
 
 
 def _add_pairs(values: Value, distance: int) -> Value:

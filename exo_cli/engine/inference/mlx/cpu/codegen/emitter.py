@@ -129,6 +129,10 @@ class Value:
         combined: Value = combine(self.shuffle(range(half)), self.shuffle(range(half, self.lanes)))
         return combined.reduce(combine)
 
+    def reduce_max(self) -> "Value":
+        """Reduce the lanes to their maximum, as a scalar."""
+        return self.reduce(Value.at_least)
+
     def sum_in_order(self) -> "Value":
         """Add float32 lanes from first to last, which rounds differently from `reduce`."""
         return self._wrap(FLOAT(0.0)).call(f"llvm.vector.reduce.fadd.v{self.lanes}f32", FLOAT, self)
@@ -294,3 +298,8 @@ def jit(n_pointers: int, n_integers: int) -> Callable[[Callable[[Emitter], None]
         return compile_kernel(n_pointers, n_integers, emit_body)
 
     return compile_body
+
+
+def where(condition: Value, if_true: Value | float, if_false: Value) -> Value:
+    """Emit a lane-wise select, like `numpy.where`."""
+    return if_false.replace(condition, if_true)

@@ -320,7 +320,7 @@ def _emit_softmax(emitter: Emitter, scores: Matrix, mask: Matrix, query: Value, 
         score = (row + key).load(_LANES) * scale + (mask.data + query * mask.stride + key).load(_LANES)
         (row + key).store(score)
         lane_maxima.value = lane_maxima.value.at_least(score)
-    max_score = lane_maxima.value.reduce(Value.at_least)  # The maximum over the lanes.
+    max_score = lane_maxima.value.reduce_max()
     with emitter.loop(padded_kv_len, step=_LANES) as key:
         weight = _exp((row + key).load(_LANES) - max_score)
         (row + key).store(weight)

@@ -23,7 +23,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.inference import patches
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit, where
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
     INT,
     LONG,
@@ -36,7 +36,7 @@ from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, descr
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import ArraySpec, Step, apply, capture
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks, pool
 from exo_cli.engine.inference.mlx.cpu.sdpa.attention import AttentionOperation, KeyRanges
-from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind, where
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind
 from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import CachedAttention
 
 _SELECTION_CHUNK_SIZE, _ATTENTION_CHUNK_SIZE = 32, 4

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, where
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import FLOAT, LONG
 from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, vector_lanes
 
@@ -164,11 +164,6 @@ class AttentionOperands:
     def _locate(self, arrays: list[StridedArray], slot: Value) -> Row:
         data, *scaling = (array.at(self._row, self._kv_head, slot) for array in arrays)
         return QuantizedRow(self._kind, data, scaling[0], slot.like(0)) if scaling else data
-
-
-def where(condition: Value, if_true: Value | float, if_false: Value) -> Value:
-    """Emit a lane-wise select, like `numpy.where`."""
-    return if_false.replace(condition, if_true)
 
 
 def count_vector_registers() -> int:

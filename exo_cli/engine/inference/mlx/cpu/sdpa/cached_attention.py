@@ -16,13 +16,13 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Value, jit, where
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import INT, LONG, Array, CompiledKernel, buffer_address
 from exo_cli.engine.inference.mlx.cpu.codegen.strided import StridedArray, describe_arrays, index_grid, vector_lanes
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import Step, apply
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import build_tasks
 from exo_cli.engine.inference.mlx.cpu.sdpa.attention import AttentionOperation
-from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind, where
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import AttentionKind
 from exo_cli.engine.inference.mlx.cpu.sdpa.kv_buffers import Buffers, reserve_positions
 from exo_cli.engine.inference.mlx.cpu.sdpa.kv_quantization import quantize, rotate
 

@@ -258,7 +258,7 @@ class _DecodeEmitter:
         old_highest = partial_result.load().broadcast(self._lanes)  # A partial result starts with the highest score.
         highest = self._compute_scores(query, scores, block, query_range, old_highest)
         weight_sums = self._exponentiate(scores, block, highest)
-        correction = _max_lane(softmax_weight(old_highest - highest))  # The lanes are equal. This only makes a scalar.
+        correction = softmax_weight(old_highest - highest).reduce_max()  # All lanes are equal.
         partial_result.store(highest)
         lane_sums = weight_sums.total  # The block's weights are summed per lane. `sum_in_order` adds up the lanes.
         (partial_result + _WEIGHT_SUM_OFFSET).store(
@@ -286,7 +286,7 @@ class _DecodeEmitter:
             masked = mask_scores(unmasked, positions, *query_range)
             (scores + key).store(masked)
             lane_maxima.value = lane_maxima.value.at_least(masked)
-        return _max_lane(lane_maxima.value)
+        return lane_maxima.value.reduce_max()
 
     def _exponentiate(self, scores: Pointer, block: _Block, highest: Value) -> WeightSums:
         """Replace a query's scores with the weights `2**(score - highest)`, and return the weights' per-lane sums.
@@ -315,7 +315,7 @@ class _DecodeEmitter:
     def _round_weights(self, weights: Pointer, weight_sums: WeightSums, block: _Block) -> Value:
         """Round a query's float32 weights for a block to int16 in place, and return the scale that restores them."""
         # The largest weight must fit in int16. The sum is limited too, so that `weights @ values` fits in int32.
-        largest_weight = _max_lane(weight_sums.largest.value)
+        largest_weight = weight_sums.largest.value.reduce_max()
         sum_of_weights = weight_sums.scaled_total.value.sum_in_order()
         scale = weight_scale(largest_weight, sum_of_weights)
         with self._emitter.loop_between(block.first_key, block.end_key, step=self._lanes) as key:
@@ -367,10 +367,6 @@ class _DecodeEmitter:
         slot = self._operands.find_slot(position.convert("trunc", INT))
         [row], _offset, _width = self._operands.key_parts([self._emitter.integer(slot)])[0]  # Ignore any RoPE part.
         return row
-
-
-def _max_lane(vector: Value) -> Value:
-    return vector.reduce(Value.at_least)
 
 
 def _find_visible_keys(emitter: Emitter, operands: AttentionOperands, length: Value) -> tuple[Value, Value]:

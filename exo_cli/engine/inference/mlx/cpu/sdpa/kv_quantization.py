@@ -112,7 +112,7 @@ def _emit_rotation(emitter: Emitter, source: Pointer, target: Pointer, width: in
 def _select_scale(emitter: Emitter, features: Value, bits: int, scratch: Pointer) -> Value:
     """Try a few float16 scales for a group of features, and return the scale with the least squared rounding error."""
     minimum = features.reduce(Value.at_most)
-    maximum = features.reduce(Value.at_least)
+    maximum = features.reduce_max()
     minimum_has_larger_magnitude = maximum.less_than(minimum * -1.0)
     extreme_feature = maximum.replace(minimum_has_larger_magnitude, minimum)
     # Each candidate scale maps the extreme feature to a point near the lowest level: -7, -7.5, -8 or -8.5 for 4 bits.

@@ -14,7 +14,7 @@ Operations on a `Value` or a `Pointer` emit LLVM IR. `a.at_least(b)` is max(a, b
 import math
 from functools import cache
 
-from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit
+from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable, jit, where
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import INT, LONG, CompiledKernel
 from exo_cli.engine.inference.mlx.cpu.codegen.strided import vector_lanes
 from exo_cli.engine.inference.mlx.cpu.sdpa.attention_blocks import (
@@ -36,7 +36,6 @@ from exo_cli.engine.inference.mlx.cpu.sdpa.attention_operands import (
     AttentionOperands,
     count_vector_registers,
     softmax_weight,
-    where,
 )
 from exo_cli.engine.inference.mlx.cpu.sdpa.quantized_blocks import create_block_emitter
 
