@@ -23,7 +23,7 @@ class MarkdownPainter:
     """Updates the terminal as a document grows. Between updates, the cursor is on the line below the text.
 
     A block is a top-level Markdown element, such as a paragraph. It is complete once no later text can change it.
-    A rendered line is committed once it has been printed for good. The lines after the committed ones are live: each
+    A rendered line is committed once it will no longer be redrawn. The lines after the committed ones are live: each
     update erases and redraws them. A line wraps onto one or more terminal rows.
     """
 

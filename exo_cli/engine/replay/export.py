@@ -112,7 +112,7 @@ class ExportWriter:
         if self.redaction is not None:
             header = self.redaction.redact_header(header, state)  # This also computes a new, valid state hash.
             update = {"version": __version__}
-            if diverged:  # A valid hash would hide the mismatch from whoever replays the export.
+            if diverged:  # A valid hash would hide the mismatch when the export is replayed.
                 update["state_hash"] = _MISMATCHED_HASH
             header = header.model_copy(update=update)
         self.has_header = True
@@ -162,7 +162,7 @@ class ExportFold(LogFold):
         is_past_range = self.is_done  # An earlier line has reached the last index to export.
         is_in_range = self._writer.has_reached_range and not is_past_range
         had_hash_mismatch = self.diverged
-        super().feed(line, size)  # This sets `diverged` for good if the line's state hash is wrong.
+        super().feed(line, size)  # This sets `diverged` permanently if the line's state hash is wrong.
         is_first_hash_mismatch = self.diverged and not had_hash_mismatch
         if isinstance(line, SegmentHeader):
             self._last_header = line

@@ -223,7 +223,7 @@ class RecordedScheduler(Scheduler):
 
 def _infer_noop_from_state(state: State, command: PlaceInstance | RestartInstance, command_id: str) -> bool:
     """Return whether `state` shows that a command without events was a no-op, rather than being rejected."""
-    if isinstance(command, RestartInstance):  # A restart is rejected only if the instance is gone or failed for good.
+    if isinstance(command, RestartInstance):  # A restart is rejected only if the instance is gone or failed terminally.
         failures = state.failures.get(command.instance_id)
         has_failed_for_good = failures is not None and failures.terminal
         return command.instance_id in state.instances and not has_failed_for_good

@@ -370,7 +370,7 @@ class RecordingReplayer:
         self.steps += 1
         if step.open_streams is not None:  # A live node sets this count directly, so no input carries it.
             self.replica.context.open_streams = step.open_streams
-        # This scheduler reuses the recorded placement decisions. It is None if the replica makes those decisions anew.
+        # This scheduler reuses the recorded placement decisions. It is None if the replica recomputes those decisions.
         recorded_scheduler = self._recorded_scheduler
         if recorded_scheduler is not None:
             recorded_scheduler.begin_step(step.effects)

@@ -276,7 +276,7 @@ def _cut_superseded_outages(incident: Incident, incidents: Sequence[Incident]) -
         if (superseding := _find_superseding_incident(outage, faults_ended_at, incidents)) is not None:
             superseded_at = max(faults_ended_at, superseding.start, key=lambda position: position.index)
             outages.append(replace(outage, status="superseded", end=superseded_at))
-        elif incident.is_retired and outage.end is None:  # The node has left for good, and the model is still down.
+        elif incident.is_retired and outage.end is None:  # The node has left permanently, and the model is still down.
             yield _build_departure_incident(outage, departed_node_id=incident.node_id, departed_at=faults_ended_at)
             outages.append(replace(outage, status="superseded", end=faults_ended_at))
         else:
@@ -285,7 +285,7 @@ def _cut_superseded_outages(incident: Incident, incidents: Sequence[Incident]) -
 
 
 def _build_departure_incident(outage: Outage, departed_node_id: str, departed_at: Position) -> Incident:
-    """Return an incident for a model that is still down after its node has left the cluster for good."""
+    """Return an incident for a model that is still down after its node has left the cluster permanently."""
     message = f"it ran on {departed_node_id}, which is no longer a member"
     # `node_id` is empty because no current member is at fault. `root_cause` is only a broad category.
     incident = Incident("placement_pending", root_cause="other", start=departed_at, node_id="", cause=message)

@@ -251,7 +251,7 @@ def _cancel_tasks(view: PlannerView) -> Iterator[Action]:
 
 
 def _shut_down_runners(view: PlannerView) -> Iterator[Action]:
-    """Yield a `Shutdown` for each local runner that must stop and has not been told to yet."""
+    """Yield a `Shutdown` for each local runner that must stop and is not yet shutting down."""
     for runner in view.local.runners.values():
         if runner.pending_command != "Shutdown" and _should_shut_down(view, runner):
             keeps_weights = _may_keep_weights(view, runner)  # This lets a restarted runner skip loading the model.

@@ -261,7 +261,7 @@ class SinglePoolProposer:
         largest_first = sorted(self._list_members(group, context_tokens), key=lambda member: -member.usable_bytes)
         n_nodes = self._choose_node_count(largest_first, sizes)
         chosen_ids = tuple(member.node_id for member in largest_first[:n_nodes])
-        members = self._list_members(chosen_ids, context_tokens)  # List them anew: budgets depend on the other ranks.
+        members = self._list_members(chosen_ids, context_tokens)  # List them again: budgets depend on the other ranks.
         # Lift each rank's layer limit, since the model is not expected to fit.
         capacities = [replace(capacity, max_layers=n_layers) for capacity in self._list_capacities(members)]
         ranges = split_layers(capacities, speeds=None, n_layers=n_layers, rules=problem.rules)

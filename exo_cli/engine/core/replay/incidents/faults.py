@@ -180,7 +180,7 @@ class Incident:
         is_timeout: Whether a runner or download failed because it made no progress.
         condition: The logged impairment, if `kind` is "condition". `exposed` has the model of each affected instance.
         awaited_ids: The absent nodes that must rejoin before the condition counts as ended.
-        is_retired: Whether the fault ended because its machine left the cluster for good.
+        is_retired: Whether the fault ended because its machine left the cluster permanently.
         member_ids: The nodes that were expected to run when a node went down.
         occurrences: The incidents that a recurring one consists of.
     """

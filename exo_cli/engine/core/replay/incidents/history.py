@@ -129,7 +129,7 @@ class FaultHistory:
                         outage.status = "recovered"
                         outage.end = instance.deleted  # The log position of the deletion.
         elif instance.delete_reason == DeleteReason.NODE_LOST:
-            outage.status = "unplaced"  # Nobody asked for this deletion, so the outage lasts until the model is back.
+            outage.status = "unplaced"  # The deletion was not requested, so the outage lasts until the model is back.
         else:
             outage.status = "deleted"
             outage.end = instance.deleted

@@ -140,7 +140,7 @@ def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
 
 
 def _build_gone_node_incident(history: FaultHistory, signal: Signal, now: Position) -> Incident:
-    """Return the incident of a node that left the cluster for good, was stopped, or was lost."""
+    """Return the incident of a node that left the cluster permanently, was stopped, or was lost."""
     node_id = signal.node_id
     reason = signal.detail
     if reason in _LEFT_FOR_GOOD_REASONS:
@@ -170,7 +170,7 @@ def _find_max_detection_delay(history: FaultHistory, reason: str, now: Position)
 
 
 def _clear_incidents_of_departed_node(history: FaultHistory, node_id: str, now: Position) -> None:
-    """Clear every incident that involves a node that has left the cluster for good, or waits for it to rejoin.
+    """Clear every incident that involves a node that has left the cluster permanently, or waits for it to rejoin.
 
     A recent stop of the node is reclassified as its departure, and is deleted if no model went down.
     """

@@ -40,7 +40,7 @@ class Operation:
         """Return the steps that fill the contiguous `outputs`. The contents of all buffers are still undefined.
 
         If the steps point to an extra array, keep that array alive in an attribute. The caller keeps this object alive.
-        Allocate such an array anew in each call, because the caller may also plan shallow copies of this object.
+        Allocate such an array in each call, because the caller may also plan shallow copies of this object.
         """
         raise NotImplementedError
 

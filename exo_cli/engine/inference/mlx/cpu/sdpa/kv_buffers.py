@@ -143,7 +143,7 @@ def _reserve_in_chunked_cache(
 ) -> None:
     """Reserve `n_new` positions after the first `n_tokens` of a sequence, in a cache that needs only its last chunk.
 
-    Dropping older positions copies the buffers, so it is put off until the buffers are full.
+    Dropping older positions copies the buffers, so it is deferred until the buffers are full.
     """
     n_stored = n_tokens - layer_cache.start_position  # The positions before `start_position` were dropped earlier.
     if n_stored + n_new > capacity:
