@@ -215,10 +215,10 @@ def append_between_the_voting_rounds(patch):
     original = Election.handle_vote_request
 
     def handle_vote_request(self, request, body, now, effects):
-        if not body.trial:
+        if not body.is_pre_vote:
             return original(self, request, body, now, effects)
         granted = self._may_vote_for(request.envelope.source, body, now.seconds)
-        return VoteResponse(term=body.term, trial=True, granted=granted, taken=self.term)
+        return VoteResponse(term=body.term, is_pre_vote=True, granted=granted, voter_term=self.term)
 
     patch.setattr(Election, "handle_vote_request", handle_vote_request)
 

@@ -17,8 +17,6 @@ without an election, at the first term of a higher epoch. A *strict* cluster wai
 A partition can therefore have a master on each side, and each is the other's *rival*. When it heals, the master with
 more followers (on a tie, the earlier one) continues, in a higher epoch than its rival. The rival steps down and reports
 the acknowledged commands that were rolled back.
-
-In messages, `trial` marks a pre-vote. `leads` counts a master and its live followers, and is 0 for any other sender.
 """
 
 from collections.abc import Collection
@@ -251,7 +249,9 @@ class Election:
         """Send the campaign's vote request to each of `voters` that is another node with a known address."""
         context = self._context
         state = self._context.state
-        request = VoteRequest(term=campaign.term, last_term=state.term, last_index=state.index, trial=campaign.pre_vote)
+        request = VoteRequest(
+            term=campaign.term, last_term=state.term, last_index=state.index, is_pre_vote=campaign.pre_vote
+        )
         addresses = context.membership.peer_addresses(state, context.node_id)
         # Also ask peers that are not members. In a strict (quorum-only) cluster, a node that was removed for being
         # unreachable remains a voter, and it cannot rejoin until a master is elected.
@@ -266,19 +266,19 @@ class Election:
     def handle_vote_request(
         self, request: RequestReceived, body: VoteRequest, now: Now, effects: Effects
     ) -> VoteResponse:
-        """Grant or deny a vote or pre-vote, and tell the candidate this node's current term (in `taken`).
+        """Grant or deny a vote or pre-vote, and tell the candidate this node's current term (in `voter_term`).
 
         A master steps down when it grants either.
         """
         candidate = request.envelope.source
-        is_pre_vote = body.trial
+        is_pre_vote = body.is_pre_vote
         granted = self._may_vote_for(candidate, body, now.seconds)
         if granted and not is_pre_vote:
             self._persist_vote(body.term, candidate, effects)
             self._current_campaign = None
         if granted and self._context.is_master:
             self._transitions.step_down(_UNKNOWN_MASTER_ADDRESS, now, effects)
-        return VoteResponse(term=body.term, trial=is_pre_vote, granted=granted, taken=self.term)
+        return VoteResponse(term=body.term, is_pre_vote=is_pre_vote, granted=granted, voter_term=self.term)
 
     def _may_vote_for(self, candidate: str, body: VoteRequest, now: float) -> bool:
         state = self._context.state
@@ -296,8 +296,8 @@ class Election:
 
     def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
         """Remember the voter's current term, and count its vote if it was granted for the current round."""
-        voter_term = body.taken
-        is_pre_vote = body.trial
+        voter_term = body.voter_term
+        is_pre_vote = body.is_pre_vote
         self._highest_voter_term = max(self._highest_voter_term, voter_term)
         campaign = self._current_campaign
         if campaign is None or not body.granted:
@@ -407,7 +407,7 @@ class Election:
             return
         self._rival_followers.clear()  # only a master tracks the followers of rivals
         context.follower.add_peer(heartbeat.address)
-        if heartbeat.leads:  # the sender is a master
+        if heartbeat.follower_count:  # the sender is a master
             # A later term wins only within an epoch. A master in a higher epoch may still lose to the current master.
             supersedes_master = heartbeat.term > self.term and term_epoch(heartbeat.term) == term_epoch(self.term)
             replaces_lost_master = heartbeat.term >= self.term and not self.has_master(now.seconds)
@@ -438,7 +438,7 @@ class Election:
     def _is_from_follower_in_higher_epoch(self, heartbeat: PeerHeartbeat) -> bool:
         """Return whether the sender is a follower in a higher epoch than the term that this master has started."""
         context = self._context
-        is_follower = heartbeat.leads == 0  # only a master has a follower count
+        is_follower = heartbeat.follower_count == 0  # only a master has a follower count
         return is_follower and context.term_started and term_epoch(heartbeat.term) > term_epoch(context.log.term)
 
     def resolve_master_conflict(self, source: str, other: Hello | PeerHeartbeat, now: Now, effects: Effects) -> None:
@@ -450,7 +450,7 @@ class Election:
             return  # this master has not yet proposed the first record of its term
         own_term = self._context.log.term
         is_peer_term_higher = other.term > own_term
-        is_peer_master = other.leads != 0
+        is_peer_master = other.follower_count != 0
         if term_epoch(other.term) != term_epoch(own_term):
             if is_peer_master or is_peer_term_higher:
                 self._resolve_epoch_conflict(source, other, now, effects)
@@ -475,7 +475,7 @@ class Election:
         current terms are not compared, because either node may have raised its term on seeing the other.
         """
         own_group_size = len(self._progress.match_indexes(now))  # this master and its live followers
-        peer_group_size = other.leads  # the peer and its live followers, or 0 if the peer is not a master
+        peer_group_size = other.follower_count  # the peer and its live followers, or 0 if the peer is not a master
         if own_group_size != peer_group_size:
             return own_group_size > peer_group_size
         peer_master_since_term = other.since

@@ -320,8 +320,8 @@ class Follower:
             address=self.address,
             facts=self.facts,
             term=self.term,
-            leads=self.follower_count,  # this node and its live followers, or 0 if it is not master
-            since=self.master_since_term,  # the term in which this node became master
+            follower_count=self.follower_count,
+            since=self.master_since_term,
         )
 
     def _has_inflight(self, kind: type[Message]) -> bool:

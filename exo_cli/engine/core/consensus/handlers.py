@@ -95,7 +95,7 @@ class PeerMessageHandler:
         peer.unreachable_peers = frozenset(body.misses)
         peer.term = body.term
         peer.head = body.head
-        peer.follower_count = body.leads
+        peer.follower_count = body.follower_count
         peer.is_client = body.is_client
         peer.conditions = tuple(condition for condition in body.conditions if condition.observer_id == envelope.source)
         self._election.handle_peer_heartbeat(envelope, body, now, effects)
@@ -111,7 +111,7 @@ class PeerMessageHandler:
         if isinstance(body, Heartbeat):
             follower.handle_heartbeat(body, context.state.term, now, effects)
             if follower.link.log_matches:  # Otherwise the master's indexes may denote other records than ours.
-                context.set_fully_replicated_index(body.held)  # `held` is the highest index that every member has
+                context.set_fully_replicated_index(body.fully_replicated_index)
             self._verify_state_hash(body, effects)
             self._check_own_membership(now, effects)
         elif follower.check_log_match(body.term, context.state.term, effects):
@@ -493,7 +493,7 @@ class PeerRequestHandler:
     ) -> Welcome:
         """Answer a `Hello`. Probe its sender if it is another cluster's master, and otherwise track it as a peer."""
         context = self._context
-        is_sender_master = hello.leads > 0  # `leads` counts the nodes that follow the sender, including itself
+        is_sender_master = hello.follower_count > 0
         if is_sender_master and envelope.cluster != context.cluster_id:  # The two clusters may merge.
             self._merger.probe_other_master(hello.address)
             may_merge = self._merger.can_merge_with(hello.address)

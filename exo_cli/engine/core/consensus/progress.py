@@ -44,8 +44,8 @@ class ProgressTracker:
             head=context.state.index,  # the last log index that this node has
             memory_available_bytes=context.facts.memory_available_bytes,
             open_streams=context.open_streams,
-            leads=follower_count,  # how many nodes this node leads as master
-            since=context.master_since_term,  # the term in which this node became master
+            follower_count=follower_count,
+            since=context.master_since_term,
             busy=self.reported_busy_instances[:MAX_REPORTED_BUSY] or None,
             misses=tuple(unreachable[:MAX_REPORTED_UNREACHABLE]),  # members that are silent or have lost the master
             conditions=context.conditions.own,  # the impairments that this node observes
@@ -65,7 +65,7 @@ class ProgressTracker:
             term=self._context.log.term,
             master=self._context.node_id,
             head=state.index,
-            held=self._context.fully_replicated_index,
+            fully_replicated_index=self._context.fully_replicated_index,
             hash_index=None if self._cached_hash is None else state.index,
             state_hash=self._cached_hash,
         )

@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field
 class FrozenModel(BaseModel):
     """Base of serialized types: immutable, with unknown fields rejected. Union members are tagged by `type`."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid")
+    model_config = ConfigDict(frozen=True, extra="forbid", validate_by_name=True, serialize_by_alias=True)
 
 
 _T = TypeVar("_T")
@@ -19,6 +19,11 @@ _T = TypeVar("_T")
 def omitted_if_unset(default: _T) -> _T:
     """Declare a field that is serialized only when it is truthy, so that older logs keep their bytes and hashes."""
     return Field(default=default, exclude_if=not_)
+
+
+def stored_as(name: str) -> object:
+    """Annotate a renamed field with the name that it keeps in messages and files."""
+    return Field(alias=name)
 
 
 def is_none(value: object) -> bool:

@@ -15,7 +15,7 @@ from exo_cli.engine.core.chunks import MAX_STREAMS_PER_POLL, Frame
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.health import MAX_CONDITIONS, Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none, stored_as
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.model_sharing import FetchStatus
 from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration, Routing
@@ -36,14 +36,14 @@ _PAYLOAD_SEPARATOR = b"\0"  # separates JSON from a binary payload; NUL never oc
 class Hello(FrozenModel):
     """A request to join or rejoin a cluster.
 
-    `term` is the latest term that the sender participates in. See `PeerHeartbeat` for `leads` and `since`.
+    `term` is the latest term that the sender participates in. See `PeerHeartbeat` for `follower_count` and `since`.
     """
 
     type: Literal["Hello"] = "Hello"
     address: str = Field(max_length=256)
     facts: NodeFacts
     term: int = -1
-    leads: int = 0
+    follower_count: Annotated[int, stored_as("leads")] = 0
     since: int = -1
 
 
@@ -148,23 +148,23 @@ class Vote(FrozenModel):
 
 
 class VoteRequest(FrozenModel):
-    """A candidate's request for a vote in `term`, with its last log position. `trial` marks a pre-vote."""
+    """A candidate's request for a vote in `term`, with its last log position."""
 
     type: Literal["AskVote"] = "AskVote"
     term: int
     last_term: int
     last_index: int
-    trial: bool
+    is_pre_vote: Annotated[bool, stored_as("trial")]
 
 
 class VoteResponse(FrozenModel):
-    """The response to a `VoteRequest`. `taken` is the latest term that the voter participates in."""
+    """The response to a `VoteRequest`. `voter_term` is the latest term that the voter participates in."""
 
     type: Literal["Voted"] = "Voted"
     term: int
-    trial: bool
+    is_pre_vote: Annotated[bool, stored_as("trial")]
     granted: bool
-    taken: int = -1
+    voter_term: Annotated[int, stored_as("taken")] = -1
 
 
 class CommandResult(FrozenModel):
@@ -202,14 +202,14 @@ class LogBatch(FrozenModel):
 class Heartbeat(FrozenModel):
     """The master's heartbeat: its head index and, periodically, the state hash at `hash_index`.
 
-    `held` is the highest index replicated to every live node.
+    `fully_replicated_index` is the highest index replicated to every live node.
     """
 
     type: Literal["Heartbeat"] = "Heartbeat"
     term: int
     master: Identifier
     head: int
-    held: int = -1
+    fully_replicated_index: Annotated[int, stored_as("held")] = -1
     hash_index: int | None = None
     state_hash: str | None = None
 
@@ -218,7 +218,7 @@ class PeerHeartbeat(FrozenModel):
     """The heartbeat that every node publishes: its address, log position and load.
 
     Attributes:
-        leads: If the sender is master, the number of nodes that follow it, including itself; otherwise 0.
+        follower_count: If the sender is master, the number of nodes that follow it, including itself; otherwise 0.
         since: The term in which the sender became master.
         busy: The instances with running requests for which the sender is rank 0, or None if there are none.
         misses: The nodes that the sender receives no heartbeats from, or that have lost contact with the master.
@@ -232,7 +232,7 @@ class PeerHeartbeat(FrozenModel):
     head: int
     memory_available_bytes: int = 0
     open_streams: int = 0
-    leads: int = 0
+    follower_count: Annotated[int, stored_as("leads")] = 0
     since: int = -1
     busy: tuple[Identifier, ...] | None = Field(default=None, max_length=MAX_REPORTED_BUSY)
     misses: tuple[Identifier, ...] = Field(default=(), max_length=MAX_REPORTED_UNREACHABLE)

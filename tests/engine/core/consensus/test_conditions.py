@@ -117,7 +117,7 @@ def test_new_master_takes_over_the_logged_lag(observer):
 
 @pytest.mark.parametrize("kind", [ConditionKind.MEMORY_PRESSURE, ConditionKind.LOG_UNWRITABLE])
 def test_voter_grants_no_vote_while_it_cannot_write(kind):
-    voter, body = make_voter("a"), VoteRequest(term=4, last_term=3, last_index=20, trial=True)
+    voter, body = make_voter("a"), VoteRequest(term=4, last_term=3, last_index=20, is_pre_vote=True)
     voter.step(ConditionsChanged((make_condition(kind),)))
     request = RequestReceived(make_voter("b").replica.build_envelope(body), None)
     response = voter.replica.election.handle_vote_request(request, body, at(voter.seconds), Effects())

@@ -27,7 +27,7 @@ from tests.support.replica_harness import PAST_SUSPECT_SECONDS, ReplicaHarness, 
 
 def request_vote(node: ReplicaHarness, *, term=4, last_term=3, last_index=20, pre_vote=False, source="b") -> bool:
     """Return whether `node` grants the vote, asserting that only a granted real vote is persisted."""
-    request = VoteRequest(term=term, last_term=last_term, last_index=last_index, trial=pre_vote)
+    request = VoteRequest(term=term, last_term=last_term, last_index=last_index, is_pre_vote=pre_vote)
     effects = node.replica.step(
         RequestReceived(ReplicaHarness(source, (), make_voter_state()).replica.build_envelope(request), "q"),
         node._now(),
@@ -92,7 +92,7 @@ def grant_vote(node: ReplicaHarness, source: str) -> Effects:
         if isinstance(send, SendRequest) and isinstance(send.message, VoteRequest)
     ][-1:]
     assert isinstance(last_request.message, VoteRequest)
-    response = VoteResponse(term=last_request.message.term, trial=last_request.message.trial, granted=True)
+    response = VoteResponse(term=last_request.message.term, is_pre_vote=last_request.message.is_pre_vote, granted=True)
     return node.step(
         ResponseReceived(
             last_request.request_id, ReplicaHarness(source, (), make_voter_state()).replica.build_envelope(response)
@@ -102,9 +102,9 @@ def grant_vote(node: ReplicaHarness, source: str) -> Effects:
 
 def test_lost_master_is_replaced_after_pre_vote_and_vote():
     node = make_voter()
-    assert [request.trial for request in get_vote_requests(node.tick())] == [True, True]
+    assert [request.is_pre_vote for request in get_vote_requests(node.tick())] == [True, True]
     assert node.replica.election.last_vote == Vote(), "a pre-vote is not persisted"
-    assert [request.trial for request in get_vote_requests(grant_vote(node, "b"))] == [False, False]
+    assert [request.is_pre_vote for request in get_vote_requests(grant_vote(node, "b"))] == [False, False]
     assert node.replica.election.last_vote == Vote(term=4, candidate="a")
     assert not node.replica.is_master
     grant_vote(node, "b")
@@ -122,7 +122,7 @@ def test_late_pre_vote_response_does_not_count_as_vote():
         if isinstance(send, SendRequest) and isinstance(send.message, VoteRequest)
     ][-1:]
     grant_vote(node, "b")
-    response = VoteResponse(term=4, trial=True, granted=True)
+    response = VoteResponse(term=4, is_pre_vote=True, granted=True)
     node.step(
         ResponseReceived(
             stale_request.request_id, ReplicaHarness("c", (), make_voter_state()).replica.build_envelope(response)
@@ -141,10 +141,14 @@ def test_isolated_node_becomes_master_in_new_epoch():
 
 
 def make_peer_heartbeat(
-    term: int, *, leads: int = 0, source: str = "b", head: int = 20, since: int | None = None
+    term: int, *, follower_count: int = 0, source: str = "b", head: int = 20, since: int | None = None
 ) -> MessageReceived:
     body = PeerHeartbeat(
-        address=f"{source}:7101", term=term, head=head, leads=leads, since=term if since is None else since
+        address=f"{source}:7101",
+        term=term,
+        head=head,
+        follower_count=follower_count,
+        since=term if since is None else since,
     )
     return MessageReceived(ReplicaHarness(source, (), make_voter_state()).replica.build_envelope(body))
 
@@ -170,7 +174,7 @@ def elect_master(*, followers: tuple[str, ...]) -> ReplicaHarness:
 
 
 @pytest.mark.parametrize(
-    ("followers", "term", "leads", "stays_master"),
+    ("followers", "term", "follower_count", "stays_master"),
     [
         ((), 5, 1, False),  # the rival was elected later
         (("b", "c"), 5, 1, False),
@@ -180,9 +184,9 @@ def elect_master(*, followers: tuple[str, ...]) -> ReplicaHarness:
         ((), next_epoch_term(3, "c"), 2, False),
     ],
 )
-def test_split_brain_winner_keeps_highest_term(followers, term, leads, stays_master):
+def test_split_brain_winner_keeps_highest_term(followers, term, follower_count, stays_master):
     node = elect_master(followers=followers)
-    node.step(make_peer_heartbeat(term, leads=leads, source="c" if "c" not in followers else "b"))
+    node.step(make_peer_heartbeat(term, follower_count=follower_count, source="c" if "c" not in followers else "b"))
     assert node.replica.is_master == stays_master
     if stays_master:
         assert node.replica.context.log.term >= max(4, term)
@@ -192,7 +196,7 @@ def test_split_brain_tie_break_uses_initial_term():
     """Comparing current terms would let both masters outbid each other forever."""
     for since, stays_master in ((3, False), (5, True)):
         node = elect_master(followers=())
-        node.step(make_peer_heartbeat(next_epoch_term(4, "c"), leads=1, source="c", since=since))
+        node.step(make_peer_heartbeat(next_epoch_term(4, "c"), follower_count=1, source="c", since=since))
         assert node.replica.is_master == stays_master
 
 
@@ -228,8 +232,8 @@ def test_successor_campaigns_immediately_despite_live_master():
     node = ReplicaHarness("b", (), make_state_with_successor(voters=("a",), master="a")).start()
     node.replica.follower.link.phase = "following"
     node.replica.context.record_master_contact(node.seconds)
-    assert [request.trial for request in get_vote_requests(node.tick())] == [True]
-    assert [request.trial for request in get_vote_requests(grant_vote(node, "a"))] == [False]
+    assert [request.is_pre_vote for request in get_vote_requests(node.tick())] == [True]
+    assert [request.is_pre_vote for request in get_vote_requests(grant_vote(node, "a"))] == [False]
     grant_vote(node, "a")
     assert node.replica.is_master, "the only voter's vote is a quorum"
     assert (node.replica.state.master, node.replica.state.successor) == ("b", "")
@@ -256,11 +260,11 @@ def test_successor_needs_the_pre_vote_of_a_live_master_and_asks_for_it_last(vote
 
     def list_asked(effects):
         sends = [send for send in effects.messages if isinstance(send, SendRequest)]
-        return [send.address[0] for send in sends if isinstance(send.message, VoteRequest) and send.message.trial]
+        return [send.address[0] for send in sends if isinstance(send.message, VoteRequest) and send.message.is_pre_vote]
 
     assert list_asked(node.tick()) == first_asked
     assert list_asked(grant_vote(node, "c")) == ["a"]
-    assert {request.trial for request in get_vote_requests(grant_vote(node, "a"))} == {False}
+    assert {request.is_pre_vote for request in get_vote_requests(grant_vote(node, "a"))} == {False}
 
 
 def test_transfer_blocks_other_candidates_until_timeout_or_successor_loss():

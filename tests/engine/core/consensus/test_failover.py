@@ -56,7 +56,7 @@ def test_denied_candidate_retries_above_voter_term():
     node = make_voter()
     node.tick()
     request = get_sent_requests(node, VoteRequest)[0]
-    response = VoteResponse(term=4, trial=True, granted=False, taken=7)
+    response = VoteResponse(term=4, is_pre_vote=True, granted=False, voter_term=7)
     node.step(
         ResponseReceived(
             request.request_id, ReplicaHarness("b", (), make_voter_state()).replica.build_envelope(response)
@@ -156,7 +156,7 @@ def test_candidate_ignores_votes_after_log_term_advances():
     stale_request = get_sent_requests(node, VoteRequest)[0]
     node.replica.context.log.term = 4  # records from term 4 arrived, but the append failed
     for pre_vote in (True, False):
-        response = VoteResponse(term=4, trial=pre_vote, granted=True)
+        response = VoteResponse(term=4, is_pre_vote=pre_vote, granted=True)
         node.step(
             ResponseReceived(
                 stale_request.request_id, ReplicaHarness("b", (), make_voter_state()).replica.build_envelope(response)
@@ -207,7 +207,7 @@ def test_deposed_master_retries_hello_after_timeout():
     node = ReplicaHarness("a").start()
     peer_state = make_voter_state()
     peer_state.cluster_id = node.replica.state.cluster_id
-    hello = Hello(address="b:7101", facts=make_node_facts("b"), term=9, leads=2, since=9)
+    hello = Hello(address="b:7101", facts=make_node_facts("b"), term=9, follower_count=2, since=9)
     node.step(RequestReceived(ReplicaHarness("b", (), peer_state).replica.build_envelope(hello), "q"))
     assert not node.replica.is_master
     node.step(ResponseReceived(get_sent_requests(node, Hello)[0].request_id, None, "timeout"))
