@@ -59,7 +59,7 @@ help:
 	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
 	@echo "make soak     kill and pause real nodes under load: make soak MINUTES=10"
 	@echo "make bench    run the benchmarks"
-	@echo "make docs     regenerate the reference, man pages and completions"
+	@echo "make docs     regenerate the reference, man pages and JSON Schemas"
 	@echo "make site     build the manual as a searchable site in build/site"
 	@echo "make lock     regenerate requirements/; UPGRADE=1 upgrades the pins"
 	@echo "make clean    remove the environment, build output and caches"

@@ -220,6 +220,8 @@ class HelpStub(TyperCommand):
 class LazyGroup(TyperGroup):
     """Root group of built-in and plugin commands that imports only the one being run."""
 
+    alias_names = tuple(ALIASES)
+
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the built-in command names in table order, followed by the plugin names."""
         return [*BUILTIN_COMMANDS, *(plugin.name for plugin in _active_plugins(ctx))]
@@ -393,7 +395,8 @@ def main(argv: list[str]) -> int:
     except ExoError as error:
         from exo_cli.cmdutil.typed_arguments import complete_hints
 
-        error.hints = complete_hints(error, argv)
+        with suppress(InternalError, OSError):  # Without the command table, still report the original error.
+            error.hints = complete_hints(error, argv)
         return _report_error(host, error)
     except Exception as error:
         return _report_error(host, _convert_missing_library(error) or _record_bug(error))
@@ -447,9 +450,11 @@ def run_command(host: Host, argv: list[str]) -> int:
 
 def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     """Convert a typer parse error to a UsageError, naming the config source of the value if it has one."""
+    from exo_cli.cmdutil.typed_arguments import CommandLine
+
     context: Any = getattr(error, "ctx", None)
     message = _reword_typer_message(error.format_message())
-    command_path = context.command_path if context else _find_command_path(argv)
+    command_path = context.command_path if context else " ".join(["exo", *CommandLine.parse(argv).path])
     parameter = getattr(error, "param", None)
     setting_source = option_source(context, parameter.name) if context and parameter else None
 
@@ -471,20 +476,6 @@ def _reword_typer_message(message: str) -> str:
         return "missing command"
     message = message.replace("Value error, ", "").replace("Input should be ", "should be ")  # pydantic's phrasing
     return message[:1].lower() + message[1:].rstrip(".")
-
-
-def _find_command_path(argv: Sequence[str]) -> str:
-    """Derive the command path from argv, for parse errors that carry no context."""
-    from exo_cli.completion.command_table import TABLE as TREE
-
-    path = "exo"
-    node = TREE
-    for arg in argv:
-        if arg not in node["commands"]:
-            break
-        path = f"{path} {arg}"
-        node = node["commands"][arg]
-    return path
 
 
 def _wants_json(argv: Sequence[str]) -> bool:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.completion.command_table import ALIAS_TABLE, ALIASES, TABLE
+from exo_cli.commands import ALIASES
+from exo_cli.completion.table import load_command_table
 
 ROOT = Path(__file__).parents[1]
 PAGES = [
@@ -67,8 +68,8 @@ def find_unknown_words(command):
     name, *words = re.sub(r"\"[^\"]*\"|'[^']*'", "TEXT", command).partition(" -- ")[0].split()
     if name in EXAMPLE_PLUGINS:
         return []
-    alias_options = ALIAS_TABLE[name]["options"] if name in ALIAS_TABLE else {}
-    node, previous, unknown = TABLE, "", []
+    alias_options = load_command_table()["aliases"][name]["options"] if name in load_command_table()["aliases"] else {}
+    node, previous, unknown = load_command_table(), "", []
     for word in (*ALIASES.get(name, name).split(), *words):
         if word in node["commands"]:
             node = node["commands"][word]
@@ -111,7 +112,11 @@ def test_commands_and_their_options_exist():
 
 
 def test_options_that_stand_alone_exist():
-    known = list_options(TABLE) | list_options({"options": {}, "commands": ALIAS_TABLE}) | FOREIGN_OPTIONS
+    known = (
+        list_options(load_command_table())
+        | list_options({"options": {}, "commands": load_command_table()["aliases"]})
+        | FOREIGN_OPTIONS
+    )
     code = [(page.name, line) for page in MANUAL for line in list_code(page.read_text())]
     options = [(name, match[0]) for name, line in code if (match := re.match(r"--[a-z][\w-]*", line))]
     assert [(name, option) for name, option in options if option not in known] == []

@@ -50,7 +50,6 @@ def test_check_reports_stale_files_and_write_regenerates_them(tmp_path, monkeypa
     stderr = capsys.readouterr().err
     assert "man/man1/exo-place.1 is out of date; run: python -m exo_cli.manual write" in stderr
     assert "exo-gone.1" in stderr
-    assert "exo_cli/completion/command_table.py" in stderr
     assert "man/man7/exo-exit-codes.7: 6 is late, expected timeout" in stderr
     codes.write_text(codes.read_text().replace(".B 6 late", ".B 6 timeout"))
     assert manual.main(["write"]) == 0

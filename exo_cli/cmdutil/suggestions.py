@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from typing import Any
 
-from exo_cli.completion.command_table import TABLE
+from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.hints import Hint, quote
 
 _MIN_SIMILARITY = 0.75
@@ -51,7 +51,9 @@ def suggest_commands(name: str, arguments: Sequence[str], commands: Iterable[str
     """Return hints for an unknown command: exo's equivalent, a subcommand of that name, or a similar name."""
     if name in _FOREIGN_COMMANDS:
         return [hint.format(_join(arguments) or "MODEL") for hint in _FOREIGN_COMMANDS[name]]
-    subcommands = [f"{group} {name}" for group, command in TABLE["commands"].items() if name in command["commands"]]
+    subcommands = [
+        f"{group} {name}" for group, command in load_command_table()["commands"].items() if name in command["commands"]
+    ]
     matches = subcommands or get_close_matches(name, commands, cutoff=_MIN_SIMILARITY)
     return [f"exo {command} --help" for command in matches[:2]] or ["exo --help"]
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from exo_cli.completion.command_table import TABLE
+from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 
@@ -31,7 +31,7 @@ class CommandLine:
     path: list[str] = field(default_factory=list[str])
     arguments: list[str] = field(default_factory=list[str])
     options: list[tuple[str, list[str]]] = field(default_factory=list[tuple[str, list[str]]])
-    command: dict[str, Any] = field(default_factory=lambda: TABLE)
+    command: dict[str, Any] = field(default_factory=load_command_table)
 
     @classmethod
     def parse(cls, argv: Sequence[str]) -> "CommandLine":
@@ -121,7 +121,7 @@ def _choose_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
     A hint that suggests options and has room for the typed arguments gets them. For example, after
     `exo replay a.log --step`, the hint `exo replay LOG --events` gets `a.log`. Any other hint keeps its arguments.
     """
-    known_options = {*typed.command["options"], *TABLE["options"]}  # the subcommand's options and the global ones
+    known_options = {*typed.command["options"], *load_command_table()["options"]}
     if any(name not in known_options for name, _ in typed.options):
         return suggested.arguments  # `typed.arguments` is unreliable: it may include the unknown option's value.
     if suggested.options and _has_room_for_arguments(suggested, n_typed=len(typed.arguments)):

@@ -13,6 +13,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import FailedError, Host, NotFoundError, UsageError
+from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.system.software.installation import reinstall_command
 
@@ -85,6 +86,7 @@ def install(
         path.write_text(script)
     except OSError as error:
         raise FailedError(f"cannot write {path}: {error.strerror}", f"exo completion {shell}") from None
+    load_command_table()  # Generate it now, so that the first Tab is fast.
     host.console.info(f"wrote {path}")
     if rc_line:
         host.console.info(f"add this line to {'~/.zshrc' if shell is Shell.ZSH else '~/.bashrc'}:")

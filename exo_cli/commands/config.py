@@ -13,13 +13,12 @@ from typing import Annotated, Any, cast
 import typer
 
 from exo_cli.api import HeadersOption, Host, NotFoundError, OutputOption, UsageError
-from exo_cli.completion.command_table import TABLE
+from exo_cli.completion.table import load_command_table
 from exo_cli.config.settings import (
     Settings,
     SettingValue,
     config_files,
     get_settings,
-    iter_config_options,
     iter_keys,
     lookup_key,
     read_config,
@@ -166,7 +165,7 @@ def explain(
     """Show configured values and the variable or file that sets each."""
     host = Host.of(ctx)
     settings = get_settings(ctx)
-    option_kinds = dict(iter_config_options(TABLE))
+    option_kinds = load_command_table()["settings"]
     if key is not None:
         _lookup_option_kind(ctx, key)  # raises for an unknown key
     keys = [key] if key else list(option_kinds)
@@ -228,7 +227,7 @@ def _is_plugin_key(host: Host, key: str) -> bool:
 
 def _lookup_option_kind(ctx: typer.Context, key: str) -> str | tuple[str, ...] | None:
     """Return an option's type name, its tuple of choices, or None for a flag. Raises UsageError for an unknown key."""
-    option_kinds = dict(iter_config_options(TABLE))
+    option_kinds = load_command_table()["settings"]
     if key in option_kinds:
         return option_kinds[key]
     if _is_plugin_key(Host.of(ctx), key):

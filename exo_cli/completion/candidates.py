@@ -8,6 +8,8 @@ evaluate them.
 
 import sys
 
+from exo_cli.completion.table import load_command_table, write_cache
+
 TYPE_CHECKING = False  # importing typing would slow down completion
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -131,11 +133,10 @@ def find_candidates(
 
     For `--output=js`, the candidates are json and jsonl, and the text is "--output=". None stands for file names.
     """
-    from exo_cli.completion.command_table import TABLE
-
-    parsed = _ParsedWords(TABLE, words)
+    root = load_command_table()
+    parsed = _ParsedWords(root, words)
     if parsed.arguments and not parsed.command_names:  # An unknown command may be an Ollama alias, such as `run`.
-        parsed = _ParsedWords(_build_alias_root(parsed.arguments[0]), words)
+        parsed = _ParsedWords(root | {"commands": root["aliases"]}, words)
     command = parsed.command
     if parsed.awaited_value_kind is not None:  # The previous word is an option that takes a value.
         return _complete_option_value(parsed.awaited_value_kind, current)
@@ -153,27 +154,12 @@ def find_candidates(
 
 def _list_subcommands(command: "dict[str, Any]", plugins: "Callable[[], Candidates]") -> Candidates:
     """Return a command's subcommands with their help. The root also gets the Ollama-style aliases and plugins."""
-    from exo_cli.completion.command_table import ALIAS_TABLE, PLUGINS, TABLE
-
-    names = {name: child["help"] for name, child in command["commands"].items() if name not in PLUGINS}
-    if command is TABLE:
-        names |= {name: alias["help"] for name, alias in ALIAS_TABLE.items()} | dict(plugins())
+    names = {name: child["help"] for name, child in command["commands"].items()}
+    if command is load_command_table():
+        for name in command["plugins"]:  # Bundled plugins may be disabled.
+            del names[name]
+        names |= {name: alias["help"] for name, alias in command["aliases"].items()} | dict(plugins())
     return list(names.items())
-
-
-def _build_alias_root(name: str) -> "dict[str, Any]":
-    """Return a command table that has only the Ollama-style alias `name`, or the usual table if it is no alias."""
-    from exo_cli.completion.command_table import ALIAS_TABLE, ALIASES, TABLE
-
-    alias = ALIAS_TABLE.get(name)
-    if alias is None:
-        return TABLE
-    options = alias["options"]
-    if name != "ps":  # `ps` is a command of its own. The other aliases also accept their target's options.
-        target = _ParsedWords(TABLE, ALIASES[name].split()).command
-        options = target["options"] | options
-    command = alias | {"options": options, "commands": {}}
-    return TABLE | {"commands": {name: command}}
 
 
 def _filter_by_prefix(candidates: Candidates | None, prefix: str) -> Candidates | None:
@@ -221,9 +207,7 @@ def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
 
 
 def _complete_help_topic(words: list[str]) -> Candidates:
-    from exo_cli.completion.command_table import TABLE
-
-    topic = _ParsedWords(TABLE, words)
+    topic = _ParsedWords(load_command_table(), words)
     if topic.arguments:  # The words do not name a command.
         return []
     return [(name, child["help"]) for name, child in topic.command["commands"].items()]
@@ -231,10 +215,8 @@ def _complete_help_topic(words: list[str]) -> Candidates:
 
 def _complete_setting_value(setting: str, current: str) -> Candidates | None:
     """Return the candidate values of a `setting` of the form COMMAND.OPTION, or None to complete file names."""
-    from exo_cli.completion.command_table import TABLE
-
     *command_path, option = setting.split(".")
-    options = _ParsedWords(TABLE, command_path).command["options"]
+    options = _ParsedWords(load_command_table(), command_path).command["options"]
     if f"--{option}" not in options:
         return []
     _help, kind = options[f"--{option}"]
@@ -258,9 +240,7 @@ def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
     if kind == "catalog":  # a model from the built-in catalog, rather than one that the node has
         return _list_catalog("model")
     if kind == "setting":
-        from exo_cli.completion.command_table import SETTINGS
-
-        return [(key, "") for key in SETTINGS]
+        return [(key, "") for key in load_command_table()["settings"]]
     if kind == "nodes":  # one item of a comma-separated list of nodes
         return _complete_resource("node")
     if kind == "layers":  # one item of `--layers NODE=N,...`
@@ -293,7 +273,8 @@ def _complete_resource(kind: str) -> Candidates:
     cache = f"{paths.cache}/complete-{kind}"
     lines = _query_node(str(paths.control_socket), kind)
     if lines is not None:
-        _write_cache(cache, lines)
+        text = "\n".join(line.replace("\n", " ") for line in lines[:MAX_CANDIDATES])
+        write_cache(cache, text.encode(errors="replace"))
     elif kind == "stored" and not paths.control_socket.exists():
         lines = _list_stored_models()
     else:
@@ -368,20 +349,6 @@ def _list_catalog(kind: str) -> Candidates:
 
 def _classify_catalog_row(row: "dict[str, Any]") -> str:
     return "embedding-model" if "embedding" in row["purposes"] else "completion-model"
-
-
-def _write_cache(cache: str, lines: list[str]) -> None:
-    """Atomically save a node's response in the file `cache`, ignoring errors."""
-    import os
-
-    temp_path = f"{cache}.{os.getpid()}"
-    try:
-        os.makedirs(os.path.dirname(cache), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
-        with open(temp_path, "w", encoding="utf-8", errors="replace") as file:  # noqa: PTH123
-            file.write("\n".join(line.replace("\n", " ") for line in lines[:MAX_CANDIDATES]))
-        os.replace(temp_path, cache)  # noqa: PTH105
-    except OSError:
-        pass
 
 
 def _sanitize_description(text: str) -> str:

@@ -88,13 +88,14 @@ class Settings:
         for file, table in self.tables:
             if not table:
                 continue
-            from exo_cli.completion.command_table import TABLE
+            from exo_cli.completion.table import load_command_table
             from exo_cli.config.input_files import format_unknown_keys
 
-            known_keys = dict(iter_config_options(TABLE))
+            root = load_command_table()
+            known_keys = root["settings"]
             unknown_keys = [key for key in iter_keys(table) if key not in known_keys]
             if unknown_keys:
-                plugin_prefixes = tuple(f"{name}." for name in plugin_names() if name not in TABLE["commands"])
+                plugin_prefixes = tuple(f"{name}." for name in plugin_names() if name not in root["commands"])
                 unknown_keys = [key for key in unknown_keys if not key.startswith(plugin_prefixes)]
                 yield from format_unknown_keys(file, unknown_keys, known_keys)
 

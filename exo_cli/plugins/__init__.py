@@ -8,6 +8,7 @@ import os
 import sys
 
 from exo_cli.commands import COMMANDS
+from exo_cli.completion.table import write_cache
 
 TYPE_CHECKING = False  # importing typing would slow down completion
 if TYPE_CHECKING:
@@ -104,14 +105,8 @@ def find_entry_points() -> list[Plugin]:
         pass
 
     plugins = scan_entry_points(sys.path)
-    temp_path = f"{cache_path}.{os.getpid()}"
-    try:
-        os.makedirs(os.path.dirname(cache_path), mode=0o700, exist_ok=True)  # noqa: PTH103, PTH120
-        with open(temp_path, "w", encoding="utf-8") as file:  # noqa: PTH123
-            file.write("\n".join([key, *("\t".join(plugin.to_cache_row()) for plugin in plugins)]))
-        os.replace(temp_path, cache_path)  # noqa: PTH105
-    except OSError:
-        pass
+    rows = ["\t".join(plugin.to_cache_row()) for plugin in plugins]
+    write_cache(cache_path, "\n".join([key, *rows]).encode(errors="replace"))
     return plugins
 
 

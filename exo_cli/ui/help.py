@@ -171,10 +171,8 @@ def _write_sections(command: Any, path: str, ctx: Any, formatter: Any) -> None:
     if hasattr(command, "list_commands"):
         _write_subcommands(command, path, ctx, formatter)
     if not path:  # The top-level `exo --help`.
-        from exo_cli.completion.command_table import ALIASES
-
         with formatter.section("Ollama's commands"):
-            formatter.write_text(f"{', '.join(ALIASES)} (see exo COMMAND --help)")
+            formatter.write_text(f"{', '.join(command.alias_names)} (see exo COMMAND --help)")
     _write_parameters(command, path, ctx, formatter)
     if path in EXAMPLES:
         with formatter.section("Examples"):

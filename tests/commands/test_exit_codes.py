@@ -13,7 +13,7 @@ from itertools import islice
 
 import pytest
 
-from exo_cli.completion.command_table import TABLE
+from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.errors import (
     BadStateError,
     ConflictError,
@@ -97,10 +97,13 @@ RPC_ERRORS = (
 
 def get_command_name(command_line):
     """Return the command name without its arguments."""
-    return next((name for name in iter_leaf_commands() if f"{command_line} ".startswith(f"{name} ")), command_line)
+    return next(
+        (name for name in iter_leaf_commands(load_command_table()) if f"{command_line} ".startswith(f"{name} ")),
+        command_line,
+    )
 
 
-def iter_leaf_commands(node=TABLE, path=()):
+def iter_leaf_commands(node, path=()):
     """Yield the full name of every command that has no subcommands."""
     if not node["commands"]:
         yield " ".join(path)
@@ -143,11 +146,13 @@ def assert_error(outcome, code):
 def test_tables_cover_every_command():
     command_lines = [*NODE_COMMANDS, *LOCAL_COMMANDS, *TESTED_ELSEWHERE]
     assert [
-        name for name in iter_leaf_commands() if not any(f"{row} ".startswith(f"{name} ") for row in command_lines)
+        name
+        for name in iter_leaf_commands(load_command_table())
+        if not any(f"{row} ".startswith(f"{name} ") for row in command_lines)
     ] == []
 
 
-@pytest.mark.parametrize("command_line", list(iter_leaf_commands()))
+@pytest.mark.parametrize("command_line", list(iter_leaf_commands(load_command_table())))
 def test_unknown_option_exits_2(exo, command_line):
     assert_error(exo(*command_line.split(), "--bogus"), 2)
 

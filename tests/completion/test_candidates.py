@@ -116,9 +116,9 @@ def test_command_table_covers_every_command_and_option():
         for name, child, child_context in subcommands:
             check(entry["commands"][name], child, child_context)
 
-    from exo_cli.completion.command_table import TABLE
+    from exo_cli.completion.table import load_command_table
 
-    check(TABLE, *build_root_command())
+    check(load_command_table(), *build_root_command())
 
 
 # -- names from the node ----------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from exo_cli.commands.config import edit_toml
-from exo_cli.completion.command_table import TABLE
+from exo_cli.completion.table import load_command_table
 from exo_cli.config.settings import Settings, env_var_name, iter_config_options
 from tests.commands.replay.test_report import STALE
 from tests.commands.test_node_runners import RUNNER
@@ -237,6 +237,6 @@ def test_option_environment_variables_are_unique():
         "BIN",
         "PLUGIN_API",
     ]
-    names = [env_var_name(key) for key, _ in iter_config_options(TABLE)]
+    names = [env_var_name(key) for key, _ in iter_config_options(load_command_table())]
     names += [f"EXO_{name}" for name in reserved]
     assert [name for name, count in Counter(names).items() if count > 1] == []

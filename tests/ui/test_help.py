@@ -6,12 +6,12 @@ import shlex
 import pytest
 
 from exo_cli.commands import COMMANDS
-from exo_cli.completion.command_table import TABLE
+from exo_cli.completion.table import load_command_table
 from exo_cli.ui.help import COMMAND_GROUPS, EXAMPLES, OPTION_GROUPS
 
 
 def find_command(words):
-    node = TABLE
+    node = load_command_table()
     for word in words:
         node = node["commands"].get(word, node)
     return node

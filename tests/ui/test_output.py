@@ -88,7 +88,7 @@ def test_field_error_cites_only_the_responsible_variable(exo, runners, monkeypat
 
 def test_every_command_with_structured_output_declares_its_kinds():
     """`exo schema` and `--fields` depend on KINDS_BY_COMMAND."""
-    from exo_cli.completion.command_table import TABLE
+    from exo_cli.completion.table import load_command_table
 
     def iter_output_commands(node, path):
         if (
@@ -99,7 +99,7 @@ def test_every_command_with_structured_output_declares_its_kinds():
         for name, child in node["commands"].items():
             yield from iter_output_commands(child, (*path, name))
 
-    assert {*iter_output_commands(TABLE, ())} - {""} == set(schemas.KINDS_BY_COMMAND)
+    assert {*iter_output_commands(load_command_table(), ())} - {""} == set(schemas.KINDS_BY_COMMAND)
     assert {kind for kinds in schemas.KINDS_BY_COMMAND.values() for kind in kinds} <= set(STANDARD_KINDS)
     assert set(schemas.KINDS_BY_COMMAND) >= READ_ONLY_COMMANDS
 

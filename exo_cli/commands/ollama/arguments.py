@@ -1,11 +1,10 @@
 """Split the arguments of an alias into Ollama's own options, those of the built-in command, and positional ones."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 
 from exo_cli.api import UsageError
-from exo_cli.commands import ALIASES
-from exo_cli.completion.command_table import TABLE
+from exo_cli.completion.table import load_command_table
 
 
 @dataclass(slots=True)
@@ -20,20 +19,10 @@ class Arguments:
         return self.own.get(flag, "false") != "false"
 
 
-def _read_builtin_options(alias: str) -> dict[str, bool]:
-    """Return whether each option of an alias's built-in command, such as `models pull`, takes a value."""
-    command = TABLE
-    for name in ALIASES[alias].split():
-        command = command["commands"][name]
-    return {flag: value_kind is not None for flag, (_, value_kind) in command["options"].items()}
-
-
-def split_arguments(alias: str, words: Sequence[str], own_options: Mapping[str, bool]) -> Arguments:
-    """Sort `words` into positional arguments, Ollama's options and the built-in command's options.
-
-    `own_options` says whether each of Ollama's options takes a separate value.
-    """
-    takes_value = _read_builtin_options(alias) | dict(own_options)
+def split_arguments(alias: str, words: Sequence[str], own_options: Container[str]) -> Arguments:
+    """Sort `words` into positional arguments, Ollama's `own_options` and the built-in command's options."""
+    options = load_command_table()["aliases"][alias]["options"]
+    takes_value = {flag: value_kind is not None for flag, (_, value_kind) in options.items()}
     arguments = Arguments()
     remaining = iter(words)
     for word in remaining:
