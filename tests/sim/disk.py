@@ -12,6 +12,7 @@ from exo_cli.engine.core.protocol.messages import GetLogTail, LogRepair, LogTail
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.log.repair import verify_repair
+from tests.sim.rare_states import RareState
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -82,6 +83,7 @@ class Disk:
         (header, records), self._pending_write, self.failed_at = self._pending_write, None, -inf
         self._failed_reset = header if self.is_read_only else None
         if self._failed_reset is not None:
+            self.world.rare_states[RareState.UNWRITTEN_SNAPSHOT] += 1
             self.failed_at = self.world.now
         elif header is not None:
             self._reset_to_snapshot(header)
@@ -96,6 +98,7 @@ class Disk:
     def write_vote(self, vote: Vote) -> bool:
         """Return whether the vote is durable."""
         if self.is_read_only:
+            self.world.rare_states[RareState.UNWRITTEN_VOTE] += 1
             self.failed_at = self.world.now
         else:
             self.vote, self.failed_at = vote, -inf
@@ -106,6 +109,7 @@ class Disk:
         repair = self._pending_repair
         if repair is not None and (records := verify_repair(self, repair, header)) is not None:
             n_kept = repair.index - self.base_index
+            self.world.rare_states[RareState.REPAIRED_LOG] += n_kept < len(self.lines)
             del self.lines[n_kept:], self.terms[n_kept:]
             for record in records:
                 self._append_record(record)
@@ -152,7 +156,9 @@ class Disk:
             if self.world.chance(0.5):
                 return
             self._reset_to_snapshot(header)
-        for record in records[: self.world.rng.randint(0, len(records))]:
+        n_written = self.world.rng.randint(0, len(records))
+        self.world.rare_states[RareState.TORN_APPEND] += 0 < n_written < len(records)
+        for record in records[:n_written]:
             self._append_record(record)
 
     def wipe(self) -> None:

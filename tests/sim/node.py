@@ -34,6 +34,7 @@ from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import (
     CommandResult,
+    Envelope,
     GetLogTail,
     GetSnapshot,
     LogTail,
@@ -49,6 +50,7 @@ from exo_cli.engine.log.repair import attach_repair, build_snapshot_request
 from tests.sim.disk import Disk
 from tests.sim.executor import SimExecutor
 from tests.sim.monitors import Monitors
+from tests.sim.rare_states import find_rare_states
 from tests.support.builders import MIB, make_node_facts, wall_time
 
 if TYPE_CHECKING:
@@ -75,6 +77,8 @@ class ClientReplyTarget:
 
 class SimNode:
     """A simulated machine. Its disk and model files survive process restarts."""
+
+    tick_seconds = TICK_SECONDS
 
     def __init__(self, world: "World", name: str, seeds: tuple[str, ...]) -> None:
         self.world, self.name, self.seeds = world, name, seeds
@@ -164,7 +168,7 @@ class SimNode:
             if not self.is_frozen:
                 self.monitors.tick()
                 self.deliver(Tick())
-            self.world.call_later(TICK_SECONDS, lambda: self._tick(incarnation))
+            self.world.call_later(self.tick_seconds, lambda: self._tick(incarnation))
 
     # Event loop
 
@@ -202,6 +206,8 @@ class SimNode:
 
     def _persist_effects(self, effects: Effects) -> None:
         """Write the journal, vote and log records, then dispatch the remaining effects."""
+        if effects.journal or effects.records or effects.vote is not None:
+            self.world.rare_states.update(find_rare_states(self, effects))
         for entry in effects.journal:
             self.world.log_trace(self.name, "journal", entry.kind, entry.fields)
             self.world.epochs += entry.kind == "took over"
@@ -286,8 +292,7 @@ class SimNode:
 
     # Inbound calls
 
-    def receive_message(self, payload: bytes, topic: str, address: str) -> None:
-        envelope = decode_envelope(payload)
+    def receive_message(self, envelope: Envelope, topic: str, address: str) -> None:
         if self.is_alive and self.world.routes(self).accept(envelope, topic, address, self.world.now):
             self.deliver(MessageReceived(envelope))
 

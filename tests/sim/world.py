@@ -6,7 +6,7 @@ All randomness is drawn from `rng` in event order, so the seed determines the wh
 
 import heapq
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from exo_cli.engine.core.consensus.routes import RouteTable
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.messages import ErrorResponse, Message, decode_envelope, encode_envelope
 from exo_cli.engine.node.recorder import Recorder
+from tests.sim.rare_states import RareState
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.consensus.replica import Replica
@@ -63,6 +64,7 @@ class World:
         self.deleted_instances: set[str] = set()
         self.placement_ids: dict[str, str] = {}
         self.epochs = 0
+        self.rare_states: Counter[RareState] = Counter()
         self.admin_operations = False
         self.has_impairments = False
         self.has_hardware = False
@@ -173,10 +175,11 @@ class World:
         self._published += 1
         envelope = copy_with(source.replica.build_envelope(publish.message), {"sequence": self._published})
         payload = encode_envelope(envelope)
+        received = decode_envelope(payload)
 
         def deliver(target: "SimNode", address: str) -> None:
             if source.name not in self.refusing and self._is_passable(source, target, address, payload):
-                target.receive_message(payload, publish.topic, address)
+                target.receive_message(received, publish.topic, address)
 
         for address in self._addresses(source):
             for name in sorted(self.subscribers.get((address, publish.topic), ())):
