@@ -5,13 +5,18 @@ links per pair of nodes. `--plain` omits them.
 """
 
 import argparse
+import gc
 import sys
 import time
+from collections import Counter
 
+from tests.sim.rare_states import format_counts, list_unreached
 from tests.sim.scenario import run
 from tests.sim.world import InvariantViolationError, World
 
 TRACE_LINES = 60
+COVERAGE_SEEDS = 200
+"""A run of this many seeds must reach every rare state."""
 
 
 def print_trace(world: World, lines: int) -> None:
@@ -35,7 +40,8 @@ def main() -> int:
         parser.error("specify either a seed or --seeds N")
     seeds = [args.seed] if args.seed is not None else range(args.first, args.first + args.seeds)
     started_at, failed_seeds = time.perf_counter(), []
-    is_full = not args.plain
+    is_full, rare_states = not args.plain, Counter()
+    gc.freeze()
     for seed in seeds:
         try:
             world = run(seed, admin_operations=is_full, links=is_full, impairments=is_full, hardware=is_full)
@@ -46,11 +52,16 @@ def main() -> int:
             if error.__cause__ is not None and args.seed is not None:
                 raise
             continue
+        rare_states += world.rare_states
         if args.seed is not None:
             print_trace(world, args.trace)
             print(f"seed {seed}: {len(world.nodes)} nodes, {len(world.log_lines)} records, {world.steps} steps, passed")
     if args.seeds is not None:
+        print(format_counts(rare_states))
         print(f"{len(seeds)} seeds in {time.perf_counter() - started_at:.1f} s, failed: {failed_seeds or 'none'}")
+    if is_full and len(seeds) >= COVERAGE_SEEDS and (unreached := list_unreached(rare_states)):
+        print(f"FAILED no seed reached: {', '.join(unreached)}")
+        return 1
     return 1 if failed_seeds else 0
 
 

@@ -5,7 +5,7 @@ from collections import deque
 from functools import partial
 from random import Random
 
-from exo_cli.engine.core.consensus.effects import Effects
+from exo_cli.engine.core.consensus.effects import Effects, PeersRestored
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS, SUSPECT_SECONDS
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import Command, Submission
@@ -31,6 +31,15 @@ class _Node(SimNode):
         """Tick once per heartbeat, and during a long wait just often enough not to be suspected."""
         is_waiting = self.world.now - self.world.changed_at > 2 * SUSPECT_SECONDS
         return 0.9 * SUSPECT_SECONDS if is_waiting else 1.01 * HEARTBEAT_INTERVAL_SECONDS
+
+    def start(self) -> None:
+        """Like a real node, restart without `--peer`, but with the saved addresses of its peers."""
+        has_cluster = self.disk.last_index >= 0
+        if has_cluster:
+            self.seeds = ()
+        super().start()
+        if has_cluster:
+            self.deliver(PeersRestored(tuple(node.address for node in self.world.nodes.values() if node is not self)))
 
     def _persist_effects(self, effects: Effects) -> None:
         if effects.records or effects.vote is not None or effects.reset_log is not None:
