@@ -22,7 +22,7 @@ from exo_cli.api import (
     normalize_model_name,
 )
 from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
-from exo_cli.config.chat_options import Seed, Stop, build_sampling_params, read_system_prompt
+from exo_cli.config import chat_options
 from exo_cli.config.input_files import load_json, read_text
 from exo_cli.config.modelfile import Modelfile, parse_modelfile
 from exo_cli.engine.core.hints import Hint, quote
@@ -45,29 +45,6 @@ PresetNameArgument = Annotated[
 BaseModelOption = Annotated[
     str | None, typer.Option("--from", metavar="MODEL", help="Base model: a name, directory, GGUF file or preset.")
 ]
-System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
-SystemFile = Annotated[str | None, typer.Option(metavar="FILE", help="Read the system prompt from FILE (- for stdin).")]
-MaxTokens = Annotated[int | None, typer.Option(min=1, metavar="N", help="Maximum tokens per response.")]
-Temperature = Annotated[float | None, typer.Option(min=0, max=10, metavar="T", help="Sampling temperature.")]
-TopP = Annotated[float | None, typer.Option(min=0.001, max=1, metavar="P", help="Nucleus sampling probability mass.")]
-TopK = Annotated[int | None, typer.Option(min=0, metavar="N", help="Sample from the N most likely tokens.")]
-MinP = Annotated[
-    float | None, typer.Option(min=0, max=1, metavar="P", help="Minimum token probability, relative to the top token.")
-]
-RepetitionPenalty = Annotated[
-    float | None,
-    typer.Option(min=0.01, max=10, metavar="P", help="Above 1, penalize tokens already in the prompt or output."),
-]
-RepetitionContext = Annotated[int | None, typer.Option(min=1, metavar="N", help="Repetition penalty window in tokens.")]
-PresencePenalty = Annotated[
-    float | None, typer.Option(min=-2, max=2, metavar="P", help="Penalize tokens already in the output.")
-]
-FrequencyPenalty = Annotated[
-    float | None, typer.Option(min=-2, max=2, metavar="P", help="Penalize tokens by their count in the output.")
-]
-LogitBias = Annotated[
-    list[str] | None, typer.Option(metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable.")
-]
 PresetFileOption = Annotated[
     str | None,
     typer.Option("--file", "-f", metavar="FILE", help="Preset from exo models show NAME -o json; - reads stdin."),
@@ -83,24 +60,24 @@ def add(
     ctx: typer.Context,
     name: PresetNameArgument = None,
     source: BaseModelOption = None,
-    system: System = None,
-    system_file: SystemFile = None,
-    temperature: Temperature = None,
-    top_p: TopP = None,
-    top_k: TopK = None,
-    min_p: MinP = None,
-    repetition_penalty: RepetitionPenalty = None,
-    repetition_context: RepetitionContext = None,
-    presence_penalty: PresencePenalty = None,
-    frequency_penalty: FrequencyPenalty = None,
-    logit_bias: LogitBias = None,
+    system: chat_options.System = None,
+    system_file: chat_options.SystemFile = None,
+    temperature: chat_options.Temperature = None,
+    top_p: chat_options.TopP = None,
+    top_k: chat_options.TopK = None,
+    min_p: chat_options.MinP = None,
+    repetition_penalty: chat_options.RepetitionPenalty = None,
+    repetition_context: chat_options.RepetitionContext = None,
+    presence_penalty: chat_options.PresencePenalty = None,
+    frequency_penalty: chat_options.FrequencyPenalty = None,
+    logit_bias: chat_options.LogitBias = None,
     file: PresetFileOption = None,
     replace: Replace = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
-    max_tokens: MaxTokens = None,
-    seed: Seed = None,
-    stop: Stop = None,
+    max_tokens: chat_options.MaxTokens = None,
+    seed: chat_options.Seed = None,
+    stop: chat_options.Stop = None,
     modelfile: ModelfileOption = None,
     **flags: Any,
 ) -> None:
@@ -126,13 +103,15 @@ def add(
     overrides = {
         "name": name,
         "from": normalize_model_name(source) if source else source,
-        "system": read_system_prompt(ctx),  # from `system` or `system_file`
+        "system": chat_options.read_system_prompt(ctx),  # from `system` or `system_file`
         "stop": stop or None,  # An empty list also counts as not given.
     } | parse_option_flags(flags)  # `flags` holds the options that the decorator adds, such as --context.
     params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias:
         params["logit_bias"] = [_parse_logit_bias(bias) for bias in logit_bias]
-    if sampling := build_sampling_params(ctx.params):  # from `temperature`, `top_p` and the other sampling options
+    if sampling := chat_options.build_sampling_params(
+        ctx.params
+    ):  # from `temperature`, `top_p` and the other sampling options
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
 
     required_options = {"name": "NAME", "from": "--from"}
