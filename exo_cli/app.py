@@ -167,7 +167,7 @@ def _print_help(ctx: typer.Context, value: bool) -> None:
 
 # typer creates its own --help too late for `install_fast_conversion`.
 HelpOption = Annotated[
-    bool, typer.Option("--help", "-h", help="Show this message and exit.", is_eager=True, callback=_print_help)
+    bool, typer.Option("--help", "-h", help="Show help; -h is shorter.", is_eager=True, callback=_print_help)
 ]
 
 
@@ -191,11 +191,12 @@ def load_builtin_command(name: str, target: str | None = None) -> Any:
     command = typer.main.get_command(getattr(importlib.import_module(module), attribute))
     command.name = name
     _add_common_options(command)
+    install_help(command, name)
     return apply_settings(install_fast_conversion(command))
 
 
 def _add_common_options(command: Any) -> None:
-    """Add the options of `_declare_common_options`, and exo's help format, to every command of a tree."""
+    """Add the options of `_declare_common_options` to every command of a tree."""
     # Have typer build the option objects from a throwaway command.
     template = typer.Typer(rich_markup_mode=None, add_completion=False)
     template.command()(_declare_common_options)
@@ -205,12 +206,28 @@ def _add_common_options(command: Any) -> None:
     without_fields = parameters[1:]  # --fields is declared first.
 
     def add_to_subtree(subcommand: Any, path: str) -> None:
-        install_help(subcommand, path)
         subcommand.params.extend(parameters if path in READ_ONLY_COMMANDS else without_fields)
-        for name, child in getattr(subcommand, "commands", {}).items():
-            add_to_subtree(child, f"{path} {name}")
+        if isinstance(subcommand, TyperGroup):
+            vars(subcommand)["resolve_command"] = _resolve_subcommand
+            for name, child in subcommand.commands.items():
+                add_to_subtree(child, f"{path} {name}")
 
     add_to_subtree(command, command.name)
+
+
+def _resolve_subcommand(ctx: Any, args: list[str]) -> Any:
+    """Look up `args[0]` in a built-in group, where `ls` stands for `list`."""
+    name = "list" if args[0] == "ls" else args[0]
+    if name not in ctx.command.commands:
+        raise _unknown_command_error(ctx, args)
+    return name, ctx.command.commands[name], args[1:]
+
+
+def _unknown_command_error(ctx: Any, args: list[str]) -> UsageError:
+    from exo_cli.cmdutil.suggestions import suggest_commands
+
+    hints = suggest_commands(ctx.command_path.split()[1:], args, ctx.command.list_commands(ctx))
+    return UsageError(f"unknown command {args[0]!a}", *hints, f"{ctx.command_path} --help")
 
 
 class HelpStub(TyperCommand):
@@ -255,9 +272,7 @@ class LazyGroup(TyperGroup):
             return name, load_builtin_command(name, "exo_cli.commands.ollama.ps:app"), rest
         if name in ALIASES:
             return name, AliasCommand(name, rich_markup_mode=None), rest
-        from exo_cli.cmdutil.suggestions import suggest_commands
-
-        raise UsageError(f"unknown command {name!a}", *suggest_commands(name, rest, self.list_commands(ctx)))
+        raise _unknown_command_error(ctx, args)
 
 
 class UnparsedCommand(TyperCommand):
@@ -429,7 +444,8 @@ def _record_bug(error: Exception) -> InternalError:
 
 def run_command(host: Host, argv: list[str]) -> int:
     """Parse and invoke a command line, and return its exit code. Parse errors raise UsageError."""
-    if not argv and host.console.on_terminal and host.console.stdin_is_tty:
+    is_at_terminal = host.console.on_terminal and host.console.stdin_is_tty and not host.json_output
+    if not argv and is_at_terminal:
         host.console.data(format_welcome())
         return 0
     command = install_fast_conversion(typer.main.get_command(app))
@@ -444,26 +460,33 @@ def run_command(host: Host, argv: list[str]) -> int:
         sys.stdout.flush()
         return exit_request.exit_code
     except TyperUsageError as error:
+        if _is_bare_group(error) and is_at_terminal:
+            host.console.data(error.format_message())
+            return 0
         raise to_usage_error(error, argv) from None
     return 0
 
 
 def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     """Convert a typer parse error to a UsageError, naming the config source of the value if it has one."""
+    from exo_cli.cmdutil.suggestions import suggest_options, translate_command
     from exo_cli.cmdutil.typed_arguments import CommandLine
 
     context: Any = getattr(error, "ctx", None)
-    message = _reword_typer_message(error.format_message())
+    message = "missing command" if _is_bare_group(error) else error.format_message()
+    message = message.replace("Value error, ", "").replace("Input should be ", "should be ")  # pydantic's phrasing
+    message = message[:1].lower() + message[1:].rstrip(".")
     command_path = context.command_path if context else " ".join(["exo", *CommandLine.parse(argv).path])
     parameter = getattr(error, "param", None)
     setting_source = option_source(context, parameter.name) if context and parameter else None
 
     is_unknown_option = hasattr(error, "possibilities")  # Only NoSuchOption has this attribute.
     if context and is_unknown_option:
-        from exo_cli.cmdutil.suggestions import suggest_options
-
         hints = suggest_options(context, error.option_name, argv)
         return UsageError(f"no such option: {error.option_name}", *hints, f"{command_path} --help")
+    if extra := re.fullmatch(r"got unexpected extra argument\(s\) \((.*)\)", message):
+        hints = translate_command([*command_path.split()[1:], extra[1]])
+        return UsageError(f"unexpected argument: {extra[1]}", *hints, f"{command_path} --help")
     if list(argv) == ["-v"]:  # In Ollama, this prints the version.
         return UsageError(message, "exo --version", "exo --help")
     if setting_source:
@@ -471,11 +494,9 @@ def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     return UsageError(message, f"{command_path} --help")
 
 
-def _reword_typer_message(message: str) -> str:
-    if message.startswith("Usage:"):  # A group without a subcommand reports its whole help as the error.
-        return "missing command"
-    message = message.replace("Value error, ", "").replace("Input should be ", "should be ")  # pydantic's phrasing
-    return message[:1].lower() + message[1:].rstrip(".")
+def _is_bare_group(error: Any) -> bool:
+    """Return whether a group got no subcommand. typer then reports the group's help as the error."""
+    return bool(error.format_message().startswith("Usage:"))
 
 
 def _wants_json(argv: Sequence[str]) -> bool:

@@ -85,7 +85,7 @@ def test_version_matches_in_process_and_in_subprocess(exo, program):
     ("argv", "message", "hint"),
     [
         (["bogus"], "unknown command 'bogus'", "exo --help"),
-        (["plac"], "unknown command 'plac'", "exo place --help"),
+        (["plac", "m"], "unknown command 'plac'", "exo place m"),
         (["run"], "usage: exo run MODEL [PROMPT]", "exo run --help"),
         (["describe", "a b"], "unknown command 'describe'", "exo runners why 'a b'"),
         (["serve", "--port", "9", "--host=::"], "no such option: --port", "exo serve --listen '[::]:9'"),

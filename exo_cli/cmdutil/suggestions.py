@@ -3,10 +3,11 @@
 A name from another tool is translated by table lookup. Any other name is corrected only if it is a near miss.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any
 
+from exo_cli.cmdutil.typed_arguments import CommandLine
 from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.hints import Hint, quote
 
@@ -14,25 +15,48 @@ _MIN_SIMILARITY = 0.75
 _HTTP_SERVER_PORT, _NODE_PORT = "8000", "7101"
 _SIGN_IN = Hint("hf auth login", "exo has no account; this stores a token for gated models on Hugging Face")
 _FOREIGN_COMMANDS = {
-    "describe": ("exo runners why {}",),
-    "get": ("exo runners", "exo node list"),
+    "auth|login|signin": (_SIGN_IN,),
+    "auth logout|logout|signout": ("hf auth logout",),
+    "cluster-info|info|cluster status": ("exo status",),
+    "config list|config ls|config view|config show": ("exo config explain",),
+    "cordon|node cordon": (Hint("exo node drain {NODE}", "in exo, a cordon always moves the node's models away"),),
+    "describe": ("exo runners why {MODEL}",),
+    "exec|models run": ("exo chat -m {MODEL}",),
+    "explain": ("exo schema",),
+    "get": ("exo status",),
+    "get events": ("exo events",),
     "instances": ("exo ps",),
-    "kill": ("exo delete {}",),
-    "load": ("exo place {}",),
-    "login": (_SIGN_IN,),
-    "logout": ("hf auth logout",),
-    "logs": ("exo runners logs {}", "exo node logs"),
-    "nodes": ("exo node list",),
-    "push": ("exo models path {}", Hint("hf upload --help", "publishes those files on Hugging Face")),
-    "search": ("exo models search {}",),
-    "signin": (_SIGN_IN,),
-    "signout": ("hf auth logout",),
+    "kill|unload|models unload|models stop": ("exo delete {MODEL}",),
+    "load|models load": ("exo place {MODEL}",),
+    "logs": ("exo runners logs {MODEL}", "exo node logs"),
+    "push": ("exo models path {MODEL}", Hint("hf upload --help", "publishes those files on Hugging Face")),
+    "rollout restart": ("exo runners restart {MODEL}",),
+    "serve": (Hint("exo serve --auto-place", "each request names its model"),),
     "start": ("exo node start --detach",),
-    "unload": ("exo delete {}",),
+    "top": ("exo top",),
 }
-"""Equivalents of Ollama, LM Studio, docker and kubectl commands. `{}` stands for the arguments."""
+"""Equivalents of Ollama, LM Studio, vLLM, docker, gh and kubectl commands. `{NAME}` stands for the arguments."""
+_GROUP_SYNONYMS = {
+    "models": "model images",
+    "node": "nodes no",
+    "plugin": "plugins extension",
+    "runners": "runner pod pods po",
+    "tasks": "task job jobs",
+}
+_SUBCOMMAND_SYNONYMS = {
+    "cancel": "delete rm kill stop",
+    "init": "create",
+    "list": "get ls",
+    "pull": "download",
+    "rm": "delete remove",
+    "show": "describe view inspect info status",
+    "why": "describe view inspect show",
+}
 _FOREIGN_OPTIONS = {
     "--context": "--ctx-size --num-ctx --context-length --max-model-len",
+    "--file": "--filename",
+    "--lines": "--tail",
+    "--follow": "--watch -w",
     "--keep-alive": "--keepalive --ttl",
     "--listen": "--host --port --bind",
     "--max-tokens": "--num-predict --n-predict --max-new-tokens",
@@ -44,18 +68,49 @@ _FOREIGN_OPTIONS = {
     "--continue": "--resume",
     "--api-key-file": "--api-key",
 }
-"""The names that Ollama, llama.cpp, vLLM and mlx-lm have for each option."""
+"""The names that Ollama, llama.cpp, vLLM, mlx-lm and kubectl have for each option."""
 
 
-def suggest_commands(name: str, arguments: Sequence[str], commands: Iterable[str]) -> list[str]:
-    """Return hints for an unknown command: exo's equivalent, a subcommand of that name, or a similar name."""
-    if name in _FOREIGN_COMMANDS:
-        return [hint.format(_join(arguments) or "MODEL") for hint in _FOREIGN_COMMANDS[name]]
-    subcommands = [
-        f"{group} {name}" for group, command in load_command_table()["commands"].items() if name in command["commands"]
-    ]
-    matches = subcommands or get_close_matches(name, commands, cutoff=_MIN_SIMILARITY)
-    return [f"exo {command} --help" for command in matches[:2]] or ["exo --help"]
+def suggest_commands(path: Sequence[str], words: Sequence[str], commands: Iterable[str]) -> list[str]:
+    """Return whole command lines to type instead of `words`, whose first is none of the `commands` of group `path`."""
+    if hints := translate_command([*path, *words]):
+        return hints
+    name, *arguments = words
+    entries = CommandLine.parse(path).command["commands"]
+    matches = [[group, name] for group, entry in entries.items() if name in entry["commands"]]
+    if not matches:
+        names = commands if path else [*commands, *load_command_table()["aliases"]]
+        matches = [[match] for match in get_close_matches(name, names, cutoff=_MIN_SIMILARITY)]
+    return [_join(["exo", *path, *match, *arguments]) for match in matches[:2]]
+
+
+def translate_command(words: Sequence[str]) -> list[str]:
+    """Return exo's equivalents of another tool's command line, or [] if there is none."""
+    groups = load_command_table()["commands"]
+    words = [words[0], *(word for word in words[1:] if word not in {"-A", "--all-namespaces"})]
+    if len(words) == 1 or words[1].startswith("-"):  # `nodes -o wide`
+        readings = [(words[0], "list", words[1:])]
+    else:  # gh's `node view`, or kubectl's `describe node`
+        readings = [(words[0], words[1], words[2:]), (words[1], words[0], words[2:])]
+    for noun, verb, arguments in readings:
+        group = _find_synonym(noun, groups, _GROUP_SYNONYMS)
+        if verb == "get" and group != "config" and arguments and not arguments[0].startswith("-"):
+            verb = "describe"
+        if group and (subcommand := _find_synonym(verb, groups[group]["commands"], _SUBCOMMAND_SYNONYMS)):
+            translation = [group, subcommand, *arguments]
+            if translation != words:
+                return [_join(["exo", *translation])]
+
+    for length in (2, 1):
+        for phrases, hints in _FOREIGN_COMMANDS.items():
+            if " ".join(words[:length]) in phrases.split("|"):
+                typed = _join(words[length:])
+                return [hint.format(MODEL=typed or "MODEL", NODE=typed or "NODE") for hint in hints]
+    return []
+
+
+def _find_synonym(word: str, names: Iterable[str], synonyms: Mapping[str, str]) -> str | None:
+    return next((name for name in names if word == name or word in synonyms.get(name, "").split()), None)
 
 
 def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
@@ -68,35 +123,31 @@ def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
     position = next((index for index, word in enumerate(argv) if word.partition("=")[0] == option), None)
     if position is None:
         return []
-    equivalent = _translate_option(option, flags)
+    equivalent = _find_synonym(option, flags, _FOREIGN_OPTIONS)
     if equivalent == "--listen" and option in ("--host", "--port"):  # The two options merge into --listen HOST:PORT.
         default_port = _HTTP_SERVER_PORT if "serve" in argv else _NODE_PORT
         return [_join(["exo", *_join_host_and_port(argv, default_port)])]
     if equivalent == "--api-key-file":  # The user passed --api-key SECRET, and the hint must not repeat the secret.
         return [f"{ctx.command_path} --api-key-file FILE"]
-    if equivalent is None and _passes_arguments_on(ctx.command):
+    passes_arguments_on = any((param.metavar or "").startswith("[-- ") for param in ctx.command.params)
+    if equivalent is None and passes_arguments_on:
         forwarded = [argv[position], *(word for word in argv[position + 1 :] if word != "--")]
         return [Hint(_join(["exo", *argv[:position], "--", *forwarded]), "arguments after -- are passed on")]
-    if correct_flag := equivalent or _correct_spelling(option, flags):
-        corrected_argv = list(argv)
-        corrected_argv[position] = argv[position].replace(option, correct_flag, 1)  # This keeps any "=VALUE".
-        return [_join(["exo", *corrected_argv])]
-    return []
-
-
-def _translate_option(option: str, flags: Sequence[str]) -> str | None:
-    """Return the flag that means the same as another tool's option."""
-    return next((flag for flag in flags if option in _FOREIGN_OPTIONS.get(flag, "").split()), None)
-
-
-def _correct_spelling(option: str, flags: Sequence[str]) -> str | None:
-    names = [flag.removeprefix("--") for flag in flags if flag.startswith("--")]
-    matches = get_close_matches(option.lstrip("-"), names, cutoff=_MIN_SIMILARITY)
-    return f"--{matches[0]}" if matches else None
-
-
-def _passes_arguments_on(command: Any) -> bool:
-    return any((param.metavar or "").startswith("[-- ") for param in command.params)
+    before, after = argv[:position], argv[position + 1 :]
+    if option == "--json" and "--output" in flags:
+        if after and not after[0].startswith("-") and not CommandLine.parse(argv).command["arguments"]:
+            after = after[1:]  # gh's list of fields
+        return [_join(["exo", *before, *after, "-o", "json"])]
+    if option in {"-s", "--shell"} and ctx.command_path == "exo completion" and after:  # as in gh
+        return [_join(["exo", *before, *after])]
+    if equivalent is None:
+        names = [flag.removeprefix("--") for flag in flags if flag.startswith("--")]
+        matches = get_close_matches(option.lstrip("-"), names, cutoff=_MIN_SIMILARITY)
+        if not matches:
+            return []
+        equivalent = f"--{matches[0]}"
+    corrected = argv[position].replace(option, equivalent, 1)  # This keeps any "=VALUE".
+    return [_join(["exo", *before, corrected, *after])]
 
 
 def _join(words: Iterable[str]) -> str:

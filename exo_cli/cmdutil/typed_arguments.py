@@ -124,7 +124,11 @@ def _choose_arguments(suggested: CommandLine, typed: CommandLine) -> list[str]:
     known_options = {*typed.command["options"], *load_command_table()["options"]}
     if any(name not in known_options for name, _ in typed.options):
         return suggested.arguments  # `typed.arguments` is unreliable: it may include the unknown option's value.
-    if suggested.options and _has_room_for_arguments(suggested, n_typed=len(typed.arguments)):
+    if (
+        suggested.options
+        and suggested.command["arguments"]
+        and _has_room_for_arguments(suggested, n_typed=len(typed.arguments))
+    ):
         return typed.arguments
     return suggested.arguments
 

@@ -14,6 +14,7 @@ import typer
 
 from exo_cli.api import FailedError, Host, NotFoundError, UsageError
 from exo_cli.completion.table import load_command_table
+from exo_cli.config.settings import option_source
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.system.software.installation import reinstall_command
 
@@ -67,14 +68,17 @@ for _shell in Shell:
 @app.command()
 def install(
     ctx: typer.Context,
-    shell: Annotated[Shell | None, typer.Option("--shell", help="Target shell.", show_default="$SHELL")] = None,
+    shell: Annotated[Shell | None, typer.Option("--shell", help="The same as the argument.")] = None,
+    target: Annotated[Shell | None, typer.Argument(help="Target shell.", show_default="$SHELL")] = None,
 ) -> None:
     """Install the completion script for this user and print the line that loads it.
 
     Shell startup files are not modified. Add the line yourself, e.g. exo completion install >> ~/.bashrc.
     """
     host = Host.of(ctx)
-    shell = shell or _detect_shell()
+    if target and shell not in (None, target) and not option_source(ctx, "shell"):
+        raise UsageError(f"{target} cannot be used with --shell {shell}", f"exo completion install {target}")
+    shell = target or shell or _detect_shell()
     _, install_path, rc_line = SHELL_SCRIPTS[shell]
     data_home = os.environ.get("XDG_DATA_HOME", "")
     # The XDG specification says to ignore relative paths.

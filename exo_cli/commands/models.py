@@ -81,7 +81,7 @@ def add(
     modelfile: ModelfileOption = None,
     **flags: Any,
 ) -> None:
-    """Create a preset (a model alias with its own settings) and print its name.
+    """Create a preset (a model with its own settings) and print its name.
 
     exo place, exo chat and exo serve accept the preset on the node where it was added; the model may run elsewhere.
     Request parameters override the preset, which overrides the model's defaults. Options override --file or
@@ -280,7 +280,7 @@ def _print_warning(host: Host, item: rpc.Model) -> None:
 def show(
     ctx: typer.Context, model: ModelArgument, output: OutputOption = None, endpoint: EndpointOption = None
 ) -> None:
-    """Show a model's size, quantization and context length, its download status and its instances."""
+    """Show a model's size, quantization, context length and status."""
     host = Host.of(ctx)
     host.show_item(views.MODEL, find_model(host, model, details=True))
 
@@ -383,7 +383,7 @@ def search(
     headers: HeadersOption = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Search the built-in catalog and the MLX and GGUF models on Hugging Face.
+    """Search the catalog and the MLX and GGUF models on Hugging Face.
 
     Without keywords, lists the whole catalog. Pass any result to exo place or exo models pull.
     """

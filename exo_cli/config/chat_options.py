@@ -110,9 +110,7 @@ FrequencyPenalty = Annotated[
 ]
 LogitBias = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="TOKEN=B", help="Add B (-100 to 100) to a token's logit; repeatable. --top-logprobs shows token IDs."
-    ),
+    typer.Option(metavar="TOKEN=B", help="Add B (-100 to 100) to the logit of a token ID; repeatable."),
 ]
 JsonSchema = Annotated[
     str | None, typer.Option(metavar="FILE", help="Constrain the response to the JSON schema in FILE (- for stdin).")
@@ -130,7 +128,7 @@ Think = Annotated[
     bool | None,
     typer.Option(
         "--think/--no-think",
-        help="Enable reasoning, if the model supports it. Reasoning goes to stderr.",
+        help="Enable reasoning, if the model supports it.",
         show_default="the model's",
     ),
 ]

@@ -56,9 +56,9 @@ def run_plugin(host: Host, plugin: PluginInfo, arguments: list[str]) -> int:
 
 
 def _run_typer_app(host: Host, plugin: PluginInfo, app: typer.Typer, arguments: list[str]) -> None:
-    command = build_plugin_command(app)
-    if plugin.dist == PACKAGE:  # A bundled plugin uses exo's help format.
-        install_help(command, plugin.name)
+    # Another package's plugin must not get the examples of a built-in command with the same name.
+    help_path = plugin.name if plugin.dist == PACKAGE else f"{plugin.dist}:{plugin.name}"
+    command = install_help(build_plugin_command(app), help_path)
     context_args = {"obj": host, "help_option_names": ["-h", "--help"]}
     with command.make_context(f"exo {plugin.name}", arguments, **context_args) as context:
         command.invoke(context)
@@ -71,7 +71,7 @@ def _to_exit_status(code: int) -> int:
 
 def build_plugin_command(target: typer.Typer) -> Any:
     """Build a command from a plugin's Typer app, dropping typer's completion options in favor of exo's."""
-    command = _disable_rich_help(typer.main.get_command(target))
+    command = typer.main.get_command(target)
     command.params = [param for param in command.params if param.name not in {"install_completion", "show_completion"}]
     return apply_settings(command)
 
@@ -83,14 +83,6 @@ def load_bundled_plugins() -> dict[str, Any]:
         for plugin in scan_entry_points(sys.path)
         if plugin.dist == "exo-cli"
     }
-
-
-def _disable_rich_help(command: Any) -> Any:
-    """Switch a command tree to plain-text help, like that of built-in commands."""
-    command.rich_markup_mode = None
-    for child in getattr(command, "commands", {}).values():
-        _disable_rich_help(child)
-    return command
 
 
 def load_plugin(plugin: PluginInfo) -> Any:

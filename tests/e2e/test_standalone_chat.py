@@ -35,7 +35,7 @@ def test_chat_starts_and_stops_temporary_node(home):
     result = home.exo("chat", "hello", "-m", "org/mine", "--max-tokens", 3).ok()
     assert result.out == "w0 w1 w2 \n"
     assert "starting one for this chat" in result.err
-    assert "exo node start --detach && exo place org/mine" in result.err.splitlines()[-1]
+    assert "loaded between chats: exo node start --detach" in result.err.splitlines()[-1]
     wait_for_cleanup(home)
     assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
 

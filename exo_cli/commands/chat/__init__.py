@@ -45,20 +45,20 @@ Model = Annotated[
         "--model",
         "-m",
         metavar="MODEL",
-        help="Model to use; placed first if needed.",
+        help="Model to use; downloaded and loaded if needed.",
         show_default="the ready model, else the last used, else ask",
     ),
 ]
 File = Annotated[
-    list[str] | None, typer.Option(metavar="FILE", help="Add a text file to the prompt (- for stdin); repeatable.")
+    list[str] | None, typer.Option(metavar="FILE", help="Add a text file to the prompt. Repeatable; - is stdin.")
 ]
 ImageFile = Annotated[
     list[str] | None,
-    typer.Option(metavar="FILE", help="Add a PNG, JPEG, WebP or GIF image to the prompt (- for stdin); repeatable."),
+    typer.Option(metavar="FILE", help="Add a PNG, JPEG, WebP or GIF image to the prompt. Repeatable; - is stdin."),
 ]
 Continue = Annotated[
     bool,
-    typer.Option("--continue", "-c", help="Continue the last chat at a terminal, with its model and settings."),
+    typer.Option("--continue", "-c", help="Continue the last chat at a terminal. It keeps its model and settings."),
 ]
 Interactive = Annotated[bool, typer.Option("--interactive", "-i", help="Stay in a session after answering the prompt.")]
 KeepAlive = Annotated[
@@ -66,7 +66,7 @@ KeepAlive = Annotated[
     typer.Option(
         metavar="TIME",
         help="Idle time before the model is unloaded (e.g. 10m), or forever.",
-        show_default="the instance's, else the node's",
+        show_default="the loaded model's, else the node's",
     ),
 ]
 HideThinking = Annotated[bool, typer.Option("--hide-thinking", help="Do not print the reasoning to stderr.")]
@@ -95,7 +95,7 @@ History = Annotated[
     ),
 ]
 Start = Annotated[bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")]
-Place = Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")]
+Place = Annotated[bool, typer.Option("--place/--no-place", help="Load the model if needed.")]
 Raw = Annotated[bool, typer.Option("--raw/--no-raw", help="Do not render Markdown on a terminal.")]
 Stats = Annotated[bool, typer.Option("--stats", help="Print token counts and timing to stderr.")]
 Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Output format.")]
@@ -156,7 +156,7 @@ def chat(
 
     The last conversation is saved for --continue. A response that goes to a pipe or file is saved only with --history.
 
-    The model is placed first if needed, provided it fits. If no node is running on this machine, a temporary one is
+    The model is loaded first if needed, provided it fits. If no node is running on this machine, a temporary one is
     started for the duration of the chat.
 
     Exit with code 7 if the token limit or the context ends the response before any answer, or cuts off a response to
@@ -293,10 +293,9 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
 def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation) -> None:
     """Explain how to keep a node running, if this chat used a temporary one."""
     if client.hello.get("solo"):
-        model = quote(conversation.requested_model or "MODEL")
         if conversation.keep_alive_seconds is not None:
             host.console.info("warning: --keep-alive has no effect on a temporary node")
-        host.console.info(f"to keep a node running between chats: exo node start --detach && exo place {model}")
+        host.console.info("to keep models loaded between chats: exo node start --detach")
 
 
 def _reopen_stdin_on_terminal(host: Host) -> None:

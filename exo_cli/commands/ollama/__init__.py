@@ -56,7 +56,8 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
         host.console.data(f"Usage: exo {name} {alias.usage}\n\n  {alias.summary}")
         host.console.data(f"\n  Also accepts the options in: exo {ALIASES[name]} --help")
         return
-    if len(arguments.positional) not in alias.n_arguments:
+    stops_all = name == "stop" and "--all" in arguments.options
+    if len(arguments.positional) not in alias.n_arguments and not stops_all:
         # A bare `exo stop` may be meant to stop the node.
         hints = ["exo ps", Hint("exo node stop", "stops the node")] if name == "stop" else [f"exo {name} --help"]
         required_usage = alias.usage.partition(" [-")[0]  # without the optional flags
@@ -66,7 +67,12 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
         index = flags.index("--endpoint")
         _, _, inline_value = arguments.options[index].partition("=")
         select_endpoint(ctx, inline_value or arguments.options[index + 1])
-    alias.handler(Call(host, run, arguments))
+    if not stops_all:
+        alias.handler(Call(host, run, arguments))
+    elif arguments.positional or list_instances(host)["items"]:
+        run("delete", *ctx.args)
+    else:
+        host.console.info("no model is loaded")
 
 
 def _run(call: Call) -> None:
@@ -337,12 +343,17 @@ ALIAS_SPECS = {
         _ONE,
         dict.fromkeys((*_SHOW_OPTIONS, *_UNSUPPORTED_SHOW_FLAGS), False),
     ),
-    "stop": Alias(_for_each_model(_stop), "MODEL...", "Unload models from all nodes, and keep their files.", _SOME),
+    "stop": Alias(
+        _for_each_model(_stop),
+        "MODEL...",
+        "Unload models from all nodes, and keep their files. --all unloads all.",
+        _SOME,
+    ),
     "rm": Alias(_for_each_model(_remove), "MODEL...", "Unload models and delete their files.", _SOME),
     "create": Alias(
         _create,
         "NAME [-f MODELFILE]",
-        "Create or replace a preset from a Modelfile. NAME may have a tag, as in mine:v2.",
+        "Create or replace a preset from a Modelfile. NAME may have a :TAG.",
         _ONE,
         dict.fromkeys(("--file", "-f", "--quantize", "-q"), True),
     ),

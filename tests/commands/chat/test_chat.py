@@ -528,14 +528,14 @@ def test_unreadable_or_unwritable_last_model_file_is_ignored(exo, node, home):
 @pytest.mark.parametrize("name", DEFAULT_SAMPLING.model_dump(exclude_none=True))
 def test_help_defaults_match_node_sampling_defaults(exo, name):
     option, default = f"--{name.replace('_', '-')} ", getattr(DEFAULT_SAMPLING, name)
-    default_text = " ".join(exo("chat", "--help").out.partition(option)[2].split()).partition("[default: (")[2]
-    assert re.match(rf"(the model's, else )?{re.escape(str(default))}[,)]", default_text)
+    default_text = " ".join(exo("chat", "--help").out.partition(option)[2].split()).partition("Default: ")[2]
+    assert re.match(rf"(the model's, else )?{re.escape(str(default))}[,.] ", default_text)
 
 
 @pytest.mark.parametrize("option", ["--max-tokens", "--timeout", "--seed"])
 def test_help_describes_defaults_of_unset_options(exo, option):
     option_help = " ".join(exo("chat", "--help").out.partition(f"  {option} ")[2].partition("  --")[0].split())
-    assert "[default: (" in option_help
+    assert "Default: " in option_help
 
 
 def test_reasoning_is_separate_from_response_text(exo, node):
