@@ -31,7 +31,8 @@ async def list_models(context: ServerContext, exchange: Exchange) -> None:
     """List models, presets and aliases in OpenAI format."""
     models = await _fetch_models_by_name(context)
     data = [_format_model(name, instance) for name, instance in models.items()]
-    await exchange.reply(200, {"object": "list", "data": data, "has_more": False})
+    page = {"has_more": False, "first_id": next(iter(models), None), "last_id": next(reversed(models), None)}
+    await exchange.reply(200, {"object": "list", "data": data, **page})
 
 
 async def show_model(context: ServerContext, exchange: Exchange) -> None:

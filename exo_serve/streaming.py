@@ -47,6 +47,7 @@ _STATUS_BY_ERROR_CODE = {
 _STATUS_BY_EXIT_CODE = {
     ExitCode.USAGE: 400,
     ExitCode.NOT_FOUND: 404,
+    ExitCode.CONFLICT: 409,
     ExitCode.INFEASIBLE: 400,  # retrying would not help
     ExitCode.UNAVAILABLE: 503,
     ExitCode.BAD_STATE: 503,

@@ -72,6 +72,9 @@ _BlockType = Literal["chunk", "reasoning", "call"]
 _TEXT_BLOCK: Final = "chunk"
 _THINKING_BLOCK: Final = "reasoning"
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens"}
+# The specification requires these fields, even if they are null.
+_NULL_STOP_FIELDS = dict.fromkeys(("stop_reason", "stop_sequence", "stop_details", "container"))
+_NULL_USAGE_FIELDS = dict.fromkeys(("cache_creation", "inference_geo", "server_tool_use", "service_tier"))
 # Claude Code starts the system prompt with this line. It can change with each request, which defeats the prefix cache.
 _BILLING_HEADER = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
 _REMINDER = re.compile(r"\s*<system-reminder>(?:(?!</system-reminder>).)*</system-reminder>\s*", re.DOTALL)
@@ -323,7 +326,7 @@ class MessagesRequest(GenerationRequest):
 def format_anthropic_error(status: int, error: ExoError) -> JsonObject:
     """Build an Anthropic error body."""
     error_type = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    return {"type": "error", "error": {"type": error_type, "message": format_error_message(error)}}
+    return {"type": "error", "error": {"type": error_type, "message": format_error_message(error)}, "request_id": None}
 
 
 class MessageSerializer(ResponseSerializer):
@@ -369,8 +372,7 @@ class MessageSerializer(ResponseSerializer):
         if self._has_started:
             return b""
         self._has_started = True
-        usage = _format_usage(counts.get("prompt_tokens", 0), counts.get("cached_tokens", 0), 0)
-        fields: JsonObject = {"content": [], "stop_reason": None, "stop_sequence": None, "usage": usage}
+        fields: JsonObject = {"content": [], **_NULL_STOP_FIELDS, "usage": _format_usage(counts, 0)}
         return _encode_event("message_start", message=self._common_fields | fields)
 
     def _encode_content(self, event: rpc.GenerationEvent) -> bytes:
@@ -417,7 +419,7 @@ class MessageSerializer(ResponseSerializer):
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Close the last content block, and encode the `message_delta` with the stop reason and usage."""
         delta = _format_stop_reason(end, has_tool_calls=self._has_tool_calls)
-        usage = _format_final_usage(end.item["usage"])
+        usage = _format_usage(end.item["usage"], end.item["usage"]["tokens"])
         message_start = self._start_message_once(end.item["usage"])  # A generation without output needs this too.
         # Even an empty message needs one content block.
         has_blocks = self._block_index >= 0
@@ -450,7 +452,7 @@ class MessageSerializer(ResponseSerializer):
             blocks.append(_format_block({"type": "chunk", "text": ""}))
         has_tool_calls = any(output["type"] == "call" for output in outputs)
         stop_fields = _format_stop_reason(end, has_tool_calls=has_tool_calls)
-        usage = _format_final_usage(end.item["usage"])
+        usage = _format_usage(end.item["usage"], end.item["usage"]["tokens"])
         return {**self._common_fields, "content": blocks, **stop_fields, "usage": usage, **format_warning(end.item)}
 
     def _start_block(self, kind: _BlockType, call_id: str = "", name: str = "") -> bytes:
@@ -468,16 +470,11 @@ class MessageSerializer(ResponseSerializer):
             return b""
         self._open_block_type = None
         signature = b""
-        if block_type == _THINKING_BLOCK:
-            delta = {"type": "signature_delta", "signature": self._pop_signature()}
+        if block_type == _THINKING_BLOCK:  # Clients discard one that has no signature.
+            delta = {"type": "signature_delta", "signature": encode_reasoning("".join(self._hidden_reasoning))}
+            self._hidden_reasoning = []
             signature = _encode_event("content_block_delta", index=self._block_index, delta=delta)
         return signature + _encode_event("content_block_stop", index=self._block_index)
-
-    def _pop_signature(self) -> str:
-        """Encode and clear the hidden reasoning. Clients discard a thinking block that has no signature."""
-        hidden = "".join(self._hidden_reasoning)
-        self._hidden_reasoning = []
-        return encode_reasoning(hidden)
 
 
 class TokenCountSerializer(MessageSerializer):
@@ -490,12 +487,12 @@ class TokenCountSerializer(MessageSerializer):
 def _format_block(output: rpc.GenerationEvent) -> JsonObject:
     match output["type"]:
         case "call":
-            arguments = json.loads(output["arguments"])
-            return {"type": "tool_use", "id": output["id"], "name": output["name"], "input": arguments}
+            call = {"id": output["id"], "name": output["name"], "input": json.loads(output["arguments"])}
+            return {"type": "tool_use", **call, "caller": {"type": "direct"}}
         case "reasoning":
             return {"type": "thinking", "thinking": output["text"], "signature": ""}
         case _:
-            return {"type": "text", "text": output["text"]}
+            return {"type": "text", "text": output["text"], "citations": None}
 
 
 def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObject:
@@ -505,18 +502,20 @@ def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObjec
         reason = "stop_sequence"
     elif reason == "end_turn" and has_tool_calls:
         reason = "tool_use"
-    return {"stop_reason": reason, "stop_sequence": stop_sequence}
+    return {**_NULL_STOP_FIELDS, "stop_reason": reason, "stop_sequence": stop_sequence}
 
 
 def _encode_event(name: str, **fields: object) -> bytes:
     return encode_sse({"type": name, **fields}, name)
 
 
-def _format_final_usage(usage: rpc.Usage) -> JsonObject:
-    return _format_usage(usage["prompt_tokens"], usage["cached_tokens"], usage["tokens"])
-
-
-def _format_usage(prompt_tokens: int, cached_tokens: int, tokens: int) -> JsonObject:
+def _format_usage(counts: rpc.Usage | rpc.GenerationEvent, output_tokens: int) -> JsonObject:
     """Convert token usage to Anthropic's format, where `input_tokens` excludes cached tokens."""
-    uncached_tokens = prompt_tokens - cached_tokens
-    return {"input_tokens": uncached_tokens, "cache_read_input_tokens": cached_tokens, "output_tokens": tokens}
+    cached_tokens = counts.get("cached_tokens", 0)
+    return {
+        "input_tokens": counts.get("prompt_tokens", 0) - cached_tokens,
+        "cache_read_input_tokens": cached_tokens,
+        "cache_creation_input_tokens": 0,
+        "output_tokens": output_tokens,
+        **_NULL_USAGE_FIELDS,
+    }

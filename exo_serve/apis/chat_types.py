@@ -434,7 +434,7 @@ class TemplateKwargs(RequestModel):
 
 
 class Reasoning(RequestModel):
-    """Reasoning options. `max_tokens` is the thinking budget, as in OpenRouter. `summary` is ignored."""
+    """Reasoning options. `max_tokens` is the thinking budget, as in OpenRouter. Only Responses has a `summary`."""
 
     max_tokens: Limit = None
     effort: ReasoningEffort | None = None

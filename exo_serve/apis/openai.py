@@ -284,6 +284,7 @@ def format_model_entry(name: str, instance: rpc.Instance) -> JsonObject:
         exo_fields["exo_capabilities"] = instance["capabilities"]
     epoch = "1970-01-01T00:00:00Z"
     anthropic_fields: JsonObject = {"type": "model", "display_name": name, "created_at": epoch, "lifecycle": "active"}
+    anthropic_fields |= dict.fromkeys(("capabilities", "max_input_tokens", "max_tokens"))
     return openai_fields | exo_fields | anthropic_fields
 
 

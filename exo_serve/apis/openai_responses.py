@@ -46,6 +46,7 @@ from exo_serve.validation import (
     GenerationRequest,
     Limit,
     OpaqueItem,
+    Penalty,
     Probability,
     RequestModel,
     Seed,
@@ -259,7 +260,7 @@ class ChosenTools(RequestModel):
 class ResponseRequest(GenerationRequest, ThinkingBudget):
     """Request body of `POST /v1/responses`."""
 
-    input: str | list[InputItem] = Field(min_length=1)
+    input: str | list[InputItem] = ""
     instructions: str | None = None
     max_output_tokens: Limit = None
     stop: Stops | None = None
@@ -267,6 +268,8 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
     top_k: Limit = None
     temperature: Temperature | None = None
     top_p: Probability | None = None
+    presence_penalty: Penalty | None = None
+    frequency_penalty: Penalty | None = None
     stream: bool = False
     tools: list[AnyTool] | None = None
     tool_choice: ToolChoiceMode | Annotated[ChosenTools | ChosenTool, ByType()] | None = None
@@ -287,6 +290,8 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
 
     @property
     def items(self) -> list[InputItem]:
+        if not self.input:
+            return []
         return [Turn(role="user", content=self.input)] if isinstance(self.input, str) else self.input
 
     def resolve_references(self, store: ResponseStore) -> "ResponseRequest":
@@ -307,11 +312,12 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
             raise field_error("max_output_tokens", "should be greater than or equal to 1")
         system = [{"role": "system", "content": self.instructions}] if self.instructions else []
         messages = system + _convert_input(self.items)
-        if not messages:
+        if not messages or not self.input:
             raise field_error("input", "contains no messages")
 
         sampling = build_sampling_params(self.temperature, self.top_p)
         sampling = sampling | drop_none(max_tokens=self.max_output_tokens, seed=self.seed, top_k=self.top_k)
+        sampling |= drop_none(presence_penalty=self.presence_penalty, frequency_penalty=self.frequency_penalty)
         top_logprobs = self.top_logprobs or 0
         wants_logprobs = top_logprobs > 0 or "message.output_text.logprobs" in (self.include or ())
         streams_calls = bool(self.stream and self.flatten_tools())
@@ -390,19 +396,29 @@ class ResponsesApiSerializer(ResponseSerializer):
             "instructions": body.instructions,
             "metadata": body.metadata or {},
             "max_output_tokens": body.max_output_tokens,
-            "temperature": body.temperature,
-            "top_p": body.top_p,
+            "temperature": 1.0 if body.temperature is None else body.temperature,
+            "top_p": 1.0 if body.top_p is None else body.top_p,
+            "presence_penalty": body.presence_penalty or 0.0,
+            "frequency_penalty": body.frequency_penalty or 0.0,
+            "top_logprobs": body.top_logprobs or 0,
+            "text": {"format": _format_text_format(body.text)},
+            "reasoning": body.reasoning and body.reasoning.model_dump(include={"effort", "summary"}),
+            "safety_identifier": body.safety_identifier,
+            "prompt_cache_key": body.prompt_cache_key,
+            "truncation": "disabled",
+            "service_tier": "default",
+            "background": False,
             "parallel_tool_calls": body.parallel_tool_calls is not False,
             "tool_choice": body.model_dump(include={"tool_choice"}, exclude_none=True).get("tool_choice", "auto"),
             "tools": [_format_tool(tool) for tool in body.tools or () if not isinstance(tool, OpaqueItem)],
             "store": self._store is not None,
             "previous_response_id": body.previous_response_id,
-            "error": None,
-            "incomplete_details": None,
+            **dict.fromkeys(("error", "incomplete_details", "completed_at", "max_tool_calls", "usage")),
         }
         self._tools = body.flatten_tools()
         # Clients that keep the history themselves send the reasoning back as `encrypted_content`.
         self._encodes_reasoning = body.store is False or "reasoning.encrypted_content" in (body.include or ())
+        self._has_summary = body.reasoning is not None and body.reasoning.summary not in {None, "none"}
         self._output = list[JsonObject]()
         self._open_block: rpc.GenerationEvent | None = None
         self._open_call: StreamedCall | None = None
@@ -430,7 +446,8 @@ class ResponsesApiSerializer(ResponseSerializer):
         self._text_deltas.append(block["text"])
         logprobs = block.get("logprobs", [])
         self._logprobs += logprobs
-        return start_events + self._encode_text_event("delta", logprobs, delta=block["text"])
+        delta_event = self._encode_text_event("delta", logprobs, delta=block["text"])
+        return start_events + delta_event + self._encode_summary_event("text.delta", delta=block["text"])
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
         """Close the last output item and encode the final event, which repeats the whole response."""
@@ -442,12 +459,16 @@ class ResponsesApiSerializer(ResponseSerializer):
         return start_events + close_events + self._encode_event(f"response.{response['status']}", response=response)
 
     def serialize_error(self, error: ExoError) -> bytes:
-        """End the stream with `response.failed`, which Codex reads, and `error`, which the SDKs read."""
-        details = format_openai_error(get_http_status(error), error)["error"]
-        response = {**self._response, "status": "failed", "error": details, "output": self._output, "usage": None}
+        """End the stream with `response.failed`, which Codex reads, and `error`, on which the SDKs raise."""
+        status = get_http_status(error)
+        details = format_openai_error(status, error)["error"]
+        code = details["code"]
+        if code not in {"rate_limit_exceeded", "context_length_exceeded"}:  # A response has an enumeration of codes.
+            code = "invalid_prompt" if status == 400 else "server_error"
+        response = {**self._response, "status": "failed", "error": details | {"code": code}, "output": self._output}
         failed = self._encode_event("response.failed", response=response)
         fields = {name: details[name] for name in ("code", "message", "param")}
-        return failed + self._encode_event("error", **fields)
+        return failed + self._encode_event("error", **fields, error=details)  # The specifications differ in nesting.
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
@@ -468,11 +489,9 @@ class ResponsesApiSerializer(ResponseSerializer):
         self._logprobs = []
         item = {**self._format_item(len(self._output), block, "in_progress"), "content": []}
         added = self._encode_event("response.output_item.added", output_index=len(self._output), item=item)
-        return added + self._encode_event(
-            "response.content_part.added",
-            **self._open_item_location,
-            part=_format_content_part({"type": block["type"], "text": ""}),
-        )
+        part = _format_content_part({"type": block["type"], "text": ""})
+        added += self._encode_event("response.content_part.added", **self._open_item_location, part=part)
+        return added + self._encode_summary_event("part.added", part={"type": "summary_text", "text": ""})
 
     def _close_item(self, status: str) -> bytes:
         """Encode the events that end the open item, if there is one. `status` applies only to a text item."""
@@ -480,17 +499,15 @@ class ResponsesApiSerializer(ResponseSerializer):
         if call is not None:  # A call that is still open was truncated or malformed.
             self._open_call = None
             return self._finish_item(self._format_call(call, "incomplete"))
-        if self._open_block is not None:
-            return self._close_text_item(self._open_block, status)
-        return b""
-
-    def _close_text_item(self, open_block: rpc.GenerationEvent, status: str) -> bytes:
-        """Encode three `done` events, each with the whole text: for the text, its content part and the item."""
+        if self._open_block is None:
+            return b""
         text = "".join(self._text_deltas)
-        block: rpc.GenerationEvent = {"type": open_block["type"], "text": text, "logprobs": self._logprobs}
+        block: rpc.GenerationEvent = {"type": self._open_block["type"], "text": text, "logprobs": self._logprobs}
         done_events = self._encode_text_event("done", self._logprobs, text=text)
         part = _format_content_part(block)
         done_events += self._encode_event("response.content_part.done", **self._open_item_location, part=part)
+        done_events += self._encode_summary_event("text.done", text=text)
+        done_events += self._encode_summary_event("part.done", part={"type": "summary_text", "text": text})
         self._open_block = None
         return done_events + self._finish_item(self._format_item(len(self._output), block, status))
 
@@ -549,6 +566,8 @@ class ResponsesApiSerializer(ResponseSerializer):
             case "reasoning":
                 item: JsonObject = {"id": f"rs_{id_suffix}", "type": "reasoning", "status": status, "summary": []}
                 is_finished = status in {"completed", "incomplete"}
+                if self._has_summary and is_finished:
+                    item["summary"] = [{"type": "summary_text", "text": block["text"]}]
                 if self._encodes_reasoning and is_finished:
                     item["encrypted_content"] = encode_reasoning(block["text"])
                 return item | {"content": [_format_content_part(block)]}
@@ -577,6 +596,7 @@ class ResponsesApiSerializer(ResponseSerializer):
         return {
             **self._response,
             "status": status,
+            "completed_at": now_seconds() if status == "completed" else None,
             "incomplete_details": None if status == "completed" else {"reason": "max_output_tokens"},
             "output": list(output),
             "usage": {
@@ -592,8 +612,15 @@ class ResponsesApiSerializer(ResponseSerializer):
     # -- events -------------------------------------------------------------------------------------------------------
 
     def _encode_status(self, name: str) -> bytes:
-        response = {**self._response, "status": "in_progress", "output": [], "usage": None}
-        return self._encode_event(name, response=response)
+        return self._encode_event(name, response={**self._response, "status": "in_progress", "output": []})
+
+    def _encode_summary_event(self, suffix: str, **fields: object) -> bytes:
+        """Encode an event of a requested summary. It repeats the reasoning, because some clients read nothing else."""
+        if not self._has_summary or self._open_block is None or self._open_block["type"] != "reasoning":
+            return b""
+        location = self._open_item_location
+        location["summary_index"] = location.pop("content_index")
+        return self._encode_event(f"response.reasoning_summary_{suffix}", **location, **fields)
 
     def _encode_text_event(self, suffix: str, logprobs: Sequence[rpc.Logprob], **fields: object) -> bytes:
         """Encode the open text item's `delta` or `done` event (`suffix`). Reasoning events carry no logprobs."""
@@ -608,9 +635,16 @@ class ResponsesApiSerializer(ResponseSerializer):
 
 
 def _format_tool(tool: Tool | FreeformTool | Namespace) -> JsonObject:
-    """Return a tool as the request defined it. A function always has `strict`."""
-    defaults: JsonObject = {"strict": False} if isinstance(tool, Tool) else {}
+    """Return a tool as the request defined it. A function always has all of its fields."""
+    defaults: JsonObject = {"strict": False, "description": None, "parameters": None} if isinstance(tool, Tool) else {}
     return defaults | tool.model_dump(exclude_unset=True)
+
+
+def _format_text_format(options: TextOptions | None) -> JsonObject:
+    given = options.format if options else None
+    if not isinstance(given, SchemaText):
+        return {"type": given.type if given else "text"}
+    return {"description": "", "schema": {}, "strict": False} | given.model_dump(by_alias=True, exclude_none=True)
 
 
 def _response_status(item: rpc.Generation) -> str:

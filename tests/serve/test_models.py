@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from exo_cli.api import NotFoundError, UsageError
+from exo_cli.api import ConflictError, NotFoundError, UsageError
 from exo_serve.apis.ollama_models import parse_keep_alive
 from exo_serve.auth import AccessPolicy
 from tests.serve.client import MESSAGES
@@ -156,6 +156,11 @@ async def test_create_converts_parameters_and_names_what_it_ignores(fake, api):
 async def test_invalid_create_changes_nothing(fake, api, fields):
     assert (await api.request("POST", "/api/create", {"model": "mine", "from": "smollm2", **fields})).status == 400
     assert list_changes(fake) == []
+
+
+async def test_name_conflict_is_the_clients_error(fake, api):
+    fake.methods["add_preset"] = fail_with(ConflictError("a model named mine exists"))
+    assert (await api.request("POST", "/api/copy", {"source": "smollm2", "destination": "mine"})).status == 409
 
 
 async def test_null_parameter_is_unset(fake, api):

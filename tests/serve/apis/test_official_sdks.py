@@ -25,6 +25,7 @@ from tests.support.fake_rpc_server import (
 
 pytestmark = pytest.mark.long
 DELETED = BadStateError("instance deleted", code="instance_deleted")
+STRICT = {"api_key": "any", "max_retries": 0, "timeout": 10, "_strict_response_validation": True}
 TRUNCATED = {"item": {**CHAT_RESULT, "finish_reason": "length"}}
 
 
@@ -39,7 +40,7 @@ def url(context):
 def anthropic_client(url):
     import anthropic
 
-    with anthropic.Anthropic(base_url=url, api_key="any", max_retries=0, timeout=10) as client:
+    with anthropic.Anthropic(base_url=url, **STRICT) as client:
         yield client
 
 
@@ -47,7 +48,7 @@ def anthropic_client(url):
 def openai_client(url):
     import openai
 
-    with openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0, timeout=10) as client:
+    with openai.OpenAI(base_url=f"{url}/v1", **STRICT) as client:
         yield client
 
 
@@ -210,10 +211,63 @@ def test_truncated_response_has_incomplete_status(node, openai_client):
     assert (response.status, response.incomplete_details.reason) == ("incomplete", "max_output_tokens")
 
 
-def test_interrupted_responses_stream_ends_with_error_event(node, openai_client):
+def test_interrupted_responses_stream_raises(node, openai_client):
+    import openai
+
     node(chat=reply_with_events(STARTED, *make_chunk_events("a"), outcome=DELETED))
-    *_, last = openai_client.responses.create(model="m", input="hi", stream=True)
-    assert (last.type, last.message, last.code) == ("error", "instance deleted", "instance_deleted")
+    events = []
+    with pytest.raises(openai.APIError, match="instance deleted") as raised:
+        events.extend(openai_client.responses.create(model="m", input="hi", stream=True))
+    assert (raised.value.code, events[-1].response.error.code) == ("instance_deleted", "server_error")
+    with (
+        pytest.raises(openai.APIError, match="instance deleted"),
+        openai_client.responses.stream(model="m", input="hi") as stream,
+    ):
+        stream.get_final_response()
+
+
+REASONING_AND_CALL = (
+    STARTED,
+    *({"type": "reasoning", "text": text} for text in ("Ea", "sy.")),
+    *make_chunk_events("Four."),
+    {"type": "call", "id": "c", "name": "add", "arguments": "{}"},
+)
+
+
+@pytest.mark.parametrize(("summary", "expected"), [("auto", "Easy."), (None, "")])
+def test_requested_summary_carries_the_reasoning(node, openai_client, summary, expected):
+    node(chat=reply_with_events(*REASONING_AND_CALL, outcome={"item": CHAT_RESULT}))
+    tools = [{"type": "function", "name": "add"}]
+    request = {"model": "m", "input": "hi", "reasoning": {"summary": summary}, "tools": tools}
+    events = list(openai_client.responses.create(**request, stream=True))
+    assert "".join(event.delta for event in events if event.type.endswith("summary_text.delta")) == expected
+    assert [event.sequence_number for event in events] == list(range(len(events)))
+    for response in (events[-1].response, openai_client.responses.create(**request)):
+        assert "".join(part.text for part in response.output[0].summary) == expected
+
+
+def test_reasoning_and_calls_pass_strict_validation(node, openai_client, anthropic_client):
+    node(chat=reply_with_events(*REASONING_AND_CALL, outcome={"item": CHAT_RESULT}))
+    request = {"model": "m", "messages": MESSAGES, "max_tokens": 9}
+    with anthropic_client.messages.stream(**request, thinking={"type": "adaptive"}) as stream:
+        for message in (stream.get_final_message(), anthropic_client.messages.create(**request)):
+            assert message.content[-1].caller.type == "direct"
+    *_, last = openai_client.chat.completions.create(**request, stream=True)
+    for completion in (last, openai_client.chat.completions.create(**request)):
+        assert completion.choices[0].finish_reason == "tool_calls"
+
+
+@pytest.mark.parametrize("fields", [{}, {"input": []}, {"input": ""}])
+def test_response_continues_without_input_and_takes_penalties(node, openai_client, fields):
+    import openai
+
+    fake, penalties = node(chat=reply_with_chat("a")), {"presence_penalty": 1.5, "frequency_penalty": 0.5}
+    first = openai_client.responses.create(model="m", input="hi")
+    openai_client.responses.create(model="m", previous_response_id=first.id, extra_body=penalties, **fields)
+    params = fake.requests[-1]["params"]
+    assert ([turn["content"] for turn in params["messages"]], params["sampling"]) == (["hi", "a"], penalties)
+    with pytest.raises(openai.BadRequestError, match="input: contains no messages"):
+        openai_client.responses.create(model="m", **fields)
 
 
 def make_image_event(number: int, data: bytes, *, partial: bool = False) -> dict:
