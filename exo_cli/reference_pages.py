@@ -11,7 +11,7 @@ from exo_cli.engine.core.fallbacks import FALLBACK_TYPES
 from exo_cli.engine.core.health import CONDITION_TYPES, Impact
 from exo_cli.support_table import render_table
 from exo_cli.ui.roff import roff_to_markdown
-from exo_serve.routes import ROUTES
+from exo_serve.routes import GUEST_ROUTES, ROUTES
 
 # The file name and title of each handwritten man page.
 _TOPICS = {
@@ -113,10 +113,11 @@ def _render_conditions() -> str:
 
 def _render_routes() -> str:
     routes = sorted(ROUTES, key=lambda route: route.path)
+    rows = [[f"`{each.method} {each.path}`", each.summary, "Yes" if each in GUEST_ROUTES else "No"] for each in routes]
     return _render_page(
         "HTTP routes",
         "exo_serve/routes.py",
         "The [server](../guides/serving.md) answers these routes. `GET /openapi.json` describes their fields, and\n"
         "[HTTP API](http-api.md) describes their behavior.",
-        render_table(["Route", "Purpose"], [[f"`{route.method} {route.path}`", route.summary] for route in routes]),
+        render_table(["Route", "Purpose", "Guests"], rows),
     )

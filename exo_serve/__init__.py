@@ -44,7 +44,8 @@ def serve(
 
     Clients can use any placed model. With --auto-place, stored models are listed too and placed on first request, and
     Ollama clients can pull, create, copy, stop and delete models. Listening on a non-loopback address requires API
-    keys. Ctrl-C stops the server and ends running requests with an error.
+    keys. A key that its file lists as guest:KEY can only run stored models. Ctrl-C stops the server and ends running
+    requests with an error.
 
     To keep a server running in the background, use exo node start --serve.
     """

@@ -6,19 +6,21 @@ on the allowlist, and the `Host` header must be a loopback name to prevent DNS r
 
 import hmac
 import ipaddress
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from exo_cli.api import AuthError, BadDataError, UsageError, decode_text_file, quote
-from exo_serve.http import Headers
+from exo_serve.http import Caller, Headers
 
 MAX_KEY_FILE_BYTES = 4 << 20
+GUEST_PREFIX = re.compile(r"^guest:\s*", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
 class AccessPolicy:
-    """Accepted API keys and CORS origins. With no keys, all local clients are accepted."""
+    """The lines of the key file, and the CORS origins. With no keys, all local clients have full rights."""
 
     keys: Sequence[str] = ()
     origins: frozenset[str] = frozenset()
@@ -46,17 +48,22 @@ class AccessPolicy:
             "vary": "origin",
         }
 
-    def check_key(self, headers: Headers) -> None:
-        """Validate the request's API key. Raises AuthError with code `no_key` or `wrong_key`."""
+    def check_key(self, headers: Headers) -> Caller:
+        """Return whose API key a request has. Raises AuthError with code `no_key` or `wrong_key`."""
         if not self.keys:
-            return
+            return Caller()
         client_key = read_client_key(headers)
         if not client_key:
             raise AuthError("an API key is required", code="no_key")
         # Compare every key, so that timing does not reveal which one matched.
-        n_matches = sum(hmac.compare_digest(client_key, key.encode()) for key in self.keys)
-        if not n_matches:
+        matches = [
+            Caller(f"key {number}", is_guest=bool(GUEST_PREFIX.match(line)))
+            for number, line in enumerate(self.keys, start=1)
+            if hmac.compare_digest(client_key, GUEST_PREFIX.sub("", line).encode())
+        ]
+        if not matches:
             raise AuthError("invalid API key", code="wrong_key")
+        return max(matches, key=lambda caller: caller.is_guest)  # A key that is listed as both has the lesser rights.
 
 
 def read_client_key(headers: Headers) -> bytes:
@@ -78,7 +85,7 @@ def is_loopback(address: str) -> bool:
 
 
 def read_keys(path: Path) -> tuple[str, ...]:
-    """Read API keys from a file, one per line. Blank lines and `#` comments are skipped.
+    """Read API keys from a file, one per line with any `GUEST_PREFIX`. Blank lines and `#` comments are skipped.
 
     Raises:
         UsageError: the file is unreadable, has no keys, or is accessible to other users.
@@ -100,6 +107,6 @@ def read_keys(path: Path) -> tuple[str, ...]:
         raise UsageError(f"API key file {path} is accessible to other users", f"chmod 600 {quote(path)}")
     stripped_lines = (line.strip() for line in lines)
     keys = tuple(line for line in stripped_lines if line and not line.startswith("#"))
-    if not keys:
+    if all(map(GUEST_PREFIX.fullmatch, keys)):
         raise UsageError(f"{path} contains no API keys", f"openssl rand -hex 24 >> {quote(path)}")
     return keys

@@ -8,7 +8,7 @@ import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
@@ -28,6 +28,13 @@ class ClientDisconnectedError(Exception):
     """The client disconnected or stopped reading."""
 
 
+class Caller(NamedTuple):
+    """Who sent a request. A guest may only run stored models."""
+
+    name: str = "a local client"
+    is_guest: bool = False
+
+
 class Exchange:
     """A request and its response. Call `reply`, or stream with `start_response`, `write` and `end`.
 
@@ -37,6 +44,7 @@ class Exchange:
     def __init__(self, request: "Request", send: "Send", nursery: trio.Nursery) -> None:
         self.request = request
         self.nursery = nursery
+        self.caller = Caller()
         self.headers = dict[str, str]()
         """Headers added to any response, including errors."""
         self.status = 0
@@ -45,6 +53,11 @@ class Exchange:
         self._queued_start: tuple[Message, bytes] | None = None
         self._content_length = int(request.headers.get("content-length", 0))
         self._has_unread_body = self._content_length > 0 or "transfer-encoding" in request.headers
+
+    @property
+    def author(self) -> str:
+        """The caller and its address, for the log."""
+        return f"{self.caller.name} at {self.request.client.host if self.request.client else 'an unknown address'}"
 
     async def read_body(self) -> bytes:
         """Read the whole request body. Call at most once.

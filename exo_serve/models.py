@@ -3,10 +3,12 @@
 Clients see placed (loaded) models, and with `--auto-place` also the models that the node stores on disk.
 """
 
+import logging
 import shlex
 from contextlib import suppress
 
 from exo_cli.api import (
+    AuthError,
     ExoError,
     JsonObject,
     NotFoundError,
@@ -21,10 +23,12 @@ from exo_serve.apis import ollama, ollama_models, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import NodeRequest
 from exo_serve.http import Exchange
-from exo_serve.placement import apply_placement_options, find_instances, unload_model
+from exo_serve.placement import find_instances, open_inference, unload_model
 from exo_serve.presets import find_preset, remove_preset
 from exo_serve.streaming import collect_deltas, stream_generation
 from exo_serve.validation import chat_params, parse_body
+
+_LOG = logging.getLogger(__name__)
 
 
 async def list_models(context: ServerContext, exchange: Exchange) -> None:
@@ -114,6 +118,7 @@ async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
         await remove_preset(context, preset)
     else:
         await _remove_download(context, name)
+    _LOG.warning("%s deleted %a", exchange.author, name)
     await exchange.reply(200, {})
 
 
@@ -139,27 +144,20 @@ async def load_or_unload(
     if unloads:
         if not context.may_place(body.model):
             raise _read_only_error(context, "unload", body.model, "exo delete")
-        await unload_model(context, body.model)
+        if exchange.caller.is_guest:
+            raise AuthError("a guest key cannot unload a model", code="guest_key")
+        await unload_model(context, body.model, exchange.author)
     elif instance and instance.get("pending_reason"):  # The model lost its instance and awaits a new one.
         message = f"{instance['model']} is pending: {instance['progress']}"
         raise UnavailableError(message, "exo status", code="placement_pending")
     elif context.may_place(body.model):  # Otherwise `find_model` has found it placed already.
-        await _load_model(context, exchange, body)
+        # A token count is the cheapest request that waits for a ready instance.
+        count_params = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
+        async with open_inference(context, exchange, "load-", body) as generation:
+            generation.request = generation.request.with_params(count_params)
+            await collect_deltas(exchange, generation)
     done_reason = "unload" if unloads else "load"
     await exchange.reply(200, ollama.build_document(body, [], done=True, done_reason=done_reason))
-
-
-async def _load_model(
-    context: ServerContext, exchange: Exchange, body: ollama.ChatRequest | ollama.GenerateRequest
-) -> None:
-    """Load a model with the cheapest request that waits for a ready instance: a token count."""
-    count_params = chat_params(messages=[{"role": "user", "content": "."}], raw=True, count_only=True)
-    # The context manager converts `body` to a node request, and applies its `keep_alive` and `num_ctx` to the model.
-    async with apply_placement_options(context, body) as request:
-        rpc_params = request.choices[0]  # `choices` has the RPC parameters of each answer, and Ollama asks for one.
-        count_request = NodeRequest(rpc.chat, [{**rpc_params, **count_params}])
-        with context.open_generation(id_prefix="load-", request=count_request) as generation:
-            await collect_deltas(exchange, generation)
 
 
 def _read_only_error(context: ServerContext, action: str, name: str, command: str) -> UsageError:

@@ -6,25 +6,17 @@ An instance is a loaded copy of a model, and to place a model is to create one. 
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Protocol
+from typing import Any
 
 from exo_cli.api import ExoError, JsonObject, NotFoundError, UsageError, rpc
 from exo_serve.apis.ollama_models import parse_keep_alive
-from exo_serve.context import GenerationBody, ServerContext
-from exo_serve.generation import CLIENT_NAME, NodeRequest
+from exo_serve.client_identity import identify_client
+from exo_serve.context import ServerContext
+from exo_serve.generation import CLIENT_NAME, Generation
+from exo_serve.http import Exchange
 from exo_serve.validation import drop_none, warn_ignored
 
 _INHERITED_OPTIONS = ("strategy", "kv_bits", "draft", "transport")
-
-
-class PlacingBody(GenerationBody, Protocol):
-    """An Ollama request, which may set the model's idle timeout and context length."""
-
-    @property
-    def keep_alive(self) -> float | str | None: ...
-
-    @property
-    def num_ctx(self) -> int | None: ...
 
 
 async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
@@ -40,22 +32,27 @@ async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance
 
 
 @asynccontextmanager
-async def apply_placement_options(context: ServerContext, body: PlacingBody) -> AsyncIterator[NodeRequest]:
-    """Yield the node request for an Ollama body, and apply its `keep_alive` and `num_ctx` to the model's instances.
+async def open_inference(
+    context: ServerContext, exchange: Exchange, id_prefix: str, body: Any
+) -> AsyncIterator[Generation]:
+    """Yield an unstarted generation for any API's body, and apply Ollama's options to the model's instances.
 
     `keep_alive` sets the idle timeout: negative means forever, and 0 unloads the model after the block. `num_ctx` is a
     minimum context length: a larger instance is reused, and the node may give a new one more. If all instances are
     smaller, the node places a new one, and the old ones are retired after the block if the new one is ready.
     """
-    request = context.build_node_request(body)
-    keep_alive_seconds = parse_keep_alive(body.keep_alive)
-    if keep_alive_seconds is None and body.num_ctx is None:
-        yield request
-        return
-    if not context.may_place(body.model):
-        for name in drop_none(keep_alive=keep_alive_seconds, num_ctx=body.num_ctx):
+    request = context.build_node_request(body).with_params(identify_client(exchange.request, body))
+    is_ollama = "keep_alive" in type(body).model_fields
+    settings = drop_none(keep_alive=parse_keep_alive(body.keep_alive), num_ctx=body.num_ctx) if is_ollama else {}
+    if exchange.caller.is_guest:
+        request = request.with_params(rpc.RoutingParams(stored_only=True))
+        if settings.pop("keep_alive", None) is not None:
+            warn_ignored("a guest's setting", "keep_alive")
+    if not settings or not context.may_place(body.model):
+        for name in settings:
             warn_ignored("a setting that needs --auto-place:", name)
-        yield request
+        with context.open_generation(id_prefix, request) as generation:
+            yield generation
         return
 
     instances = await find_instances(context, body.model)
@@ -63,26 +60,22 @@ async def apply_placement_options(context: ServerContext, body: PlacingBody) -> 
     too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
     large_enough = [item for item in instances if item not in too_small]
     needs_replacement = bool(too_small) and not any(item["status"] == "ready" for item in large_enough)
-    unloads_afterward = keep_alive_seconds == 0
-    idle_timeout = _convert_keep_alive(keep_alive_seconds)
-    options = _build_placement_options(min_context_tokens, idle_timeout, inherit_from=too_small)
-    if idle_timeout is not None:
-        await _update_keep_alive(context, _prefer_non_retiring(large_enough), idle_timeout)
+    options = _inherit_options(too_small) if too_small else {}
+    if min_context_tokens:
+        options |= {"context_tokens": min_context_tokens, "context_is_minimum": True}
+    if keep_alive_seconds := settings.get("keep_alive"):
+        options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # For the node, 0 means forever.
+        await _set_keep_alive(context, _prefer_non_retiring(large_enough), options["keep_alive_seconds"])
+    request = request.with_params(rpc.RoutingParams(placement=options))
     try:
-        yield request.with_params(rpc.RoutingParams(placement=options))
+        with context.open_generation(id_prefix, request) as generation:
+            yield generation
     finally:
         with suppress(ExoError):  # The response is complete, and the node may be gone.
-            if unloads_afterward:
-                await _retire_all_instances(context, body.model)
+            if keep_alive_seconds == 0:
+                await _set_keep_alive(context, await find_instances(context, body.model), rpc.UNLOAD_WHEN_IDLE_SECONDS)
             elif needs_replacement:
                 await _retire_replaced_instances(context, body.model, min_context_tokens)
-
-
-def _convert_keep_alive(ollama_seconds: int | None) -> int | None:
-    """Convert Ollama's `keep_alive` to the node's idle timeout in seconds, or to None if it is unset or 0."""
-    if not ollama_seconds:  # Ollama's 0 means "unload after this request", which the caller does itself.
-        return None
-    return max(0, ollama_seconds)  # "Forever" is a negative number for Ollama, and 0 for the node.
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
@@ -103,16 +96,6 @@ def _prefer_non_retiring(instances: list[rpc.Instance]) -> list[rpc.Instance]:
     return [item for item in instances if not _is_retiring(item)] or instances
 
 
-def _build_placement_options(min_tokens: int, idle_timeout: int | None, inherit_from: list[rpc.Instance]) -> JsonObject:
-    """Return the options for a new instance, which the node places if no existing one is large enough."""
-    options = _inherit_options(inherit_from) if inherit_from else {}
-    if min_tokens:
-        options |= {"context_tokens": min_tokens, "context_is_minimum": True}
-    if idle_timeout is not None:
-        options["keep_alive_seconds"] = idle_timeout
-    return options
-
-
 def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
     """Return the placement options that a replacement takes over from the largest of these instances."""
     largest = max(_prefer_non_retiring(instances), key=lambda item: item["context_tokens"])
@@ -123,43 +106,32 @@ def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
     return options
 
 
-async def _retire_all_instances(context: ServerContext, name: str) -> None:
-    for item in await find_instances(context, name):
-        await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
-
-
 async def _retire_replaced_instances(context: ServerContext, name: str, min_tokens: int) -> None:
     """Make the instances with a context below `min_tokens` unload when idle, provided that a larger one is ready."""
     instances = await find_instances(context, name)
-    has_replacement = any(item["status"] == "ready" and item["context_tokens"] >= min_tokens for item in instances)
-    if not has_replacement:
-        return
-    for item in instances:
-        if item["context_tokens"] < min_tokens:
-            await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
+    too_small = [item for item in instances if item["context_tokens"] < min_tokens]
+    if any(item["status"] == "ready" and item not in too_small for item in instances):
+        await _set_keep_alive(context, too_small, rpc.UNLOAD_WHEN_IDLE_SECONDS)
 
 
-async def unload_model(context: ServerContext, name: str) -> None:
+async def unload_model(context: ServerContext, name: str, author: str) -> None:
     """Delete a model's idle instances, and make the busy ones unload once their requests finish."""
     tasks = (await context.node.call(rpc.tasks()))["items"]
     busy_ids = {task["instance_id"] for task in tasks}
     for item in await find_instances(context, name):
         if item["instance_id"] in busy_ids:
-            await _set_keep_alive(context, item, rpc.UNLOAD_WHEN_IDLE_SECONDS)
+            await _set_keep_alive(context, [item], rpc.UNLOAD_WHEN_IDLE_SECONDS)
         else:
             with suppress(NotFoundError):
-                await context.node.call(rpc.delete(instance_id=item["instance_id"], client=CLIENT_NAME))
+                await context.node.call(rpc.delete(instance_id=item["instance_id"], client=CLIENT_NAME, user=author))
 
 
-async def _update_keep_alive(context: ServerContext, instances: list[rpc.Instance], seconds: int) -> None:
+async def _set_keep_alive(context: ServerContext, instances: list[rpc.Instance], seconds: int) -> None:
     """Set the instances' idle timeout to `seconds`, where it differs. 0 means forever."""
     for item in instances:
         if (item["keep_alive_seconds"] or 0) != seconds:
-            await _set_keep_alive(context, item, seconds)
-
-
-async def _set_keep_alive(context: ServerContext, instance: rpc.Instance, seconds: int) -> None:
-    with suppress(NotFoundError):  # It has just expired.
-        await context.node.call(
-            rpc.set_keep_alive(instance_id=instance["instance_id"], keep_alive_seconds=seconds, client=CLIENT_NAME)
-        )
+            request = rpc.set_keep_alive(
+                instance_id=item["instance_id"], keep_alive_seconds=seconds, client=CLIENT_NAME
+            )
+            with suppress(NotFoundError):  # It has just expired.
+                await context.node.call(request)

@@ -59,7 +59,7 @@ async def create_preset(context: ServerContext, exchange: Exchange) -> None:
     """Create or replace a preset. The response warns of the settings that a preset does not support."""
     body = parse_body(await exchange.read_body(), CreateRequest)
     settings, ignored = _convert_request(body)
-    await _add_preset(context, body.model or body.name, body.source, settings)
+    await _add_preset(context, exchange.author, body.model or body.name, body.source, settings)
     warnings = [f"warning: ignoring {name:.40}, which exo does not use" for name in ignored]
     if not body.stream:
         await exchange.reply(200, {"status": "success"} | drop_none(exo_warning="; ".join(warnings) or None))
@@ -90,7 +90,7 @@ def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
 async def copy_model(context: ServerContext, exchange: Exchange) -> None:
     """Give a model or preset a second name."""
     body = parse_body(await exchange.read_body(), CopyRequest)
-    await _add_preset(context, body.destination, body.source, {})
+    await _add_preset(context, exchange.author, body.destination, body.source, {})
     await exchange.reply(200, {})
 
 
@@ -104,7 +104,7 @@ def _upload_error() -> UsageError:
     return UsageError("model files cannot be uploaded", hint)
 
 
-async def _add_preset(context: ServerContext, name: str, source: str, settings: JsonObject) -> None:
+async def _add_preset(context: ServerContext, author: str, name: str, source: str, settings: JsonObject) -> None:
     """Create or replace the preset `name`, based on the model `source`. Raises UsageError if clients may not."""
     name = name.removesuffix(":latest")
     source = source.removesuffix(":latest")
@@ -115,6 +115,8 @@ async def _add_preset(context: ServerContext, name: str, source: str, settings: 
     if previous := await find_preset(context, name):
         _back_up(context, previous)
     await context.node.call(rpc.add_preset(**params), deadline_seconds=120)
+    if previous:
+        _LOG.warning("%s replaced %a", author, name)
 
 
 async def remove_preset(context: ServerContext, preset: rpc.Model) -> None:

@@ -5,8 +5,7 @@ route's API.
 """
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -17,15 +16,14 @@ from starlette import routing
 from starlette.convertors import PathConvertor, register_url_convertor
 
 from exo_cli import __version__
-from exo_cli.api import BadStateError, ExoError, JsonObject, NotFoundError, UsageError
+from exo_cli.api import AuthError, BadStateError, ExoError, JsonObject, NotFoundError, UsageError
 from exo_serve import handlers, models, presets
 from exo_serve.apis import anthropic, embeddings, ollama, ollama_models, openai, tokenize
 from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
-from exo_serve.client_identity import identify_client
 from exo_serve.context import ServerContext
-from exo_serve.generation import Generation, NodeRequest, report_internal_error
+from exo_serve.generation import report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
-from exo_serve.placement import apply_placement_options
+from exo_serve.placement import open_inference
 from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_deltas, send_error, stream_generation
 from exo_serve.validation import RequestModel, parse_body
 
@@ -104,31 +102,11 @@ def _generation_route(
     return Route("POST", path, summary, handle, body_type)
 
 
-@asynccontextmanager
-async def _open_generation(
-    context: ServerContext, exchange: Exchange, id_prefix: str, body: Any
-) -> AsyncIterator[Generation]:
-    """Yield an unstarted generation for a request body, tagged with the client's identity.
-
-    An Ollama body's `keep_alive` and `num_ctx` are applied before and after the block.
-    """
-    is_ollama = "keep_alive" in type(body).model_fields
-    request_scope: AbstractAsyncContextManager[NodeRequest]
-    if is_ollama:
-        request_scope = apply_placement_options(context, body)
-    else:
-        request_scope = nullcontext(context.build_node_request(body))
-    async with request_scope as request:
-        client_params = identify_client(exchange.request, body)
-        with context.open_generation(id_prefix, request.with_params(client_params)) as generation:
-            yield generation
-
-
 async def _generate(
     context: ServerContext, exchange: Exchange, body: Any, make_serializer: SerializerFactory, id_prefix: str
 ) -> None:
     """Run a generation and respond with its output, streamed or whole. Then record its usage and log its warnings."""
-    async with _open_generation(context, exchange, id_prefix, body) as generation:
+    async with open_inference(context, exchange, id_prefix, body) as generation:
         exchange.headers["x-request-id"] = generation.generation_id
         serializer = make_serializer(generation.generation_id, body)
         if body.stream:
@@ -145,14 +123,10 @@ async def _generate(
                 _LOG.warning(
                     "warning: %s: dropped the %d oldest messages to fit the context", result.item["model"], n_dropped
                 )
-            if warning := result.item["usage"].get("warning"):
-                _log_warning_once(context, f"{result.item['model']}: {warning}")
-
-
-def _log_warning_once(context: ServerContext, warning: str) -> None:
-    if warning not in context.warnings:
-        context.warnings.append(warning)
-        _LOG.warning("warning: %s", warning)
+            warning = result.item["usage"].get("warning")
+            if warning and (message := f"{result.item['model']}: {warning}") not in context.warnings:
+                context.warnings.append(message)
+                _LOG.warning("warning: %s", message)
 
 
 def _embedding_route(path: str, summary: str, body_type: type[embeddings.EmbeddingBody]) -> Route:
@@ -163,7 +137,7 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
         started_at = trio.current_time()
         await body.prepare()  # This decodes any inputs that are token IDs.
         # The request runs as a "generation" in which each "choice" is one `embed` RPC for a group of inputs.
-        async with _open_generation(context, exchange, "embd-", body) as generation:
+        async with open_inference(context, exchange, "embd-", body) as generation:
             exchange.headers["x-request-id"] = generation.generation_id
             has_inputs = bool(generation.request.choices)
             if not has_inputs:  # No RPC will report an unknown model, so check the model here.
@@ -181,7 +155,7 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
 def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.TokenizerBody]) -> Route:
     async def handle(context: ServerContext, exchange: Exchange) -> None:
         body = parse_body(await exchange.read_body(), body_type)
-        async with _open_generation(context, exchange, "tokenize-", body) as generation:
+        async with open_inference(context, exchange, "tokenize-", body) as generation:
             await exchange.reply(200, body.build_response(await collect_deltas(exchange, generation)))
 
     return Route("POST", path, summary, handle, body_type)
@@ -216,7 +190,7 @@ async def show_openapi(_context: ServerContext, exchange: Exchange) -> None:
     await exchange.reply(200, build_openapi_document())
 
 
-ROUTES: tuple[Route, ...] = (
+GUEST_ROUTES: tuple[Route, ...] = (
     _generation_route(
         "/v1/chat/completions", "Create a chat completion", openai.ChatRequest, openai.ChatSerializer, "chatcmpl-"
     ),
@@ -243,13 +217,7 @@ ROUTES: tuple[Route, ...] = (
         "/api/generate", "Create a text completion (Ollama)", ollama.GenerateRequest, ollama.OllamaSerializer, "ollama-"
     ),
     Route("GET", "/api/tags", "List models (Ollama)", models.list_tags),
-    Route("GET", "/api/ps", "List ready instances (Ollama)", models.list_running),
     Route("POST", "/api/show", "Show a model (Ollama)", models.show_tag, ollama_models.ShowRequest),
-    Route("POST", "/api/pull", "Download a model (Ollama)", models.pull_tag, ollama_models.ShowRequest),
-    Route("POST", "/api/create", "Create a preset (Ollama)", presets.create_preset, presets.CreateRequest),
-    Route("POST", "/api/copy", "Copy a model as a preset (Ollama)", presets.copy_model, presets.CopyRequest),
-    Route("POST", "/api/blobs/{id}", "Refuse an upload of model files (Ollama)", presets.refuse_upload),
-    Route("DELETE", "/api/delete", "Delete a stored model (Ollama)", models.delete_tag, ollama_models.ShowRequest),
     _tokenizer_route("/tokenize", "Convert text or messages to tokens", tokenize.TokenizeRequest),
     _tokenizer_route("/detokenize", "Convert tokens to text", tokenize.DetokenizeRequest),
     _tokenizer_route("/apply-template", "Render messages with the chat template", tokenize.TemplateRequest),
@@ -262,11 +230,20 @@ ROUTES: tuple[Route, ...] = (
     Route("GET", "/v1/models", "List models", models.list_models),
     Route("GET", "/v1/models/{id}", "Show a model", models.show_model),
     Route("POST", "/v1/cancel/{id}", "Cancel a request by ID", cancel_generation),
+    Route("GET", "/health", "Check that a model is ready", handlers.check_health),
+    Route("GET", "/openapi.json", "Get the OpenAPI document", show_openapi),
+)
+ROUTES = (
+    *GUEST_ROUTES,
+    Route("GET", "/api/ps", "List ready instances (Ollama)", models.list_running),
+    Route("POST", "/api/pull", "Download a model (Ollama)", models.pull_tag, ollama_models.ShowRequest),
+    Route("POST", "/api/create", "Create a preset (Ollama)", presets.create_preset, presets.CreateRequest),
+    Route("POST", "/api/copy", "Copy a model as a preset (Ollama)", presets.copy_model, presets.CopyRequest),
+    Route("POST", "/api/blobs/{id}", "Refuse an upload of model files (Ollama)", presets.refuse_upload),
+    Route("DELETE", "/api/delete", "Delete a stored model (Ollama)", models.delete_tag, ollama_models.ShowRequest),
     Route("GET", "/state", "Show the cluster state", handlers.show_state),
     Route("GET", "/events", "Stream the cluster event log", handlers.follow_events, query=handlers.EventsQuery),
-    Route("GET", "/health", "Check that a model is ready", handlers.check_health),
     Route("GET", "/metrics", "Get Prometheus metrics", handlers.show_metrics),
-    Route("GET", "/openapi.json", "Get the OpenAPI document", show_openapi),
 )
 
 
@@ -295,19 +272,10 @@ def create_app(context: ServerContext) -> routing.Router:
 
 
 async def _handle_request(context: ServerContext, routes: Mapping[str, Route], exchange: Exchange) -> None:
-    """Dispatch a request and count it in the metrics. Raises ClientDisconnectedError.
+    """Check the origin and API key, call the handler for the method, and send any error in the API's format.
 
-    `routes` maps each method of the request's path to its route, and is empty for an unknown path.
+    `routes` has the route of each method of the request's path, if that is known. Raises ClientDisconnectedError.
     """
-    try:
-        await _dispatch(context, exchange, routes)
-    finally:
-        path_template = next((route.path for route in routes.values()), "other")
-        context.metrics.record_request(path_template, exchange.status)
-
-
-async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[str, Route]) -> None:
-    """Check the origin and API key, call the handler for the method, and send any error in the API's format."""
     request = exchange.request
     format_error = _select_error_formatter(exchange.request["path"], routes)
     try:
@@ -316,10 +284,12 @@ async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[
             exchange.start_response(204)
             await exchange.end()
             return
-        context.access_policy.check_key(request.headers)
+        exchange.caller = context.access_policy.check_key(request.headers)
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
             raise _no_route_error(exchange, routes)
+        if exchange.caller.is_guest and route not in GUEST_ROUTES:
+            raise AuthError(f"a guest key can only run stored models, and cannot use {route.path}", code="guest_key")
         await route.handler(context, exchange)
     except ExoError as error:
         await send_error(exchange, error, format_error)
@@ -329,6 +299,9 @@ async def _dispatch(context: ServerContext, exchange: Exchange, routes: Mapping[
         internal_error = report_internal_error(error)
         if not exchange.status:  # The response has not started.
             await send_error(exchange, internal_error, format_error)
+    finally:
+        path_template = next((route.path for route in routes.values()), "other")
+        context.metrics.record_request(path_template, exchange.status)
 
 
 def _select_error_formatter(path: str, routes: Mapping[str, Route]) -> ErrorFormatter:

@@ -38,6 +38,7 @@ _STATUS_BY_ERROR_CODE = {
     "no_key": 401,
     "wrong_key": 401,
     "foreign_page": 403,
+    "guest_key": 403,
     "method_not_allowed": 405,
     "too_slow": 408,
     "too_large": 413,

@@ -241,9 +241,9 @@ def _choose_context_tokens(host: Host, request: ModelRequest, model_info: rpc.Mo
 
 def _read_first_key(api_key_file: Path) -> str:
     require_server_packages("--api-key-file")
-    from exo_serve.auth import read_keys
+    from exo_serve.auth import GUEST_PREFIX, read_keys
 
-    return read_keys(api_key_file)[0]
+    return GUEST_PREFIX.sub("", read_keys(api_key_file)[0])
 
 
 def _get_local_url(server: rpc.Server) -> str:

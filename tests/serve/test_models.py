@@ -7,6 +7,7 @@ import pytest
 from exo_cli.api import ConflictError, NotFoundError, UsageError
 from exo_serve.apis.ollama_models import parse_keep_alive
 from exo_serve.auth import AccessPolicy
+from exo_serve.routes import ROUTES
 from tests.serve.client import MESSAGES
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat, reply_with_events
 
@@ -178,6 +179,36 @@ async def test_pages_and_clients_without_the_key_cannot_change_presets(fake, con
     for method, path in (("POST", "/api/create"), ("POST", "/api/copy"), ("DELETE", "/api/delete")):
         assert (await api.request(method, path, body, **headers)).status == status
     assert list_changes(fake) == []
+
+
+GUEST_PATHS = {
+    "/", "/health", "/openapi.json", "/tokenize", "/detokenize", "/apply-template", "/api/chat", "/api/generate",
+    "/api/embed", "/api/embeddings", "/api/show", "/api/tags", "/api/version", "/v1/cancel/{id}", "/v1/completions",
+    "/v1/chat/completions", "/v1/embeddings", "/v1/images/edits", "/v1/images/generations", "/v1/messages",
+    "/v1/messages/count_tokens", "/v1/models", "/v1/models/{id}", "/v1/rerank", "/v1/responses",
+}  # fmt: skip
+
+
+@pytest.mark.long
+async def test_guest_can_only_run_stored_models_on_any_route(fake, context, api):
+    context.access_policy = AccessPolicy(("owner", "visitor", "guest: visitor"))
+    for route in ROUTES:
+        for fields in ({"messages": MESSAGES}, {"prompt": "hi"}, {"input": "hi"}):
+            body = {"model": "smollm2", "keep_alive": 5, **fields}
+            response = await api.request(route.method, route.path.format(id="m"), body, x_api_key="visitor")
+            assert (response.status == 403) == (route.path not in GUEST_PATHS), route.path
+    stop = {"model": "smollm2", "keep_alive": 0}
+    assert (await api.request("POST", "/api/generate", stop, x_api_key="visitor")).status == 403
+    assert (await api.request("POST", "/api/generate", stop | {"prompt": "hi"}, x_api_key="visitor")).status == 200
+    changes = {(method, params.get("stored_only"), params.get("placement")) for method, params in list_changes(fake)}
+    assert changes == {(method, True, None) for method in ("chat", "embed", "image")}
+    assert (await api.request("GET", "/state", x_api_key="guest: visitor")).status == 401
+
+
+async def test_deletion_is_logged_with_its_author(fake, context, api, caplog):
+    context.access_policy = AccessPolicy(("guest:visitor", "secret"))
+    assert (await api.request("DELETE", "/api/delete", {"model": "a/b"}, x_api_key="secret")).status == 200
+    assert caplog.messages == ["key 2 at 127.0.0.1 deleted 'a/b'"]
 
 
 async def test_preset_is_backed_up_before_it_is_replaced_or_deleted(fake, context, api):

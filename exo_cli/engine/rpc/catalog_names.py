@@ -236,6 +236,17 @@ async def resolve_stored_name(node: ModelHost, name: str) -> str:
     return name if is_mlx else chosen_id
 
 
+async def require_stored(node: ModelHost, name: str) -> str:
+    """Return a name that means only the completely stored format of a model. Raises NotFoundError if there is none."""
+    name = await resolve_stored_name(node, name)
+    entry = await find_entry(node, name)
+    exact_name = entry.repository if entry else name
+    copies = await trio.to_thread.run_sync(node.store.models, exact_name) if name else []
+    if not any(copy.is_complete for copy in copies):
+        raise NotFoundError(f"model {name!a} is neither placed nor stored on this node", "exo models")
+    return exact_name
+
+
 async def resolve_removed_name(node: ModelHost, name: str) -> str:
     """Resolve the name given to `exo models rm`: to the GGUF file's ID if exo downloaded that file, else to `name`.
 

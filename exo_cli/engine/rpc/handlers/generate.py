@@ -174,7 +174,7 @@ class _Generation:
         placement = _select_placement_options(params)
         self._auto_place: rpc.PlaceParams | None = None
         if params.get("place"):  # The client allows placing the model on demand.
-            self._auto_place = {**placement, "client": self._client}
+            self._auto_place = {**placement, "client": self._client, "stored_only": bool(params.get("stored_only"))}
         self._deadline = WaitDeadline(params)
         preset_context = preset.context_tokens if preset else None
         self._min_context = placement.get("context_tokens") or preset_context

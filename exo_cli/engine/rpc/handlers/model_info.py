@@ -8,7 +8,7 @@ from typing import cast
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import ExoError, NotFoundError
+from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.capabilities import TEXT_ONLY
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
@@ -18,7 +18,7 @@ from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.state import State
-from exo_cli.engine.rpc.catalog_names import resolve_stored_name
+from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
@@ -42,7 +42,9 @@ class ModelInfoHandlers:
         """
         name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
-        card = instance.model_card if instance else await self._resolve_stored_model(name)
+        card = (
+            instance.model_card if instance else await self._node.store.resolve(await require_stored(self._node, name))
+        )
         rank0 = instance.shards[0] if instance else None
         base_capabilities = (
             instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
@@ -63,13 +65,6 @@ class ModelInfoHandlers:
         if instance:
             item = {**item, **describe_residency(self._node.state, instance)}
         return {"item": item}
-
-    async def _resolve_stored_model(self, name: str) -> ModelCard:
-        name = await resolve_stored_name(self._node, name)
-        stored = await trio.to_thread.run_sync(self._node.store.models, name) if name else []
-        if not any(model.is_complete for model in stored):
-            raise NotFoundError(f"model {name!a} is neither placed nor stored on this node", "exo models")
-        return await self._node.store.resolve(name)
 
     async def _find_file_capabilities(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> list[str]:
         """Return the capabilities that a model's files show, on this node or else on that of rank 0."""

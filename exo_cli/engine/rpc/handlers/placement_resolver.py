@@ -49,6 +49,7 @@ from exo_cli.engine.rpc.catalog_names import (
     ResolvedName,
     add_related_formats,
     find_entry,
+    require_stored,
     resolve_catalog_name,
     without_other_models,
 )
@@ -246,6 +247,8 @@ class PlacementResolver:
         if preset := await find_preset(self._node, name):
             name = preset.model
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
+        if params.get("stored_only"):
+            name = await require_stored(self._node, name)
         resolved = await self._resolve_with_speeds(name, params)
         if warning := await plan_in_thread(self._node, _describe_conversion, resolved):
             resolved.notes["conversion_warning"] = warning

@@ -235,6 +235,7 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
 
     Attributes:
         again: Default to the keep-alive of the model's last instance, unless a user deleted it.
+        stored_only: Refuse a model that would have to be downloaded from the hub.
         context_is_minimum: Only for a placement on demand; see `RoutingParams`.
         retry_hashing: The client repeats the call after a `hashing` error. Otherwise, a local model that is slow to
             hash is placed without a digest.
@@ -252,6 +253,7 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     evict: bool
     force: bool
     again: bool
+    stored_only: bool
     context_is_minimum: bool
     retry_hashing: bool
     capability: str
@@ -400,6 +402,7 @@ class RoutingParams(Timeouts, total=False):
     background: bool
     report_progress: bool | None
     place: bool
+    stored_only: bool
     placement: JsonObject
 
 
