@@ -145,6 +145,13 @@ def test_call_continues_without_a_grammar_that_the_vocabulary_cannot_have(genera
         generate(CALL_BODY, tools=(WEATHER,), tool_choice="required")
 
 
+def test_call_cut_inside_a_character_keeps_the_whole_ones(generate):
+    tool = Tool(name="weather", parameters={"properties": {"city": {"const": "鯨鰐鷲"}}}, strict=True)
+    whole = '<tool_call>{"name": "weather", "arguments": {"city": "鯨鰐'
+    _, texts, _, _ = generate(f"{whole}鷲", tools=(tool,), think=False, max_tokens=len(whole.encode()) + 1)
+    assert texts == {"text": whole}
+
+
 def test_truncated_tool_call_is_text(generate):
     _, texts, calls, result = generate(f"<tool_call>{CALL_BODY}", tools=(WEATHER,), think=False, max_tokens=20)
     assert (texts, calls, result.reason) == ({"text": f"<tool_call>{CALL_BODY}"[:20]}, [], "length")

@@ -241,7 +241,10 @@ class Request:
     def finish(self, reason: FinishReason) -> Iterator[ParsedOutput | GenerationResult]:
         """Yield the output that is still buffered, and then the result with its usage."""
         yield from self._replayed_outputs
-        outputs = [*self._parser.feed(self._detokenizer.flush()), *self._parser.close(is_complete=reason == "stop")]
+        rest = self._detokenizer.flush()
+        if self._parser.constraint is not None:  # Part of a character would break the grammar, and discard the step.
+            rest = rest.rstrip("\N{REPLACEMENT CHARACTER}")
+        outputs = [*self._parser.feed(rest), *self._parser.close(is_complete=reason == "stop")]
         logprobs = () if self._logprobs is None else self._logprobs.flush()
         if logprobs:
             yield from annotate_last_delta(outputs, logprobs=logprobs)
