@@ -547,8 +547,11 @@ class ImageSerializer(ResponseSerializer):
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         fields: JsonObject = {"b64_json": piece.event["data"], "created_at": now_seconds(), "output_format": "png"}
+        fields |= dict.fromkeys(("background", "quality", "size"), "auto")
         if not piece.event["partial"]:
-            return encode_sse({"type": f"{self._event_name}.completed", **fields})
+            usage: JsonObject = dict.fromkeys(("input_tokens", "output_tokens", "total_tokens"), 0)  # None are counted.
+            usage["input_tokens_details"] = {"image_tokens": 0, "text_tokens": 0}
+            return encode_sse({"type": f"{self._event_name}.completed", **fields, "usage": usage})
         index = self._n_partial
         self._n_partial += 1
         return encode_sse({"type": f"{self._event_name}.partial_image", "partial_image_index": index, **fields})

@@ -54,7 +54,7 @@ async def test_api_key_may_be_non_ascii(context, api):
     ("path", "expected"),
     [
         (CHAT_PATH, {"error": {"message": NO_KEY, "type": DENIED, "param": None, "code": "no_key"}}),
-        ("/v1/messages", {"type": "error", "error": {"type": DENIED, "message": NO_KEY}}),
+        ("/v1/messages", {"type": "error", "error": {"type": DENIED, "message": NO_KEY}, "request_id": None}),
         ("/api/chat", {"error": NO_KEY}),
     ],
 )

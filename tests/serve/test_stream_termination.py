@@ -45,7 +45,7 @@ async def test_stream_ends_with_api_specific_terminator(node, api, path, is_dele
     assert TERMINATORS[path][is_deleted] in text.strip().splitlines()[-1]
     has_failed_event = "event: response.failed" in text
     assert has_failed_event == (is_deleted and path == "/v1/responses")
-    assert text.count("instance deleted") == is_deleted + has_failed_event
+    assert text.count("instance deleted") == is_deleted + 2 * has_failed_event
 
 
 @pytest.mark.parametrize("path", REQUEST_BODIES)

@@ -78,7 +78,13 @@ async def test_claude_code_tool_round_trip(node, api):
     prompt = {"type": "prompt", "prompt_tokens": 9, "cached_tokens": 4}
     fake = node(chat=reply_with_events(STARTED, prompt, *TOOL_USE_EVENTS, outcome={"item": CHAT_RESULT}))
     events = await stream(api, "/v1/messages?beta=true", CLAUDE_CODE)
-    assert events[0]["message"]["usage"] == {"input_tokens": 5, "cache_read_input_tokens": 4, "output_tokens": 0}
+    counts = {name: count for name, count in events[0]["message"]["usage"].items() if count is not None}
+    assert counts == {
+        "input_tokens": 5,
+        "cache_creation_input_tokens": 0,
+        "cache_read_input_tokens": 4,
+        "output_tokens": 0,
+    }
     assert events[-2]["delta"]["stop_reason"] == "tool_use"
     blocks = [event["content_block"] for event in events if "content_block" in event]
     assert [block["type"] for block in blocks] == ["thinking", "text", "tool_use"]

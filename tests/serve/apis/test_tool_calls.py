@@ -190,7 +190,7 @@ async def test_anthropic_message_reports_matched_stop_sequence(node, api, stream
     request = {"model": "m", "max_tokens": 9, "messages": MESSAGES, "stop_sequences": ["END", "x"], "stream": stream}
     response = await api.request("POST", "/v1/messages", request)
     if stream:
-        assert b'"delta":{"stop_reason":"stop_sequence","stop_sequence":"END"}' in response.data
+        assert b'"delta":{"stop_reason":"stop_sequence","stop_sequence":"END",' in response.data
     else:
         assert (response.body["stop_reason"], response.body["stop_sequence"]) == ("stop_sequence", "END")
 
@@ -198,6 +198,6 @@ async def test_anthropic_message_reports_matched_stop_sequence(node, api, stream
 async def test_empty_output_returns_empty_text_block(node, api):
     node(chat=reply_with_events(STARTED, *make_chunk_events(), outcome={"item": CHAT_RESULT}))
     response = (await api.request("POST", "/v1/messages", {"model": "m", "max_tokens": 9, "messages": MESSAGES})).body
-    assert response["content"] == [{"type": "text", "text": ""}]
+    assert response["content"] == [{"type": "text", "text": "", "citations": None}]
     response = (await api.request("POST", "/v1/responses", {"model": "m", "input": "hi"})).body
     assert response["output"][0]["content"][0]["text"] == ""
