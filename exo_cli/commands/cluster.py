@@ -1,4 +1,4 @@
-"""`exo cluster`: init, join, invite, show, topology, promote, rotate and leave."""
+"""`exo cluster`: init, join, invite, show, topology, promote, recover, rotate and leave."""
 
 import time
 from collections.abc import Iterator
@@ -108,6 +108,32 @@ def promote(
     else:
         item = reply["item"]
         host.console.data(f"{sanitize(str(item['node_id']))} is the master")
+
+
+def recover(
+    ctx: typer.Context,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
+    output: OutputOption = None,
+    endpoint: EndpointOption = None,
+) -> None:
+    """Recover a strict cluster whose majority is gone for good.
+
+    Makes this node the master and only voter. Changes that only the missing machines stored are lost, even if those
+    machines return. Start every remaining node first, and run this on only one of them.
+    """
+    host = Host.of(ctx)
+    loss = "changes that only the missing machines stored"
+    with host.connect() as client:
+        if not yes:
+            question = f"This discards any {loss}. Recover?"
+            subject = f"to discard any {loss}"
+            confirm.require_confirmation(host.console, question, subject=subject, hint="exo cluster recover --yes")
+        reply = host.follow(client.stream(rpc.promote(force=True, **host.command_metadata())))
+    host.console.warning(f"any {loss} are lost", Hint("exo ps", "check the placements"))
+    if host.allows_summary:
+        host.console.data(f"{sanitize(reply['item']['name'])} is the master")
+    else:
+        host.show_item(views.NODE, reply)
 
 
 _JOIN_PHASE_LABELS = {"seeking": "looking for the master", "joining": "fetching a snapshot", "catching": "catching up"}
@@ -306,7 +332,7 @@ def _stop_and_deregister(host: Host, client: Client) -> None:
 def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> None:
     """Make a peer the master, and wait until the peers have a quorum without the departing node `node_id`.
 
-    Without that, the cluster would stall for 10 seconds, or forever in strict mode. Give up silently at the timeout,
+    Without that, the cluster would stall for 10 seconds, or forever in strict mode. Give up at the timeout,
     or if no peer can be promoted.
     """
     deadline = time.monotonic() + HANDOVER_TIMEOUT_SECONDS
@@ -314,10 +340,10 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
     while time.monotonic() < deadline:
         nodes = client.call(rpc.nodes())["items"]
         live_peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
-        voters = [node for node in nodes if node["voter"]]
         is_peer_master = any(node["master"] for node in live_peers)
         if is_peer_master:
-            n_remaining_voters = sum(voter in live_peers for voter in voters)
+            voters = client.call(rpc.status())["item"]["voters"]  # These include lost nodes.
+            n_remaining_voters = sum(peer["node_id"] in voters for peer in live_peers)
             if 2 * n_remaining_voters > len(voters):
                 return  # The peers have a quorum of their own.
             host.console.progress("waiting for the remaining nodes to form a quorum")
@@ -332,6 +358,7 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
             host.follow(client.stream(request))
         except ExoError:
             failed_ids.add(candidate_ids[0])  # It is not a voter, or was just lost.
+    host.console.warning("the remaining nodes have no quorum", Hint("exo status", "on one of them"))
 
 
 def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:
@@ -684,6 +711,7 @@ def topology(
 
 
 app.command()(promote)
+app.command()(recover)
 app.command()(rotate)
 app.command()(leave)
 

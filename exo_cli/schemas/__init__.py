@@ -23,6 +23,7 @@ KINDS_BY_COMMAND = {
     "cluster invite": ("Invitation",),
     "cluster join": ("Cluster",),
     "cluster promote": ("Node",),
+    "cluster recover": ("Node",),
     "cluster rotate": ("Rotation",),
     "cluster show": ("Cluster",),
     "cluster topology": ("LinkList",),

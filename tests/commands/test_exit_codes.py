@@ -64,7 +64,7 @@ NODE_COMMANDS = {
     "runners": 0, "runners list": 0, "runners forget i-1-0": 0,
     "runners logs i-1-0": 0, "runners restart i-1": 0, "runners why": 0, "status": 0, "tasks": 0, "tasks list": 0,
     "tasks show t-1": 0, "tasks cancel t-1": 0, "wait i-1": 0, "events": 0, "state": 0, "top": 0,
-    "cluster topology": 0,
+    "cluster topology": 0, "cluster recover --yes": 0,
 }  # fmt: skip
 LOCAL_COMMANDS = (
     "completion bash", "completion zsh", "completion fish",

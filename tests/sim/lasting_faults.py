@@ -22,7 +22,6 @@ SETTLE_SECONDS = 20
 STEADY_SECONDS = 25
 RECOVERY_SECONDS = 90
 POLL_SECONDS = 1
-_NETWORK_FAULTS = frozenset({"small_mtu", "refused_connections", "no_inbound", "no_outbound"})
 
 Fault = tuple[str, str]
 """A node's name and a key of `IMPAIRMENTS`."""
@@ -76,20 +75,16 @@ class LastingFaults:
 
     def check_reported(self) -> None:
         """Check that every node fails its health check, unless the cluster works in spite of the faults."""
-        for node in self.nodes if self._can_have_quorum() else ():
+        for node in self.nodes:
             if node.is_alive and not self._reports_problem(node) and (reason := self._find_outage(node)):
                 self.world.fail(f"{node.name} reports no problem, but {reason}")
-
-    def _can_have_quorum(self) -> bool:
-        """A strict cluster whose voters can ask each other for votes, but not replicate, keeps electing masters."""
-        state = self.nodes[0].replica.state
-        cut_off = {name for name, kind in self.faults if kind in _NETWORK_FAULTS}
-        return not (state.is_strict and cut_off and len({name for name, _ in self.faults}) > 1)
 
     def _reports_problem(self, node: SimNode) -> bool:
         replica, link = node.replica, node.replica.follower.link
         is_following = link.phase == "following" and replica.follower.hears_master(node.now().seconds)
         is_connected = replica.is_member and (replica.is_master or is_following)
+        if replica.blocking_voters(node.now().seconds):
+            return True
         problems = (list_conditions(node), replica.state.pending_placements, [*link_problem_items(replica.state)])
         return not is_connected or node.disk.failed_at > 0 or any(problems)
 
@@ -114,7 +109,7 @@ class LastingFaults:
             self.run(SETTLE_SECONDS)
             n_lines = len(self.world.log_lines)
             self.run(STEADY_SECONDS)
-        if any(kind == "packet_loss" for _, kind in self.faults) or not self._can_have_quorum():
+        if any(kind == "packet_loss" for _, kind in self.faults):
             return
         if grown := len(self.world.log_lines) - n_lines:
             self.world.fail(f"the log grew by {grown} records while the faults were steady")

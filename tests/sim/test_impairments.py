@@ -21,6 +21,7 @@ from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
 DISK_FAULTS = ("read_only_disk", "failing_appends", "hung_disk")
+NETWORK_FAULTS = ("small_mtu", "refused_connections", "no_inbound", "no_outbound")
 
 
 def start(n_nodes, *, is_strict=False, recording_dir=None):
@@ -43,6 +44,7 @@ CASES = [
     *(f"{size} {name}:{kind}" for size, name, kind in product(("2", "3", "3-strict"), ("n0", "n1"), IMPAIRMENTS)),
     *(f"{size} n0:{kind}" for size, kind in product(("1", "2-strict"), DISK_FAULTS)),
     *(f"{size} n0:{kind} n1:{kind}" for size, kind in product(("2", "3", "3-strict"), DISK_FAULTS)),
+    *(f"3-strict n1:{first} n2:{second}" for first, second in product(NETWORK_FAULTS, repeat=2)),
     "3 n0:failing_appends n2:small_mtu",
 ]
 

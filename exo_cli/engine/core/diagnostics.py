@@ -42,6 +42,10 @@ NODE_LOST = Diagnostic(
         "restart the node on {host}; if it runs, try exo doctor network; if it is gone for good, exo cluster rotate",
     ),
 )
+NO_QUORUM = Diagnostic(
+    "no quorum (unreachable voters: {hosts}); this cluster was created with --strict",
+    Hint("exo node restart", "start or reconnect those voters; if they are gone for good, exo cluster recover"),
+)
 LINK_LOST = Diagnostic(
     "the link from {peer} to {host} ({link}) went down",
     Hint("exo doctor network", "check the link between {peer} and {host}"),

@@ -97,19 +97,15 @@ def diagnose_link(edge: Edge, source: str, sink: str) -> Diagnostic:
     return LINK_LOST.fill(peer=source, host=sink, link=link)
 
 
-def _get_node_name(state: State, node_id: str) -> str:
-    return state.nodes[node_id].facts.name if node_id in state.nodes else node_id
-
-
 def describe_blocked_port(state: State, edge: Edge) -> str:
     """Name the host, port and likely firewall of an edge with a `blocked_port`."""
-    return diagnose_link(edge, _get_node_name(state, edge.source), _get_node_name(state, edge.sink)).cause
+    return diagnose_link(edge, state.name_of(edge.source), state.name_of(edge.sink)).cause
 
 
 def describe_impairment(state: State, edge: Edge) -> str:
     """Describe the `impairment` of an edge, e.g. "the link from mini to studio (10.0.0.2) loses packets"."""
-    source_name = _get_node_name(state, edge.source)
-    sink_name = _get_node_name(state, edge.sink)
+    source_name = state.name_of(edge.source)
+    sink_name = state.name_of(edge.sink)
     # Reuse the message of the matching health warning, which calls the two ends of a link {peer} and {host}.
     template = CONDITION_TYPES[ConditionKind(f"link_{edge.impairment}")].template
     diagnostic = template.fill(peer=source_name, host=f"{sink_name} ({address_host(edge.address)})")

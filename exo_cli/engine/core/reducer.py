@@ -507,8 +507,13 @@ def _on_node_download_progress(state: State, event: NodeDownloadProgress, index:
     state.downloads.setdefault(progress.node_id, {})[progress.model_id] = progress
 
 
+_FIRST_PROTOCOL_WITH_ROSTER = 7
+
+
 def _on_node_joined(state: State, event: NodeJoined, index: int, at: datetime | None) -> None:
     state.nodes[event.node_id] = Node(facts=event.facts, incarnation=event.incarnation, since_index=index)
+    if (event.facts.protocol or 1) >= _FIRST_PROTOCOL_WITH_ROSTER:
+        state.roster = state.roster_with(event.node_id)
     _expire_memory_limits(state, at)
 
 
@@ -525,6 +530,8 @@ def _on_node_timed_out(state: State, event: NodeTimedOut, index: int, at: dateti
     """
     state.nodes.pop(event.node_id, None)
     state.downloads.pop(event.node_id, None)
+    if event.reason in {"left", "retired"}:
+        state.roster.pop(event.node_id, None)
     if state.successor == event.node_id:
         state.successor = ""
     stale_edges = [key for key, edge in state.edges.items() if event.node_id in (edge.source, edge.sink)]

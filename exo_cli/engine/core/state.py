@@ -6,7 +6,7 @@ state and only the reducer mutates it, so call `copy()` to retain a snapshot.
 
 import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import datetime
 from typing import TypeVar, cast, dataclass_transform
@@ -16,7 +16,7 @@ from pydantic import ConfigDict, Field, TypeAdapter
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
-from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
+from exo_cli.engine.core.ids import N_EPOCH_TAGS, Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.memory_limits import MemoryLimit
@@ -165,6 +165,9 @@ class State:
 
     `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`,
     `speeds` and `memory_limits` may name nodes that are no longer members.
+
+    `roster` has every node that has joined and has not left for good. It gives each a distinct *epoch tag*, which keeps
+    the terms of concurrent takeovers apart.
     """
 
     index: int = -1
@@ -192,6 +195,7 @@ class State:
     speeds: tuple[ObservedSpeed, ...] = ()
     tunings: tuple[Tuning, ...] = ()
     memory_limits: tuple[MemoryLimit, ...] = ()
+    roster: dict[str, int] = field(default_factory=dict[str, int])
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
@@ -223,6 +227,30 @@ class State:
     def is_sole_member(self, node_id: str) -> bool:
         """Return whether the cluster has no member or voter other than `node_id`. Lost nodes may still be voters."""
         return not (self.nodes.keys() | set(self.voters)) - {node_id}
+
+    def name_of(self, node_id: str) -> str:
+        """Return a node's name, or its ID if it is not a member."""
+        return self.nodes[node_id].facts.name if node_id in self.nodes else node_id
+
+    def has_joined(self, node_id: str) -> bool:
+        """Return whether a node is a member, or was lost and may return."""
+        return node_id in self.nodes or node_id in self.roster or node_id in self.voters
+
+    def is_majority(self, node_ids: Iterable[str]) -> bool:
+        """Return whether these nodes include more than half of the voters."""
+        return 2 * len(set(self.voters).intersection(node_ids)) > len(self.voters)
+
+    def roster_with(self, node_id: str) -> dict[str, int]:
+        """Return the roster with a node added. For a log that predates the roster, add its members and voters too."""
+        roster = dict(self.roster)
+        node_ids = {node_id} if roster else {node_id, *self.nodes, *self.voters}
+        for newcomer in sorted(node_ids - roster.keys()):
+            # Counting from 0 would give the same tag to nodes that join on opposite sides of a partition.
+            tag = int.from_bytes(hashlib.sha256(newcomer.encode()).digest()[:2])
+            while tag in roster.values() and len(roster) < N_EPOCH_TAGS:
+                tag = (tag + 1) % N_EPOCH_TAGS
+            roster[newcomer] = tag
+        return roster
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
         """Return a runner's instance, or None if it has none."""
@@ -318,7 +346,7 @@ _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "ending
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 # Omitted while empty, so that format 1 snapshots are reproduced exactly.
 _DUMPED_IF_SET = frozenset(
-    {"pending_placements", "ended_placements", "conditions", "speeds", "tunings", "memory_limits"}
+    {"pending_placements", "ended_placements", "conditions", "speeds", "tunings", "memory_limits", "roster"}
 )
 
 

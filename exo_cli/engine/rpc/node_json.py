@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import trio
 
 from exo_cli import __version__
-from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
+from exo_cli.engine.core.diagnostics import NO_QUORUM, NODE_LOST, Diagnostic
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, diagnose_condition
@@ -63,7 +63,10 @@ def master_link_item(node: RpcContext) -> rpc.MasterLink:
 def no_quorum_error(node: RpcContext) -> ExoError | None:
     """Return an error if the cluster is strict and lacks a quorum, else None."""
     missing_voters = node.replica.blocking_voters(trio.current_time()) if node.state.is_strict else None
-    return rejection_to_error(reject_no_quorum(missing_voters)) if missing_voters else None
+    if not missing_voters:
+        return None
+    names = [node.discovery.known_peers.lost_names.get(voter) or node.state.name_of(voter) for voter in missing_voters]
+    return rejection_to_error(reject_no_quorum(names))
 
 
 def no_master_error(node: RpcContext) -> ExoError | None:
@@ -233,7 +236,8 @@ def _condition_item(condition: Condition) -> rpc.Fault:
 def _local_faults(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]:
     """Yield the first reason why this node cannot take part in the cluster, then any problem with discovery."""
     if (quorum_error := no_quorum_error(node)) is not None:
-        yield _fault_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
+        fault = _fault_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
+        yield {**fault, "remedy": NO_QUORUM.command, "advice": NO_QUORUM.advice}
     elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
         pass  # The health condition that disables this node is already reported as a fault.
     elif link["phase"] not in {"master", "following"}:
@@ -248,6 +252,8 @@ def _local_faults(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]
 
 def _lost_member_faults(node: RpcContext, members: list[rpc.Node], conditions: list[Condition]) -> Iterator[rpc.Fault]:
     """Yield a fault for each member that does not respond to `node`. Client nodes run no models and are exempt."""
+    if no_quorum_error(node):
+        return  # That fault names the voters, and has the only advice that works.
     link_conditions = (condition for condition in conditions if condition.kind in LINK_KINDS)
     impaired_links = {(condition.peer_id, condition.node_id) for condition in link_conditions}
     for member in members:

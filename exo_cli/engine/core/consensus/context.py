@@ -21,9 +21,6 @@ from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 
-QUORUM_GRACE_SECONDS = 1.0
-"""How long a strict master accepts commands without a quorum."""
-
 
 class ReplicaContext:
     """A node's identity, committed and tentative states, log position and trackers.
@@ -81,6 +78,10 @@ class ReplicaContext:
         return self.is_master and self.tentative.term == self.log.term
 
     @property
+    def epoch_tag(self) -> int:
+        return self.state.roster_with(self.node_id)[self.node_id]
+
+    @property
     def can_bootstrap(self) -> bool:
         """Whether this node may make itself master without an election, because it knows of no other member.
 
@@ -131,14 +132,6 @@ class ReplicaContext:
     def record_master_contact(self, now: float) -> None:
         """Reset the election timer."""
         self.last_master_contact = max(self.last_master_contact, now)
-
-    def blocking_voters(self, now: float) -> list[str]:
-        """Return the unreachable voters of a strict (quorum-only) cluster that has lost its quorum, or else []."""
-        voters = self.state.voters
-        if not self.state.is_strict or now - self.last_master_contact <= QUORUM_GRACE_SECONDS:
-            return []
-        unreachable = [voter for voter in voters if voter != self.node_id and not self.membership.is_alive(voter, now)]
-        return unreachable if 2 * len(unreachable) >= len(voters) else []  # the rest are no majority
 
     def set_fully_replicated_index(self, index: int) -> None:
         """Record that every live node has the log up to `index`, and drop the reports it covers."""

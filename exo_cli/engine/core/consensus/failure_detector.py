@@ -28,6 +28,7 @@ class PeerStatus:
     term: int = -1
     head: int = -1
     follower_count: int = 0
+    master_since_term: int = -1
     memory_available_bytes: int = 0
     open_streams: int = 0
     busy_instances: frozenset[str] | None = None
@@ -89,6 +90,9 @@ class FailureDetector:
         """Return whether a peer was seen within the last three heartbeat intervals."""
         peer = self.peers.get(node_id)
         return peer is not None and peer.address != "" and now - peer.seen_at <= SUSPECT_SECONDS
+
+    def live_peers(self, now: float) -> dict[str, PeerStatus]:
+        return {node_id: peer for node_id, peer in self.peers.items() if self.is_alive(node_id, now)}
 
     def is_reachable_from(self, peer_id: str, node_id: str, now: float) -> bool:
         """Return whether a peer is alive and does not report `node_id` as unreachable."""

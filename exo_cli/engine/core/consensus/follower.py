@@ -215,47 +215,26 @@ class Follower:
                 return response if isinstance(response, VoteResponse) else None  # an `Ack` or a failure needs no action
             case SendRequest(message=Hello()):
                 if not isinstance(response, Welcome):
-                    self._record_failed_hello(request.address, response, error, effects)
+                    self.link.last_rejection = response.reason if isinstance(response, ErrorResponse) else ""
+                    # A lost node is expected to fail, and `IdentityGuard` reports duplicates.
+                    is_duplicate = isinstance(response, ErrorResponse) and response.code == "duplicate_id"
+                    if request.address not in self.lost_addresses and not is_duplicate:
+                        self.record_peer_error(request.address, self.link.last_rejection or error, effects)
                 return response
-            case _:
-                return self._handle_master_response(request, response, now, effects)
-
-    def _handle_master_response(
-        self, request: SendRequest | None, response: Message | None, now: Now, effects: Effects
-    ) -> Message | None:
-        """Handle the master's `response`, which is None if none arrived. Return it if the caller must act on it.
-
-        `request` is None if the request had already been completed. A failure then does not restart the catch-up.
-        """
-        if request is not None and isinstance(request.message, SubmitRequest):
-            self._submitting = False
-            is_from_previous_master = request.message.term != self.link.term
-            if is_from_previous_master:
-                return None  # the commands stay in `outbox`, and will be sent to the current master
+            case SendRequest(message=SubmitRequest(term=term)):
+                self._submitting = False
+                if term != self.link.term:
+                    return None  # the commands stay in `outbox`, and will be sent to the current master
         if response is None or isinstance(response, ErrorResponse):
             self.delay_submit(now)  # the master may be gone, so pause before forwarding more commands to it
-            is_catching_up = self.link.phase in {"joining", "catching"}
-            if request is not None and is_catching_up:
-                self.link.phase = "seeking"  # restart the catch-up by looking for the master again
+            if request is not None and self.link.phase in {"joining", "catching"}:
+                self.link.phase = "seeking"
             return None
-        return self._handle_success(response, now, effects)
-
-    def _handle_success(self, response: Message, now: Now, effects: Effects) -> Message | None:
-        """Update the link from a successful response, and return it if the caller must act on it."""
         if isinstance(response, LogTail | Snapshot):  # proof of a live master, even if its heartbeats are lost
             self.link.master_seen_at = now.seconds
         if isinstance(response, LogTail):
             return self._handle_tail(response, effects)
         return response if isinstance(response, Welcome | Snapshot | SubmitResponse) else None
-
-    def _record_failed_hello(self, address: str, response: Message | None, error: str, effects: Effects) -> None:
-        """Record why a peer sent no `Welcome`: its rejection, or else the transport's `error`."""
-        self.link.last_rejection = response.reason if isinstance(response, ErrorResponse) else ""
-        if address in self.lost_addresses:
-            return  # a lost node is expected to fail
-        if isinstance(response, ErrorResponse) and response.code == "duplicate_id":
-            return  # `IdentityGuard` handles this
-        self.record_peer_error(address, self.link.last_rejection or error, effects)
 
     def _handle_tail(self, tail: LogTail, effects: Effects) -> LogTail | None:
         """Update the link from a tail response, and return the tail if its records can be appended.

@@ -96,6 +96,7 @@ class PeerMessageHandler:
         peer.term = body.term
         peer.head = body.head
         peer.follower_count = body.follower_count
+        peer.master_since_term = body.since
         peer.is_client = body.is_client
         peer.conditions = tuple(condition for condition in body.conditions if condition.observer_id == envelope.source)
         self._election.handle_peer_heartbeat(envelope, body, now, effects)
@@ -177,49 +178,28 @@ class PeerMessageHandler:
         self._merger.record_seed_cluster(welcome, address)  # if `--peer` named this address, remember its cluster
         if self._context.is_master and self._merger.should_merge_into(welcome, address):
             self._merger.start_merge(now, effects)
-        if self._may_follow(welcome, address):
+        state = self._context.state
+        has_followers = state.master == self._context.node_id and len(state.nodes) > 1
+        would_abandon_followers = has_followers and welcome.cluster_id != state.cluster_id
+        if not self._context.is_master and not would_abandon_followers and self._merger.can_join(welcome, address):
             self._follow_master(welcome, address, now, effects)
         else:
             # The `Welcome` may still reveal a rival master to watch, or a foreign cluster to warn the operator about.
             self._identity.record_probe_result(welcome, address, effects)
-
-    def _may_follow(self, welcome: Welcome, address: str) -> bool:
-        """Return whether this node may follow the master named in `welcome`, which came from `address`."""
-        if self._context.is_master or self._would_abandon_followers(welcome):
-            return False
-        return self._merger.can_join(welcome, address)
-
-    def _would_abandon_followers(self, welcome: Welcome) -> bool:
-        """Return whether `welcome` is from another cluster, while the log names this node master of other members."""
-        state = self._context.state
-        has_followers = state.master == self._context.node_id and len(state.nodes) > 1
-        return has_followers and welcome.cluster_id != state.cluster_id
 
     def _handle_no_master(self, envelope: Envelope, rejection: ErrorResponse, now: Now, effects: Effects) -> None:
         """Handle a peer's answer that it has no master either: inform the election, or bootstrap the cluster."""
         self._identity.clear_rejection()  # the peer did not reject this node's ID as a duplicate
         context = self._context
         if envelope.cluster == context.state.cluster_id:
-            last_master_in_peer_log = rejection.details.get("expects")  # see `_build_no_master_error`
-            if last_master_in_peer_log == context.node_id:
+            if rejection.details.get("expects") == context.node_id:
                 self._election.is_expected_master = True
             self._election.has_masterless_peer = True
-        if self._should_bootstrap(envelope.source, rejection):
+        if context.is_master or not context.can_bootstrap or rejection.details.get("seeks") is not True:
+            return
+        # Either node could found the cluster. One that has a log goes first, and then the lower ID.
+        if (context.state.index < 0, context.node_id) < (rejection.details.get("fresh") is True, envelope.source):
             self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
-
-    def _should_bootstrap(self, peer_id: str, rejection: ErrorResponse) -> bool:
-        """Return whether this node, and not the peer that also has no master, should make itself master."""
-        context = self._context
-        # "seeks" and "fresh" are the wire names of the peer's two flags. See `_build_no_master_error`.
-        can_peer_bootstrap = rejection.details.get("seeks") is True
-        is_peer_log_empty = rejection.details.get("fresh") is True
-        can_both_bootstrap = not context.is_master and context.can_bootstrap and can_peer_bootstrap
-        if not can_both_bootstrap:
-            return False
-        is_own_log_empty = context.state.index < 0
-        if is_own_log_empty != is_peer_log_empty:
-            return is_peer_log_empty  # the node that has a log wins
-        return context.node_id < peer_id
 
     def _resubmit_reports_to_new_master(self, last_shared_index: int, now: Now, effects: Effects) -> None:
         """Once per term, resend the reports that the previous master may have acknowledged but never replicated.
@@ -373,36 +353,24 @@ def _journal_discarded_state(local: State, snapshot: State, effects: Effects) ->
 
 def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
     """Describe each local change that the master's snapshot lacks, as in `created INSTANCE_ID`."""
+    has_evicted_outcomes = len(snapshot.outcomes) >= MAX_OUTCOMES
+    evicted_up_to_index = next(iter(snapshot.outcomes.values())).index if has_evicted_outcomes else -1
+    changes = list[tuple[str, str]]()
+    for command_id, outcome in local.outcomes.items():
+        is_lost = command_id not in snapshot.outcomes and outcome.index > evicted_up_to_index
+        if is_lost and outcome.subject is not None:
+            changes.append((outcome.changed, outcome.subject))
+    # An instance that the master created on its own initiative has no outcome, so compare the instances as well.
+    lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
+    changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
     # A change is not lost if the snapshot has its placement, or a user deleted that placement.
     known_placements = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
     known_placements |= {key for key, reason in snapshot.ended_placements.items() if reason is DeleteReason.REQUESTED}
     return [
         f"{change} {subject}"
-        for change, subject in _list_missing_changes(local, snapshot)
+        for change, subject in dict.fromkeys(changes)
         if placement_id_of(local, subject) not in known_placements
     ]
-
-
-def _list_missing_changes(local: State, snapshot: State) -> list[tuple[str, str]]:
-    """Return each change in `local` that the snapshot lacks, as a (verb, ID) pair such as ("deleted", INSTANCE_ID)."""
-    evicted_up_to_index = _find_outcome_eviction_index(snapshot)
-    changes = list[tuple[str, str]]()
-    for command_id, outcome in local.outcomes.items():  # the results of the latest commands
-        is_lost = command_id not in snapshot.outcomes and outcome.index > evicted_up_to_index
-        if is_lost and outcome.subject is not None:
-            changes.append((outcome.changed, outcome.subject))  # `changed` is the verb
-    # An instance that the master created on its own initiative has no outcome, so compare the instances as well.
-    lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
-    changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
-    return list(dict.fromkeys(changes))  # without duplicates
-
-
-def _find_outcome_eviction_index(state: State) -> int:
-    """Return the log index up to which `state` may have evicted command outcomes, or -1 if it has evicted none."""
-    if len(state.outcomes) < MAX_OUTCOMES:
-        return -1
-    oldest_outcome = next(iter(state.outcomes.values()))
-    return oldest_outcome.index
 
 
 @dataclass(eq=False)
@@ -480,51 +448,31 @@ class PeerRequestHandler:
         link = context.follower.link  # stepping down below would replace this with an empty link that names no master
         if context.is_master and envelope.cluster == context.cluster_id:
             self._election.resolve_master_conflict(envelope.source, hello, now, effects)
-        if self._has_established_master(link, now):
-            return self._welcome_sender(envelope, hello, link, now, effects)
-        may_sender_be_voter = envelope.cluster != "" and envelope.cluster == context.state.cluster_id
-        if may_sender_be_voter:
-            # An election may need the sender's vote, so listen for heartbeats at its address, which may have changed.
-            effects.messages.append(Subscribe(hello.address, "gossip"))
-        return self._build_no_master_error()
-
-    def _welcome_sender(
-        self, envelope: Envelope, hello: Hello, link: MasterLink, now: Now, effects: Effects
-    ) -> Welcome:
-        """Answer a `Hello`. Probe its sender if it is another cluster's master, and otherwise track it as a peer."""
-        context = self._context
-        is_sender_master = hello.follower_count > 0
-        if is_sender_master and envelope.cluster != context.cluster_id:  # The two clusters may merge.
+        if context.is_master:
+            has_master = context.state.term == context.log.term
+        else:
+            is_linked = bool(link.master_address and context.state.cluster_id) and link.phase != "seeking"
+            has_master = is_linked and self._election.has_master(now.seconds)
+        if not has_master:
+            if envelope.cluster and envelope.cluster == context.state.cluster_id:
+                # An election may need the sender's vote, and its address may have changed.
+                effects.messages.append(Subscribe(hello.address, "gossip"))
+            details: dict[str, object] = {
+                "seeks": not context.is_master and context.can_bootstrap,
+                "fresh": context.state.index < 0,
+                "expects": context.state.master,
+            }
+            return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)
+        if hello.follower_count and envelope.cluster != context.cluster_id:  # The two clusters may merge.
             self._merger.probe_other_master(hello.address)
             may_merge = self._merger.can_merge_with(hello.address)
             return self._build_welcome(link, envelope.source, refuses_to_merge=not may_merge)
-
-        # The sender is a member or may become one, so listen for its heartbeats.
         effects.messages.append(Subscribe(hello.address, "gossip"))
         if context.is_master:
             peer = context.membership.record_contact(envelope.source, envelope.incarnation, hello.address, now.seconds)
             if peer is not None:
                 peer.name = hello.facts.name
         return self._build_welcome(link, envelope.source, refuses_to_merge=False)
-
-    def _has_established_master(self, link: MasterLink, now: Now) -> bool:
-        """Return whether this node follows a live master, or is the master and has logged a record of its term."""
-        context = self._context
-        if context.is_master:
-            return context.state.term == context.log.term
-        if not link.master_address or not context.state.cluster_id:
-            return False  # this node has not found a master or received a state yet
-        return link.phase != "seeking" and self._election.has_master(now.seconds)
-
-    def _build_no_master_error(self) -> ErrorResponse:
-        """Build the `no_master` rejection. Its details let the requester decide which node bootstraps the cluster."""
-        context = self._context
-        details: dict[str, object] = {
-            "seeks": not context.is_master and context.can_bootstrap,  # this node could bootstrap
-            "fresh": context.state.index < 0,  # its log is empty
-            "expects": context.state.master,  # the last master in its log
-        }
-        return ErrorResponse(code="no_master", reason="this node has no master yet", details=details)
 
     def _build_welcome(self, link: MasterLink, recipient_id: str, *, refuses_to_merge: bool) -> Welcome:
         """Describe the master and members. `refuses_to_merge` says that this cluster will not join the recipient's."""
@@ -534,6 +482,8 @@ class PeerRequestHandler:
             for node_id, node in context.state.nodes.items()
             if node.facts.addresses and node_id != recipient_id
         }
+        nodes = context.state.nodes.items()
+        endpoints = {node_id: node.facts.all_addresses for node_id, node in nodes if len(node.facts.endpoints) > 1}
         return Welcome(
             cluster_id=context.cluster_id,
             master=context.node_id if context.is_master else link.master,
@@ -541,11 +491,6 @@ class PeerRequestHandler:
             term=context.log.term,
             head=context.state.index,
             peers=advertised_addresses,
-            endpoints=self._collect_multihomed_addresses() or None,  # None is omitted on the wire
+            endpoints=endpoints or None,  # None is omitted on the wire
             stays=refuses_to_merge or None,
         )
-
-    def _collect_multihomed_addresses(self) -> dict[str, tuple[str, ...]]:
-        """Map each member that listens on several network endpoints to all of its addresses."""
-        nodes = self._context.state.nodes
-        return {node_id: node.facts.all_addresses for node_id, node in nodes.items() if len(node.facts.endpoints) > 1}

@@ -111,19 +111,9 @@ class IdentityGuard:
 
     def _is_copy(self, response: ResponseReceived, rejection: ErrorResponse, uptime: float, now: Now) -> bool:
         """Return whether a `duplicate_id` rejection shows that this node is the copy and not the original."""
-        is_from_duplicate = response.envelope is not None and response.envelope.source == self._context.node_id
-        if is_from_duplicate:
-            return self._started_later(rejection, uptime)
-        # A third node may not have noticed yet that this node restarted, so only its later rejections count.
-        was_sent_after_grace = response.request_id > self._last_request_id_in_grace
-        return self._is_grace_over(now) and was_sent_after_grace
-
-    def _started_later(self, rejection: ErrorResponse, uptime: float) -> bool:
-        """Return whether this node started after the duplicate that sent `rejection`.
-
-        Nearly equal uptimes are a tie, in which this node counts as later. But if the two nodes have rejected each
-        other, both run this check and only one should stop. The node with the higher address then counts as later.
-        """
+        if response.envelope is None or response.envelope.source != self._context.node_id:
+            # A third node may not have noticed yet that this node restarted, so only its later rejections count.
+            return self._is_grace_over(now) and response.request_id > self._last_request_id_in_grace
         peer_uptime = rejection.details.get("uptime_seconds")
         peer_address = rejection.details.get("address")
         if not isinstance(peer_uptime, int | float):
@@ -131,7 +121,7 @@ class IdentityGuard:
         is_tie = abs(peer_uptime - uptime) <= UPTIME_TOLERANCE_SECONDS
         have_rejected_each_other = peer_address == self._duplicate_address  # the last duplicate that this node rejected
         if is_tie and have_rejected_each_other:
-            return self._context.address > str(peer_address)
+            return self._context.address > str(peer_address)  # Both run this check, and only one should stop.
         return uptime < peer_uptime + UPTIME_TOLERANCE_SECONDS  # true for a later start, and for a tie
 
     def stop_if_superseded(self, effects: Effects) -> None:
@@ -169,12 +159,7 @@ class IdentityGuard:
         context.follower.stop_probing(address)
         if is_same_cluster:  # the peer follows this node
             context.follower.link.peer_errors.pop(address, None)
-        else:
-            self._report_other_cluster(welcome, address, effects)
-
-    def _report_other_cluster(self, welcome: Welcome, address: str, effects: Effects) -> None:
-        """Tell the operator that the peer at `address` is in another cluster, unless there is nothing to fix."""
-        context = self._context
+            return
         if context.is_master:  # A follower always reports the mismatch, because it has failed to join that peer.
             if not welcome.stays:
                 return  # the peer is willing to leave its cluster, and will join this one by itself
@@ -216,23 +201,13 @@ class ClusterMerger:
             self._discovery_enabled = True
             self._context.follower.set_discovered(update.addresses)
         elif update.addresses:
-            self._restore_cluster_history(update.addresses)
-            self._probe_former_members(update.addresses)
-
-    def _restore_cluster_history(self, member_addresses: tuple[str, ...]) -> None:
-        """After a restart, recall that this cluster had other members, and whether a seed was one of those members."""
-        cluster_id = self._context.state.cluster_id
-        self._last_cluster_with_other_members = cluster_id
-        was_seed_a_member = any(seed in member_addresses for seed in self.seeds)
-        self._cluster_last_seen_at_seed = cluster_id if was_seed_a_member else None
-
-    def _probe_former_members(self, member_addresses: tuple[str, ...]) -> None:
-        """Add the members from before a restart to the lost members, so that they are probed."""
-        follower = self._context.follower
-        for address in member_addresses:
-            is_probed_anyway = address in follower.link.seeds
-            if not is_probed_anyway:
-                follower.lost_addresses[address] = None  # this dict is an ordered set
+            cluster_id = self._context.state.cluster_id
+            self._last_cluster_with_other_members = cluster_id
+            was_seed_a_member = any(seed in update.addresses for seed in self.seeds)
+            self._cluster_last_seen_at_seed = cluster_id if was_seed_a_member else None
+            follower = self._context.follower
+            former_members = (address for address in update.addresses if address not in follower.link.seeds)
+            follower.lost_addresses |= dict.fromkeys(former_members)
 
     def probe_other_master(self, address: str) -> None:
         """Schedule a new probe of another cluster's master at `address`, if this node may merge into that cluster.
@@ -276,13 +251,9 @@ class ClusterMerger:
         is_already_joining = welcome.cluster_id == context.cluster_id  # this ID changes as soon as a join begins
         if has_no_cluster or is_own_cluster or is_already_joining:
             return True
-        return self._is_seed_yet_to_join(address) or self.can_merge_with(address)
-
-    def _is_seed_yet_to_join(self, address: str) -> bool:
-        """Return whether `address` is a seed, and this node has not yet joined a seed's cluster as `--peer` asks."""
-        # After that join, the node must not move again just because another cluster appears at the seed's address.
-        has_joined_through_seed = self._context.state.cluster_id == self._cluster_joined_through_seed
-        return address in self.seeds and not has_joined_through_seed
+        # A node obeys `--peer` once. It must not move again because another cluster appears at that address.
+        has_joined_through_seed = context.state.cluster_id == self._cluster_joined_through_seed
+        return (address in self.seeds and not has_joined_through_seed) or self.can_merge_with(address)
 
     def record_seed_cluster(self, welcome: Welcome, address: str) -> None:
         if address in self.seeds:
@@ -294,24 +265,15 @@ class ClusterMerger:
         self._transitions.step_down("", now, effects)
 
     def tick(self, now: Now, effects: Effects) -> None:
-        self._record_cluster_history()
-        if self._merge_started_at is not None and now.seconds - self._merge_started_at >= MERGE_TIMEOUT_SECONDS:
-            self._merge_started_at = None
-            self._abandon_merge(now, effects)
-
-    def _record_cluster_history(self) -> None:
-        """If this cluster has other members, remember that, and remember whether this node joined through a seed."""
-        state = self._context.state
-        if len(state.nodes) <= 1:
-            return
-        self._last_cluster_with_other_members = state.cluster_id
-        is_seed_in_this_cluster = state.cluster_id == self._cluster_last_seen_at_seed
-        if self._context.is_member and is_seed_in_this_cluster:
-            self._cluster_joined_through_seed = state.cluster_id
-
-    def _abandon_merge(self, now: Now, effects: Effects) -> None:
-        """If this node is still trying to join another cluster, give up and go on as master of its own cluster."""
+        """Remember whom this node has joined. If a merge has timed out, go on as master of its own cluster."""
         context = self._context
+        if len(context.state.nodes) > 1:
+            self._last_cluster_with_other_members = context.state.cluster_id
+            if context.is_member and context.state.cluster_id == self._cluster_last_seen_at_seed:
+                self._cluster_joined_through_seed = context.state.cluster_id
+        if self._merge_started_at is None or now.seconds - self._merge_started_at < MERGE_TIMEOUT_SECONDS:
+            return
+        self._merge_started_at = None
         link = context.follower.link
         is_linked_to_other_cluster = bool(link.cluster_id) and link.cluster_id != context.state.cluster_id
         if context.is_master or not is_linked_to_other_cluster:

@@ -52,9 +52,10 @@ class LagMonitor:
         self._lags = {}  # Only the peers that are still behind are added again.
         logged_as_lagging = {item.node_id for item in state.conditions if item.kind is ConditionKind.LOG_LAGGING}
         for node_id, peer in self._membership.peers.items():
-            if _is_caught_up(peer, state) or not _should_monitor(peer, now):
+            position = None if peer.follower_count else (peer.term, peer.head)
+            is_caught_up = position is not None and position >= (state.term, state.index)
+            if is_caught_up or not _should_monitor(peer, now):
                 continue
-            position = _replicated_position(peer)
             # A lag that a previous master logged stays in force until the follower makes progress.
             initial_seconds = LAG_SECONDS if node_id in logged_as_lagging else 0.0
             lag = previous_lags.get(node_id)
@@ -74,17 +75,6 @@ class LagMonitor:
                     detail=_describe_lag(peer, state),
                     host=peer.name,
                 )
-
-
-def _replicated_position(peer: PeerStatus) -> tuple[int, int] | None:
-    """Return the (term, index) of a follower's last record, or None for a rival master, which has its own log."""
-    is_rival_master = peer.follower_count != 0  # only a master has followers
-    return None if is_rival_master else (peer.term, peer.head)
-
-
-def _is_caught_up(peer: PeerStatus, state: State) -> bool:
-    position = _replicated_position(peer)
-    return position is not None and position >= (state.term, state.index)
 
 
 def _should_monitor(peer: PeerStatus, now: float) -> bool:

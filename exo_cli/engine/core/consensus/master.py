@@ -126,7 +126,7 @@ class MasterRole:
         if not self._context.term_started:
             self._postpone_or_reject(command_id, "the master's term has not started", effects)
             return
-        decision = self._check_and_run_decider(submission, now, effects)  # a rejection, or a tuple of events
+        decision = self._run_decider(submission, now, effects)
         if isinstance(decision, Rejection):
             effects.journal.append(JournalEntry("refused", {"code": decision.code, "reason": decision.reason}))
             self._proposals.resolve(rejected_result(command_id, decision), effects)
@@ -134,15 +134,6 @@ class MasterRole:
             self._propose_events(submission, events=decision, now=now, effects=effects)
         else:
             self._accept_noop(submission, now, effects)
-
-    def _check_and_run_decider(self, submission: Submission, now: Now, effects: Effects) -> Decision:
-        """Return the first rejection of a command, or else its events."""
-        command = submission.command
-        if isinstance(command, ReportNode) and (rejection := self._admit_or_reject_join(command, now, effects)):
-            return rejection
-        if rejection := check_precondition(self._context.tentative, submission.precondition):
-            return rejection
-        return self._run_decider(command, submission.command_id, now)
 
     def _propose_events(self, submission: Submission, events: Sequence[Event], now: Now, effects: Effects) -> None:
         """Propose a command's events as log records, and make its result wait for the last record."""
@@ -209,11 +200,16 @@ class MasterRole:
         """Return whether neither a heartbeat nor a `Hello` has arrived since a node timed out."""
         return node_id in self._timed_out_nodes and node_id not in self._context.membership.peers
 
-    def _run_decider(self, command: Command, command_id: str, now: Now) -> Decision:
+    def _run_decider(self, submission: Submission, now: Now, effects: Effects) -> Decision:
         """Return a command's events, or its rejection. A strict cluster without a quorum rejects client commands."""
         context = self._context
-        if _is_client_command(command) and (unreachable_voters := context.blocking_voters(now.seconds)):
-            return reject_no_quorum(unreachable_voters)
+        command, command_id = submission.command, submission.command_id
+        if isinstance(command, ReportNode) and (rejection := self._admit_or_reject_join(command, now, effects)):
+            return rejection
+        if rejection := check_precondition(context.tentative, submission.precondition):
+            return rejection
+        if _is_client_command(command) and (unreachable_voters := self._progress.blocking_voters(now.seconds)):
+            return reject_no_quorum([context.state.name_of(voter) for voter in unreachable_voters])
         state = context.tentative
         match command:
             case PlaceInstance() | MoveInstance():
@@ -286,13 +282,10 @@ class MasterRole:
         committed_ids = [command_id for command_id, index in self._pending_indexes.items() if index <= committed_index]
         for command_id in committed_ids:
             is_replicated = self._pending_indexes[command_id] <= replicated_index
-            if is_replicated or not self._must_await_replication(command_id, now):
+            deadline = self._replication_deadlines.get(command_id)  # Only a client's command has one.
+            must_wait = deadline is not None and (self._context.state.is_strict or now.seconds < deadline)
+            if is_replicated or not must_wait:
                 self._acknowledge(command_id, effects, replicated=is_replicated and has_followers)
-
-    def _must_await_replication(self, command_id: str, now: Now) -> bool:
-        """Only a client command waits: until its deadline or, in a strict cluster, for as long as it takes."""
-        deadline = self._replication_deadlines.get(command_id)
-        return deadline is not None and (self._context.state.is_strict or now.seconds < deadline)
 
     def _acknowledge(self, command_id: str, effects: Effects, *, replicated: bool) -> None:
         """Stop tracking a pending command, and send its "committed" result."""
@@ -371,7 +364,8 @@ class MasterRole:
             if context.membership.is_indirectly_reachable(node_id, context.state, now.seconds):
                 continue  # Only the peer's link to the master is down.
             address = context.membership.peers[node_id].address
-            if address and not self._is_address_reused(address, now):
+            is_reused = any(peer.address == address for peer in context.membership.live_peers(now.seconds).values())
+            if address and not is_reused:
                 effects.messages.append(Subscribe(address, "gossip", enabled=False))
                 context.follower.mark_lost(address)  # Poll the address with handshakes instead, to notice a return.
             context.membership.remove(node_id)
@@ -392,22 +386,15 @@ class MasterRole:
 
     def _log_conditions(self, now: Now, effects: Effects) -> None:
         """Log the node and link impairments that began or ended, and remove the followers that can no longer work."""
-        if not self._context.term_started:
-            return  # A new master must first propose its `TermStarted` record.
-        if self._context.conditions.can_write(self._context.node_id):
-            self._propose_condition_changes(now, effects)
-            self._remove_disabled_followers(now, effects)
-        elif now.seconds >= self._next_write_test_at:
-            self._propose_condition_changes(now, effects)  # This append tests whether the log is writable again.
-
-    def _propose_condition_changes(self, now: Now, effects: Effects) -> None:
         context = self._context
-        self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS  # This matters only if the log is unwritable.
+        can_write = context.conditions.can_write(context.node_id)
+        if not context.term_started or (not can_write and now.seconds < self._next_write_test_at):
+            return
+        self._next_write_test_at = now.seconds + WRITE_TEST_SECONDS
         if events := list(context.conditions.list_events(context.tentative, now.seconds)):
             context.propose(events, By(node=context.node_id), now, effects)
-
-    def _remove_disabled_followers(self, now: Now, effects: Effects) -> None:
-        context = self._context
+        if not can_write:
+            return  # That append only tests whether the log is writable again.
         for condition in context.tentative.conditions:
             is_follower = condition.node_id != context.node_id and condition.node_id in context.tentative.nodes
             if is_follower and impact_of(condition) is Impact.DISABLE and self._can_remove(condition.node_id):
@@ -416,16 +403,9 @@ class MasterRole:
                 self._decide_internal_command(report, command_id, now, effects)
 
     def _can_remove(self, node_id: str) -> bool:
-        """Return whether the cluster could still elect a master after removing the member `node_id`.
-
-        A removed node stays in `voters`, but cannot run for master and needs a master in order to rejoin. A strict
-        cluster that removed too many voters could therefore stay without a master forever.
-        """
+        """Return whether the cluster can go on without a member. A strict one needs a majority among the others."""
         state = self._context.tentative
-        if not state.is_strict:
-            return True  # A node can take over without a majority.
-        remaining_voters = [voter for voter in state.voters if voter in state.nodes and voter != node_id]
-        return 2 * len(remaining_voters) > len(state.voters)
+        return not state.is_strict or state.is_majority(state.nodes.keys() - {node_id})
 
     def _reconcile_placements(self, now: Now, effects: Effects) -> None:
         """Decide each `ReconcilePlacement` command that is due, e.g. to reschedule a model that has lost a node."""
@@ -436,14 +416,6 @@ class MasterRole:
             # New instance IDs are derived from the command ID. The term keeps rival masters from deriving the same ID.
             command_id = f"reconcile-{command.placement_id}-{state.term}-{state.index}"
             self._decide_internal_command(command, command_id, now, effects)
-
-    def _is_address_reused(self, address: str, now: Now) -> bool:
-        """Return whether a live peer now has a lost node's address, e.g. from DHCP."""
-        failure_detector = self._context.membership
-        return any(
-            peer.address == address and failure_detector.is_alive(peer_id, now.seconds)
-            for peer_id, peer in failure_detector.peers.items()
-        )
 
     def _unload_idle_instances(self, now: Now, effects: Effects) -> None:
         state = self._context.tentative

@@ -10,10 +10,13 @@ from exo_cli.engine.core.consensus.effects import Effects, Now, Publish
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS
 from exo_cli.engine.core.events import VotersChanged
 from exo_cli.engine.core.protocol.messages import MAX_REPORTED_BUSY, MAX_REPORTED_UNREACHABLE, Heartbeat, PeerHeartbeat
-from exo_cli.engine.core.state import State
 
 TARGET_VOTER_COUNT = 3
 MIN_STABLE_SECONDS = 3.0
+QUORUM_GRACE_SECONDS = 1.0
+"""How long a strict master accepts commands while a majority is silent."""
+QUORUM_TIMEOUT_SECONDS = 5.0
+"""How long a strict master waits for a majority to follow it."""
 
 
 class ProgressTracker:
@@ -91,10 +94,18 @@ class ProgressTracker:
             if peer.term == context.log.term and node_id in context.state.nodes and members.is_alive(node_id, now)
         }
 
-    def has_quorum(self, now: float) -> bool:
-        """Return whether a majority of voters is alive and in this master's term."""
-        voters = self._context.state.voters
-        return 2 * len(self.match_indexes(now).keys() & set(voters)) > len(voters)
+    def blocking_voters(self, now: float) -> list[str]:
+        """Return the unreachable voters of a strict cluster that has lost its quorum, or else []."""
+        context = self._context
+        waited_seconds = now - context.last_master_contact
+        if not context.state.is_strict or waited_seconds <= QUORUM_GRACE_SECONDS:
+            return []
+        reached = {context.node_id, *context.membership.live_peers(now)}
+        if context.is_master and waited_seconds > QUORUM_TIMEOUT_SECONDS:
+            reached = set(self.match_indexes(now))
+        if context.state.is_majority(reached):
+            return []
+        return [voter for voter in context.state.voters if voter not in reached]
 
     def replicated_index(self, now: float) -> int:
         """Return the highest log index that survives the loss of any one node.
@@ -122,14 +133,21 @@ class ProgressTracker:
     def next_voter_change(self, now: float) -> VotersChanged | None:
         """Return the next single-voter change toward three voters, or toward the master alone if too few qualify.
 
+        A strict cluster keeps a lost voter until another node replaces it, or it leaves the roster.
         The previous change must be replicated first, or two voter sets could both have a majority (Raft thesis, 4.1).
         """
         state = self._context.state
-        if self._context.log.unstable:
-            return None  # an append is still in progress
-        if self._config_change_index > self.replicated_index(now):
-            return None  # the previous change is not replicated yet
-        desired = self._desired_voters(state, now)
+        master = self._context.node_id
+        is_change_pending = self._context.log.unstable or self._config_change_index > self.replicated_index(now)
+        if is_change_pending or not self._context.is_member:  # The master's join completes an older log's roster.
+            return None
+        eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
+        candidates = [master, *(voter for voter in state.voters if voter in eligible), *self._stable_followers(now)]
+        if state.is_strict:
+            candidates += [voter for voter in state.voters if voter in state.roster and voter not in state.nodes]
+        desired = list(dict.fromkeys(candidates))[:TARGET_VOTER_COUNT]
+        if len(desired) < TARGET_VOTER_COUNT:
+            desired = [master]
         missing = [voter for voter in desired if voter not in state.voters]
         extra = [voter for voter in state.voters if voter not in desired]
         if not missing and not extra:
@@ -160,12 +178,3 @@ class ProgressTracker:
             if context.state.nodes[follower].facts.votes is not False
             and now - context.membership.peers[follower].alive_since >= MIN_STABLE_SECONDS
         ]
-
-    def _desired_voters(self, state: State, now: float) -> list[str]:
-        """Return this master and two more voters, preferring current ones, or only the master if too few qualify."""
-        master = self._context.node_id
-        eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
-        current_voters = [voter for voter in state.voters if voter in eligible and voter != master]
-        newcomers = [follower for follower in self._stable_followers(now) if follower not in current_voters]
-        voters = [master, *current_voters, *newcomers][:TARGET_VOTER_COUNT]
-        return voters if len(voters) == TARGET_VOTER_COUNT else [master]

@@ -14,6 +14,7 @@ from exo_cli.engine.core.consensus.effects import (
     AddressChanged,
     Appended,
     AppendFailed,
+    ClientResponse,
     CommandSubmitted,
     ConditionsChanged,
     DownloadChanged,
@@ -41,11 +42,12 @@ from exo_cli.engine.core.consensus.handlers import PeerMessageHandler, PeerReque
 from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.progress import ProgressTracker
-from exo_cli.engine.core.consensus.proposals import PendingProposals
+from exo_cli.engine.core.consensus.proposals import PendingProposals, rejected_result
 from exo_cli.engine.core.consensus.roaming import AddressAnnouncer
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.health import Condition
+from exo_cli.engine.core.protocol.commands import PromoteNode
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
@@ -140,7 +142,7 @@ class Replica:
         return self.context.address
 
     def blocking_voters(self, now: float) -> list[str]:
-        return self.context.blocking_voters(now)
+        return self.progress.blocking_voters(now)
 
     def list_conditions(self, now: float) -> list[Condition]:
         """Return the impairments that this node or its peers observe."""
@@ -176,7 +178,7 @@ class Replica:
             case AppendFailed():
                 self._handle_append_failure(event.error, now, effects)
             case CommandSubmitted():
-                self.master_role.handle_client_command(event, now, effects)
+                self._handle_command(event, now, effects)
             case MessageReceived():
                 self.message_handler.handle_message(event.envelope, now, effects)
             case RequestReceived():
@@ -212,6 +214,14 @@ class Replica:
                 assert_never(event)
         self._reconcile(now, effects)
         return effects
+
+    def _handle_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
+        command = request.submission.command
+        if isinstance(command, PromoteNode) and command.force and (rejection := self.election.recover(now, effects)):
+            result = rejected_result(request.submission.command_id, rejection)
+            effects.responses.append(ClientResponse(request.reply_to, result))
+        else:
+            self.master_role.handle_client_command(request, now, effects)
 
     def _reconcile(self, now: Now, effects: Effects) -> None:
         """Add the actions that bring the local tasks, downloads and runners in line with the committed state."""

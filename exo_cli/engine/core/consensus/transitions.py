@@ -1,12 +1,4 @@
-"""Transitions between the master and follower roles.
-
-A "report" is a command that tells the master a node's own status. `context.state` is the committed state, and
-`context.tentative` also has the proposed records that are not yet durable.
-
-A "strict" cluster works only with a majority of its voters. In any other cluster, a node can take over without an
-election by starting a new "epoch", which is a range of terms above all earlier ones. Two rival masters can result.
-The master with more followers stays. On a tie, the one with the lower `master_since_term` stays.
-"""
+"""Transitions between the master and follower roles."""
 
 from dataclasses import dataclass
 
@@ -42,6 +34,7 @@ class RoleTransitions:
             context.master_since_term = self._choose_master_since_term(term, sole_voter)
             context.follower.master_since_term = context.master_since_term  # It sends this node's `Hello`.
         context.log.become_master(term)
+        context.record_master_contact(now.seconds)
         context.discard_tentative()
         self._is_sole_voter = sole_voter
         peers = context.membership.peer_addresses(context.state, context.node_id)
@@ -64,33 +57,14 @@ class RoleTransitions:
     def _choose_master_since_term(self, term: int, is_unelected: bool) -> int:
         """Return the term since which this node claims to be master. The lower claim wins a tie between two masters."""
         context = self._context
-        if self._may_have_missed_takeover(is_unelected):
-            return self._choose_losing_claim(term)  # A master that kept the cluster running meanwhile should stay.
-        was_last_master = context.state.master == context.node_id
-        if was_last_master:
-            return max(term, context.master_since_term)  # Never claim an earlier term than last time.
-        return term
-
-    def _may_have_missed_takeover(self, is_unelected: bool) -> bool:
-        """Return whether another node may have become master unnoticed, while this node was asleep or restarting."""
-        context = self._context
-        has_just_woken = context.state.term == self._suspended_term  # The log has no term from after the sleep.
-        if has_just_woken:
-            return True
-        has_just_restarted = not context.is_member  # The log has not recorded this process yet.
-        has_peers = len(context.state.nodes) > 1
+        state = context.state
         # Asking peers for votes would have revealed another master, because its followers would have refused.
-        has_asked_no_peer = is_unelected or len(context.state.voters) == 1
-        return has_just_restarted and has_peers and has_asked_no_peer
-
-    def _choose_losing_claim(self, term: int) -> int:
-        """Return a `master_since_term` so high that it loses a tie against a master that took over unnoticed.
-
-        This node is starting `term`. If `term` is in epoch N, the other master would have started epoch N + 1. The
-        result is therefore in epoch N + 2.
-        """
-        term_in_takeover_epoch = next_epoch_term(term, self._context.node_id)
-        return next_epoch_term(term_in_takeover_epoch, self._context.node_id)
+        has_asked_no_peer = len(state.nodes) > 1 and (is_unelected or len(state.voters) == 1)
+        has_restarted = not context.is_member
+        if state.term == self._suspended_term or (has_restarted and has_asked_no_peer):
+            # Another node may have started the next epoch meanwhile, and should stay.
+            return next_epoch_term(next_epoch_term(term, context.epoch_tag), context.epoch_tag)
+        return max(term, context.master_since_term) if state.master == context.node_id else term
 
     def propose_term_start(self, now: Now, effects: Effects) -> None:
         """Propose the first records of this master's term. This is called again if appending those records fails."""
@@ -102,18 +76,13 @@ class RoleTransitions:
         context.propose([TermStarted(master=context.node_id, cluster_id=cluster_id)], author, now, effects)
         if self._is_sole_voter and context.tentative.voters != (context.node_id,):
             context.propose([VotersChanged(voters=(context.node_id,))], author, now, effects)  # Drop the other voters.
-        self._apply_strict_option(author, now, effects)
+        if context.facts.founds_strict and not context.tentative.is_strict:
+            if len(context.tentative.nodes) < 2:
+                context.propose([MajorityRequired()], author, now, effects)
+            else:
+                reason = "--strict only applies when creating a cluster"
+                effects.journal.append(JournalEntry("not strict", {"why": reason}))
         self._master_role.report_node(now, effects)
-
-    def _apply_strict_option(self, author: By, now: Now, effects: Effects) -> None:
-        """If this node was started with --strict, make the cluster strict, unless other nodes have already joined."""
-        context = self._context
-        if not context.facts.founds_strict or context.tentative.is_strict:
-            return
-        if len(context.tentative.nodes) < 2:
-            context.propose([MajorityRequired()], author, now, effects)  # This event makes the cluster strict.
-        else:
-            effects.journal.append(JournalEntry("not strict", {"why": "--strict only applies when creating a cluster"}))
 
     def step_down(self, address: str, now: Now, effects: Effects) -> None:
         """Become a follower and look for the new master, starting at `address` if it is not empty."""
@@ -136,7 +105,6 @@ class RoleTransitions:
     def step_down_after_suspend(self, now: Now, effects: Effects) -> None:
         """Step down after this machine has slept, because another node may have become master meanwhile."""
         context = self._context
-        # If this node becomes master again, `_may_have_missed_takeover` sees this term, and the node loses any tie.
         self._suspended_term = context.state.term
         # Each `Hello` handshake reports this count, which must not include the followers from before the sleep.
         context.follower.follower_count = 0

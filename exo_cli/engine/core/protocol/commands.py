@@ -101,10 +101,11 @@ class UncordonNode(FrozenModel):
 
 
 class PromoteNode(FrozenModel):
-    """Transfer leadership to a node."""
+    """Transfer leadership to a node. With `force`, the receiving node takes over a strict cluster without a quorum."""
 
     type: Literal["PromoteNode"] = "PromoteNode"
     node_id: Identifier
+    force: bool = omitted_if_unset(False)
 
 
 class MoveInstance(FrozenModel):

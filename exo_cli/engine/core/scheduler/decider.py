@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import assert_never
 
 from exo_cli.engine.core.desired_state import desired_instances, placement_status
+from exo_cli.engine.core.diagnostics import NO_QUORUM
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -61,10 +62,10 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, Task
 from exo_cli.engine.core.topology import is_significant_change
 
 
-def reject_no_quorum(unreachable_voters: list[str]) -> Rejection:
+def reject_no_quorum(unreachable_voters: Sequence[str]) -> Rejection:
     """Build the rejection that a strict cluster returns until it regains its quorum."""
-    reason = f"no quorum (unreachable voters: {', '.join(unreachable_voters)}); this cluster was created with --strict"
-    return Rejection("unavailable", reason, "exo node list", ExitCode.UNAVAILABLE)
+    diagnostic = NO_QUORUM.fill(hosts=", ".join(unreachable_voters))
+    return Rejection("unavailable", diagnostic.cause, diagnostic.remedy, ExitCode.UNAVAILABLE)
 
 
 def check_precondition(state: State, precondition: Precondition | None) -> Rejection | None:

@@ -264,7 +264,14 @@ class LeadershipHandlers:
         self._commands = commands
 
     async def promote(self, params: rpc.NodeParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ItemResult[rpc.Node]:
-        """Make `node_id` (ID or name) the master within `timeout_seconds` and return it. Emits `progress`."""
+        """Make `node_id` (ID or name) the master within `timeout_seconds` and return it. Emits `progress`.
+
+        With `force`, this node instead takes over a strict cluster that has lost its majority.
+        """
+        if params.get("force"):
+            await self._commands.submit(PromoteNode(node_id=self._node.node_id, force=True), params)
+            item = resolve_node(self._node.node_id, node_items(self._node))
+            return {"revision": self._node.state.index, "item": {**item, "changed": "changed"}}
         query = params.get("node_id") or ""
         timeout = params.get("timeout_seconds", 15.0)
         target = resolve_node(query, node_items(self._node))

@@ -38,6 +38,7 @@ from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
     ForgetRunner,
     PlaceInstance,
+    PromoteNode,
     RestartInstance,
     SetKeepAlive,
     Submission,
@@ -272,7 +273,8 @@ class InstanceHandlers:
             client=(params.get("client") or "unknown")[:64],
             user=(params.get("user") or "")[:64] or None,
         )
-        if (error := no_quorum_error(self._node)) is not None:
+        is_recovery = isinstance(command, PromoteNode) and command.force
+        if not is_recovery and (error := no_quorum_error(self._node)):
             raise error
         command_id = params.get("command_id") or random_id("x")
         precondition = cast("rpc.Conditional", params).get("precondition")

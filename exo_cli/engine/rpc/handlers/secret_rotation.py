@@ -19,7 +19,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import ReportNodeLost, Submission
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.node_json import node_items
+from exo_cli.engine.rpc.node_json import no_quorum_error, node_items
 from exo_cli.engine.rpc.peers import call_peer
 from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret, write_secret
 from exo_cli.engine.system.home.known_peers import peers_file, read_peers
@@ -136,6 +136,8 @@ class SecretRotationHandlers:
             raise ConflictError("this node has no cluster secret", "exo node stop && exo cluster init")
         if self._node.node_id not in self._node.state.nodes:
             raise UnavailableError("this node has not joined its cluster yet", "exo node show")
+        if error := no_quorum_error(self._node):
+            raise error  # A rotation would lock out the voters that the cluster is waiting for.
         if mismatched := [peer for peer in alive if peer["version"] != __version__]:
             versions = ", ".join(f"{_format_node(peer)} runs {peer['version']}" for peer in mismatched)
             raise ConflictError(

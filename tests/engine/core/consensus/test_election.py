@@ -47,7 +47,7 @@ def request_vote(node: ReplicaHarness, *, term=4, last_term=3, last_index=20, pr
         ({"last_term": 4, "last_index": 1}, True),
         ({"last_term": 2, "last_index": 99}, False),
         ({"term": 3}, False),
-        ({"term": next_epoch_term(3, "b")}, False),
+        ({"term": next_epoch_term(3, 2)}, False),
     ],
 )
 def test_vote_requires_up_to_date_log_and_higher_term(overrides, granted):
@@ -179,9 +179,9 @@ def elect_master(*, followers: tuple[str, ...]) -> ReplicaHarness:
         ((), 5, 1, False),  # the rival was elected later
         (("b", "c"), 5, 1, False),
         (("b",), 3, 2, True),
-        (("b",), next_epoch_term(3, "c"), 1, True),  # the rival took over without quorum and has no followers
-        ((), next_epoch_term(3, "c"), 1, True),  # a tie goes to the master that stayed in its epoch
-        ((), next_epoch_term(3, "c"), 2, False),
+        (("b",), next_epoch_term(3, 3), 1, True),  # the rival took over without quorum and has no followers
+        ((), next_epoch_term(3, 3), 1, True),  # a tie goes to the master that stayed in its epoch
+        ((), next_epoch_term(3, 3), 2, False),
     ],
 )
 def test_split_brain_winner_keeps_highest_term(followers, term, follower_count, stays_master):
@@ -196,7 +196,7 @@ def test_split_brain_tie_break_uses_initial_term():
     """Comparing current terms would let both masters outbid each other forever."""
     for since, stays_master in ((3, False), (5, True)):
         node = elect_master(followers=())
-        node.step(make_peer_heartbeat(next_epoch_term(4, "c"), follower_count=1, source="c", since=since))
+        node.step(make_peer_heartbeat(next_epoch_term(4, 3), follower_count=1, source="c", since=since))
         assert node.replica.is_master == stays_master
 
 
@@ -210,13 +210,13 @@ def test_master_steps_down_after_long_suspend():
 
 
 def test_terms_are_formatted_and_ordered_by_epoch():
-    assert [format_term(term) for term in (0, 7, next_epoch_term(7, "a"), next_epoch_term(7, "a") + 2)] == [
+    assert [format_term(term) for term in (0, 7, next_epoch_term(7, 1), next_epoch_term(7, 1) + 2)] == [
         "0",
         "7",
         "1.0",
         "1.2",
     ]
-    assert next_epoch_term(next_epoch_term(7, "a"), "b") > next_epoch_term(7, "a") > 7
+    assert next_epoch_term(next_epoch_term(7, 1), 2) > next_epoch_term(7, 1) > 7
 
 
 # Leadership transfer

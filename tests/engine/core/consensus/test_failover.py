@@ -80,7 +80,7 @@ def test_node_with_higher_vote_term_sends_term_to_master():
 
 def test_voters_in_another_epoch_do_not_delay_takeover():
     """The voters are alive but cannot vote in this epoch."""
-    node = make_voter(term=next_epoch_term(3, "a"))
+    node = make_voter(term=next_epoch_term(3, 1))
     while not node.replica.is_master and node.seconds < 60:
         for name in ("b", "c"):
             body = PeerHeartbeat(address=f"{name}:7101", term=3, head=99)

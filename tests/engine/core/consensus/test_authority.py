@@ -1,0 +1,61 @@
+"""The order of claims to be master, and the tags that keep the terms of takeovers apart."""
+
+from itertools import permutations
+
+import pytest
+
+from exo_cli.engine.core.consensus.authority import Claim, choose_master
+from exo_cli.engine.core.consensus.terms import next_epoch_term
+from exo_cli.engine.core.events import NodeJoined, NodeTimedOut
+from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.state import State
+from tests.support.builders import make_node_facts, make_record, make_state
+from tests.support.replica_harness import ReplicaHarness
+
+LATER = next_epoch_term(3, 1)
+
+
+@pytest.mark.parametrize(
+    ("claims", "winner", "strict_winner"),
+    [
+        ([Claim("a", 3, 3), Claim("b", 4)], "b", "b"),
+        ([Claim("a", 3, 1), Claim("b", 3)], "a", "a"),
+        ([Claim("a", 3, 1), Claim("b", LATER)], "a", "b"),
+        ([Claim("a", 3, 2), Claim("b", LATER, 1)], "a", "b"),
+        ([Claim("a", 3, 1, since=3), Claim("b", LATER, 1, since=LATER)], "a", "b"),
+        (
+            [Claim("a", LATER, 2), Claim("b", 3, 3), Claim("c", 4, 1)],
+            "a",
+            "a",
+        ),  # In pairs, these form a cycle.
+        ([Claim("a", 3, head=9), Claim("b", 3, head=8), Claim("c", 4, can_lead=False)], "a", "a"),
+        ([Claim("a", 3), Claim("b", 3), Claim("c", 3, can_vote=False)], "b", "b"),
+    ],
+)
+def test_every_node_chooses_the_same_master(claims, winner, strict_winner):
+    for order in permutations(claims):
+        assert choose_master(order, is_strict=False) == winner
+        assert choose_master(order, is_strict=True) == strict_winner
+
+
+def take_over(name, state):
+    state.voters, state.master = ("a",), "a"
+    node = ReplicaHarness(name, (), state).start()
+    for _ in range(24):
+        node.tick()
+    assert node.replica.is_master
+    return node.replica.state.term
+
+
+def test_nodes_whose_hashes_collide_start_different_terms_even_if_they_never_met():
+    assert State().roster_with("n9")["n9"] == State().roster_with("n128")["n128"]
+    state, terms = make_state(nodes=("a",)), set()
+    for name in ("n9", "n128"):
+        apply(state, make_record(NodeJoined(node_id=name, facts=make_node_facts(name), incarnation=1), state.index + 1))
+        terms.add(take_over(name, state.copy()))
+        apply(state, make_record(NodeTimedOut(node_id=name), state.index + 1))
+    assert len(terms) == 2
+
+
+def test_members_of_a_log_without_a_roster_start_different_terms():
+    assert len({take_over(name, make_state(nodes=("a", "n9", "n128"))) for name in ("n9", "n128")}) == 2
