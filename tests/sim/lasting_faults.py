@@ -3,8 +3,9 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from exo_cli.engine.core.events import NodeTimedOut, Record
+from exo_cli.engine.core.events import By, NodeTimedOut, Record
 from exo_cli.engine.core.health import Condition
+from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.state import is_serving
@@ -138,6 +139,11 @@ class LastingFaults:
     def endure(self, faults: Sequence[Fault]) -> None:
         """Run faults from start to end, with every check."""
         self.inject(faults)
+        # Without a quorum, no answer would tell `check_steady` that the client has reached the master late.
+        command_id, command = [*self.clients.commands.items()][-1]
+        for node in self.nodes:
+            if node.is_alive and node.replica.is_master and node.replica.state.is_strict:
+                node.submit(Submission(command_id=command_id, by=By(node=node.name), command=command), lambda _: None)
         self.run(DEADLINE_SECONDS)
         self.check_reported()
         self.run(SETTLE_SECONDS)

@@ -318,11 +318,15 @@ class TopologyEdgeDeleted(FrozenModel):
 
 
 class TermStarted(FrozenModel):
-    """A master started its term. This is the first record of every term."""
+    """A master started its term. This is the first record of every term.
+
+    A takeover makes the master the only voter at once, because a crash may cut off the `VotersChanged` that follows.
+    """
 
     type: Literal["TermStarted"] = "TermStarted"
     master: Identifier
     cluster_id: Identifier
+    is_takeover: bool = omitted_if_unset(False)
 
 
 class VotersChanged(FrozenModel):

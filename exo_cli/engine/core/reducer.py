@@ -569,6 +569,8 @@ def _on_edge_deleted(state: State, event: TopologyEdgeDeleted, index: int, at: d
 def _on_term_started(state: State, event: TermStarted, index: int, at: datetime | None) -> None:
     state.master = event.master
     state.cluster_id = event.cluster_id
+    if event.is_takeover:
+        state.voters = (event.master,)
     state.successor = ""
 
 

@@ -358,6 +358,10 @@ class MasterRole:
     def _remove_timed_out_nodes(self, now: Now, effects: Effects) -> None:
         """Unsubscribe from each timed-out peer that no member can reach. If the peer is a member, log it as lost."""
         context = self._context
+        for node_id in sorted(self._timed_out_nodes & context.tentative.nodes.keys()):  # Its removal was not written.
+            self._timed_out_nodes.remove(node_id)
+            addresses = context.tentative.nodes[node_id].facts.addresses
+            effects.messages += [Subscribe(address, "gossip") for address in addresses[:1]]
         other_members = (node_id for node_id in context.state.nodes if node_id != context.node_id)
         context.membership.track(other_members, now.seconds)  # Even a member that was never heard must time out.
         for node_id in context.membership.timed_out_peers(now.seconds):

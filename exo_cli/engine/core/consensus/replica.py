@@ -320,6 +320,7 @@ class Replica:
             self._next_retry_at = now.seconds + APPEND_RETRY_SECONDS
             self.master_role.handle_append_failure(dropped, error, effects)
         else:
+            self.context.log.term = self.state.term  # The old voters must not elect anyone in a dropped record's epoch.
             self.follower.reorder_buffer.reset(self.context.log.last_index + 1)
             has_master = self.follower.link.phase != "seeking"
             if has_master:

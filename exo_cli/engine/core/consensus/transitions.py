@@ -73,8 +73,11 @@ class RoleTransitions:
         unique_parts = (context.node_id, str(context.incarnation), now.at.isoformat())  # node, restart count and time
         cluster_id = context.state.cluster_id or derive_id("c", *unique_parts)  # A new cluster has no ID yet.
         self._progress.mark_config_change()  # Later voter changes must wait until `TermStarted` is replicated.
-        context.propose([TermStarted(master=context.node_id, cluster_id=cluster_id)], author, now, effects)
-        if self._is_sole_voter and context.tentative.voters != (context.node_id,):
+        changes_voters = self._is_sole_voter and context.state.voters != (context.node_id,)
+        is_takeover = changes_voters and bool(context.state.voters)
+        started = TermStarted(master=context.node_id, cluster_id=cluster_id, is_takeover=is_takeover)
+        context.propose([started], author, now, effects)
+        if changes_voters:
             context.propose([VotersChanged(voters=(context.node_id,))], author, now, effects)  # Drop the other voters.
         if context.facts.founds_strict and not context.tentative.is_strict:
             if len(context.tentative.nodes) < 2:

@@ -44,7 +44,7 @@ def take_over(name, state):
     for _ in range(24):
         node.tick()
     assert node.replica.is_master
-    return node.replica.state.term
+    return node.log[0]
 
 
 def test_nodes_whose_hashes_collide_start_different_terms_even_if_they_never_met():
@@ -52,10 +52,17 @@ def test_nodes_whose_hashes_collide_start_different_terms_even_if_they_never_met
     state, terms = make_state(nodes=("a",)), set()
     for name in ("n9", "n128"):
         apply(state, make_record(NodeJoined(node_id=name, facts=make_node_facts(name), incarnation=1), state.index + 1))
-        terms.add(take_over(name, state.copy()))
+        terms.add(take_over(name, state.copy()).term)
         apply(state, make_record(NodeTimedOut(node_id=name), state.index + 1))
     assert len(terms) == 2
 
 
 def test_members_of_a_log_without_a_roster_start_different_terms():
-    assert len({take_over(name, make_state(nodes=("a", "n9", "n128"))) for name in ("n9", "n128")}) == 2
+    assert len({take_over(name, make_state(nodes=("a", "n9", "n128"))).term for name in ("n9", "n128")}) == 2
+
+
+def test_first_record_of_a_takeover_ends_the_old_voters_say():
+    """Otherwise a node whose write was torn after that record could elect itself in the other's epoch."""
+    state = make_state(nodes=("a", "b"))
+    apply(state, take_over("b", state.copy()))
+    assert state.voters == ("b",)
