@@ -225,12 +225,13 @@ class NodeDownloadProgress(FrozenModel):
 
 
 class NodeJoined(FrozenModel):
-    """A node joined the cluster, or rejoined with a new incarnation."""
+    """A node joined the cluster, or rejoined with a new incarnation. `roster` is added to the state's."""
 
     type: Literal["NodeJoined"] = "NodeJoined"
     node_id: Identifier
     facts: NodeFacts
     incarnation: int = Field(ge=0)
+    roster: dict[Identifier, int] | None = omitted_if_unset(None)
 
 
 class NodeGatheredInfo(FrozenModel):

@@ -19,7 +19,6 @@ RunnerId = NewType("RunnerId", str)
 
 Identifier = Annotated[str, _ID_CONSTRAINTS]
 
-N_EPOCH_TAGS = 1 << 16
 _MAX_MODEL_NAME_LENGTH = 200
 _ID_CANDIDATE_PATTERN = re.compile(r"[\w.:/@-]+")
 # Hugging Face naming rules. `..` and `--` are forbidden; `--` encodes the slash and colon in directory names.

@@ -507,13 +507,9 @@ def _on_node_download_progress(state: State, event: NodeDownloadProgress, index:
     state.downloads.setdefault(progress.node_id, {})[progress.model_id] = progress
 
 
-_FIRST_PROTOCOL_WITH_ROSTER = 7
-
-
 def _on_node_joined(state: State, event: NodeJoined, index: int, at: datetime | None) -> None:
     state.nodes[event.node_id] = Node(facts=event.facts, incarnation=event.incarnation, since_index=index)
-    if (event.facts.protocol or 1) >= _FIRST_PROTOCOL_WITH_ROSTER:
-        state.roster = state.roster_with(event.node_id)
+    state.roster.update(event.roster or {})
     _expire_memory_limits(state, at)
 
 

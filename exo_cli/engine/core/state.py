@@ -16,7 +16,7 @@ from pydantic import ConfigDict, Field, TypeAdapter
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition
-from exo_cli.engine.core.ids import N_EPOCH_TAGS, Identifier, ModelName, instance_id_from_runner_id, make_runner_id
+from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.memory_limits import MemoryLimit
@@ -26,6 +26,7 @@ from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
 SCHEMA = 1
+N_EPOCH_TAGS = 1 << 16
 MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
 MAX_TUNINGS = 100

@@ -1,6 +1,6 @@
 """Term numbers, which encode (epoch counter, epoch tag, term within the epoch). The first epoch has tag 0."""
 
-from exo_cli.engine.core.ids import N_EPOCH_TAGS
+from exo_cli.engine.core.state import N_EPOCH_TAGS
 
 _TERMS_PER_EPOCH = 1 << 16
 

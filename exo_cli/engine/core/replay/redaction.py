@@ -38,7 +38,7 @@ _ALIAS_PREFIXES: Final = {
 _MAP_KEY_FIELDS: Final = {
     "nodes": "node_id", "instances": "instance_id", "past_instances": "instance_id", "failures": "instance_id",
     "runners": "runner_id", "tasks": "task_id", "downloads": "node_id", "outcomes": "command_id",
-    "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id", "roster": "node_id",
+    "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id",
     "pending_placements": "placement_id", "ended_placements": "placement_id",
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.
@@ -223,6 +223,8 @@ class Redactor:
 
     def redact_field(self, key: str, value: Any) -> Any:
         """Redact the JSON value of a record's or state's field `key`."""
+        if key == "roster":
+            return {self._redact_string("node_id", node_id): tag for node_id, tag in value.items()}
         if isinstance(value, str):
             return self._redact_string(key, value)
         if isinstance(value, list):

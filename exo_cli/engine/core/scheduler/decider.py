@@ -213,7 +213,10 @@ def _decide_node_report(state: State, report: ReportNode) -> Decision:
 
 
 def _join_node(state: State, report: ReportNode) -> Decision:
-    joined = NodeJoined(node_id=report.node_id, facts=report.facts, incarnation=report.incarnation)
+    added = {node_id: tag for node_id, tag in state.roster_with(report.node_id).items() if node_id not in state.roster}
+    joined = NodeJoined(
+        node_id=report.node_id, facts=report.facts, incarnation=report.incarnation, roster=added or None
+    )
     # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
     return (
         *_fail_node_tasks(state, report.node_id, f"node {report.node_id} restarted"),

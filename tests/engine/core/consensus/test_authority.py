@@ -6,8 +6,10 @@ import pytest
 
 from exo_cli.engine.core.consensus.authority import Claim, choose_master
 from exo_cli.engine.core.consensus.terms import next_epoch_term
-from exo_cli.engine.core.events import NodeJoined, NodeTimedOut
+from exo_cli.engine.core.events import NodeTimedOut
+from exo_cli.engine.core.protocol.commands import ReportNode
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import State
 from tests.support.builders import make_node_facts, make_record, make_state
 from tests.support.replica_harness import ReplicaHarness
@@ -51,7 +53,8 @@ def test_nodes_whose_hashes_collide_start_different_terms_even_if_they_never_met
     assert State().roster_with("n9")["n9"] == State().roster_with("n128")["n128"]
     state, terms = make_state(nodes=("a",)), set()
     for name in ("n9", "n128"):
-        apply(state, make_record(NodeJoined(node_id=name, facts=make_node_facts(name), incarnation=1), state.index + 1))
+        [joined] = decide(state, ReportNode(node_id=name, facts=make_node_facts(name), incarnation=1), "x")
+        apply(state, make_record(joined, state.index + 1))
         terms.add(take_over(name, state.copy()).term)
         apply(state, make_record(NodeTimedOut(node_id=name), state.index + 1))
     assert len(terms) == 2

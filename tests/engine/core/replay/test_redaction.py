@@ -51,6 +51,8 @@ def fill_with_secrets(kind, secrets):
         return fill_with_secrets(arguments[0], secrets)
     if origin is typing.Literal:
         return arguments[0]
+    if origin is dict:
+        return {fill_with_secrets(arguments[0], secrets): fill_with_secrets(arguments[1], secrets)}
     if origin is tuple:
         return tuple(fill_with_secrets(child, secrets) for child in arguments if child is not Ellipsis)
     if arguments:
