@@ -30,7 +30,7 @@ Line = tuple[int, str]
 def embed(
     ctx: typer.Context,
     texts: Annotated[
-        list[str] | None, typer.Argument(metavar="TEXT...", help="Texts to embed instead of stdin.")
+        list[str] | None, typer.Argument(metavar="TEXT", help="Texts to embed instead of stdin.")
     ] = None,
     model: Annotated[
         str | None,
