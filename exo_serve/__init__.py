@@ -34,11 +34,17 @@ def serve(
         typer.Option(
             "--auto-place/--no-auto-place",
             help="Let clients load, unload, pull, create and delete models.",
-            show_default="only in a node's server",
+            show_default="in a node's server; on a temporary node, unless there are keys or origins",
         ),
     ] = None,
     endpoint: EndpointOption = None,
     supervised: Annotated[bool, typer.Option("--supervised", hidden=True)] = False,
+    start: Annotated[
+        bool | None,
+        typer.Option(
+            "--start/--no-start", help="Start a temporary node if none is running.", show_default="at a terminal"
+        ),
+    ] = None,
 ) -> None:
     """Serve the OpenAI, Anthropic and Ollama APIs over HTTP.
 
@@ -59,7 +65,15 @@ def serve(
     keys = read_keys(api_key_file) if api_key_file is not None else ()
     aliases = dict(_parse_alias(entry) for entry in alias or ())
     policy = AccessPolicy(keys, frozenset(allow_origin or ()))
-    auto_place = supervised if auto_place is None else auto_place
+    if start is None:  # A service may start before its node, whose place a temporary one would take.
+        start = host.is_interactive
+    has_temporary_node = False
+    if start and not supervised and host.selected_endpoint is None:
+        # Beside a running node, the server may be a background job, so it must not ask about the GPU.
+        connect = host.connect_or_start if host.paths.control_socket.exists() else host.connect_and_set_up
+        has_temporary_node = bool(ctx.with_resource(connect("server")).hello.get("solo"))
+    if auto_place is None:
+        auto_place = supervised or (has_temporary_node and not keys and not allow_origin)
     context = ServerContext(host.async_client(), policy, aliases, auto_place, back_up_preset=host.back_up_preset)
     if supervised:
         run_supervised_server(host, listen, context, api_key_file)

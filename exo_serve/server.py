@@ -133,6 +133,11 @@ async def _report_startup(host: Host, context: ServerContext, urls: list[str], _
     for url in urls:
         host.console.info(f"serving {url}/v1")
     try:
-        await context.node.call(rpc.instances(), deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
+        reply = await context.node.call(rpc.instances(), deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
     except ExoError as error:
         host.console.info(f"warning: {error.message}; requests will fail until a node is running")
+        return
+    if host.is_interactive and context.auto_place:
+        host.console.info("a request loads the model that it names; clients can also pull and delete models")
+    elif host.is_interactive and not reply["items"]:
+        host.console.info("warning: no model is loaded; to let requests load one, add --auto-place")

@@ -29,9 +29,7 @@ Line = tuple[int, str]
 @app.command()
 def embed(
     ctx: typer.Context,
-    texts: Annotated[
-        list[str] | None, typer.Argument(metavar="TEXT", help="Texts to embed instead of stdin.")
-    ] = None,
+    texts: Annotated[list[str] | None, typer.Argument(metavar="TEXT", help="Texts to embed instead of stdin.")] = None,
     model: Annotated[
         str | None,
         typer.Option(

@@ -1,12 +1,16 @@
 """Without a running node, `exo chat` starts a temporary one and cleans it up."""
 
+import http.client
+import json
+import re
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import psutil
 import pytest
 
 from tests.e2e.cluster import filter_by_argument, find_home_processes, wait_until
+from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.long
 
@@ -74,7 +78,22 @@ def test_cluster_join_is_rejected_during_standalone_chat(home, script):
     chat = home.spawn("chat", "hello", EXO_ENGINE=f"scripted:{script('token here', 'block')}")
     chat.wait_for_output("here")
     home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(
-        11, "an open chat is running its own node", "hint: exo node stop"
+        11, "a chat, batch or server is running its own node", "hint: exo node stop"
     )
     chat.process.send_signal(signal.SIGINT)
     assert chat.wait().code == -signal.SIGINT
+
+
+@pytest.mark.parametrize(("options", "status"), [((), 200), (("--allow-origin", "*"), 404)])
+def test_serve_at_a_terminal_starts_a_node_and_loads_models_unless_it_is_shared(home, monkeypatch, options, status):
+    for name, value in home.environment.items():
+        monkeypatch.setenv(name, value)
+    with closing(Terminal(home.program, "serve", "--listen", "0", *options)) as terminal:
+        wait_until(home.paths.control_socket.exists, "the temporary node")
+        terminal.wait_for_output("add --auto-place" if options else "a request loads the model")
+        address = re.search(r"http://(\S+)/v1", terminal.output)[1]
+        body = {"model": "test/echo", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 2}
+        with closing(http.client.HTTPConnection(address, timeout=60)) as connection:
+            connection.request("POST", "/v1/chat/completions", json.dumps(body))
+            assert connection.getresponse().status == status
+    wait_for_cleanup(home)

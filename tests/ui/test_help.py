@@ -63,7 +63,9 @@ def check_layout(short, full):
     assert short.startswith("Usage: exo")
     assert len(short.splitlines()) < 24, short
     assert [line for line in f"{short}\n{full}".splitlines() if len(line) > 80] == []
-    notation = r"<[\w|\[\] ]+>|x[<>]=|\[(?:default|required|env var)|Usage:.*(?:\{|\[\[|\.\]\.)|Default: (?:None|False|\()"
+    notation = (
+        r"<[\w|\[\] ]+>|x[<>]=|\[(?:default|required|env var)|Usage:.*(?:\{|\[\[|\.\]\.)|Default: (?:None|False|\()"
+    )
     assert re.findall(notation, f"{short}\n{full}") == []
 
 

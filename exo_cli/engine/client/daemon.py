@@ -145,7 +145,11 @@ def check_no_node_running() -> None:
     if client is None:
         return
     with client:
-        subject = "an open chat is running its own node" if client.hello.get("solo") else "a node is already running"
+        subject = (
+            "a chat, batch or server is running its own node"
+            if client.hello.get("solo")
+            else "a node is already running"
+        )
         raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
 
 
