@@ -192,7 +192,7 @@ def render_completion_table() -> str:
     modules = [module for name, module in sys.modules.items() if name.partition(".")[0] in {"exo_cli", "exo_serve"}]
     sources = {__file__, *(str(module.__file__) for module in modules)}
     data_sources = [*REPO_ROOT.glob("exo_cli/schemas/*.json"), *REPO_ROOT.glob("man/man[57]")]
-    root["sources"] = [os.path.relpath(path, REPO_ROOT) for path in (*sources, *data_sources)]
+    root["sources"] = [os.path.relpath(path, REPO_ROOT) for path in (*sources, *map(str, data_sources))]
     return ascii(root)
 
 

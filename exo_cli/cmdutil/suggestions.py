@@ -123,31 +123,33 @@ def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
     position = next((index for index, word in enumerate(argv) if word.partition("=")[0] == option), None)
     if position is None:
         return []
+    if translation := _translate_option(argv, position, flags, ctx.command_path):
+        return [_join(["exo", *translation])]
+    before, after = argv[:position], argv[position + 1 :]
+    if any((param.metavar or "").startswith("[-- ") for param in ctx.command.params):
+        forwarded = [argv[position], *(word for word in after if word != "--")]
+        return [Hint(_join(["exo", *before, "--", *forwarded]), "arguments after -- are passed on")]
+    names = [flag.removeprefix("--") for flag in flags if flag.startswith("--")]
+    matches = get_close_matches(option.lstrip("-"), names, n=1, cutoff=_MIN_SIMILARITY)
+    return [_join(["exo", *before, argv[position].replace(option, f"--{name}", 1), *after]) for name in matches]
+
+
+def _translate_option(argv: Sequence[str], position: int, flags: Sequence[str], command_path: str) -> list[str]:
+    """Return `argv` with exo's equivalent of another tool's option at `position`, or [] if `flags` has none."""
+    option, equals_sign, value = argv[position].partition("=")
+    before, after = argv[:position], argv[position + 1 :]
     equivalent = _find_synonym(option, flags, _FOREIGN_OPTIONS)
     if equivalent == "--listen" and option in ("--host", "--port"):  # The two options merge into --listen HOST:PORT.
-        default_port = _HTTP_SERVER_PORT if "serve" in argv else _NODE_PORT
-        return [_join(["exo", *_join_host_and_port(argv, default_port)])]
+        return _join_host_and_port(argv, _HTTP_SERVER_PORT if "serve" in argv else _NODE_PORT)
     if equivalent == "--api-key-file":  # The user passed --api-key SECRET, and the hint must not repeat the secret.
-        return [f"{ctx.command_path} --api-key-file FILE"]
-    passes_arguments_on = any((param.metavar or "").startswith("[-- ") for param in ctx.command.params)
-    if equivalent is None and passes_arguments_on:
-        forwarded = [argv[position], *(word for word in argv[position + 1 :] if word != "--")]
-        return [Hint(_join(["exo", *argv[:position], "--", *forwarded]), "arguments after -- are passed on")]
-    before, after = argv[:position], argv[position + 1 :]
+        return [*command_path.split()[1:], "--api-key-file", "FILE"]
     if option == "--json" and "--output" in flags:
         if after and not after[0].startswith("-") and not CommandLine.parse(argv).command["arguments"]:
             after = after[1:]  # gh's list of fields
-        return [_join(["exo", *before, *after, "-o", "json"])]
-    if option in {"-s", "--shell"} and ctx.command_path == "exo completion" and after:  # as in gh
-        return [_join(["exo", *before, *after])]
-    if equivalent is None:
-        names = [flag.removeprefix("--") for flag in flags if flag.startswith("--")]
-        matches = get_close_matches(option.lstrip("-"), names, cutoff=_MIN_SIMILARITY)
-        if not matches:
-            return []
-        equivalent = f"--{matches[0]}"
-    corrected = argv[position].replace(option, equivalent, 1)  # This keeps any "=VALUE".
-    return [_join(["exo", *before, corrected, *after])]
+        return [*before, *after, "-o", "json"]
+    if option in {"-s", "--shell"} and command_path == "exo completion" and after:  # as in gh
+        return [*before, *after]
+    return [*before, equivalent + equals_sign + value, *after] if equivalent else []
 
 
 def _join(words: Iterable[str]) -> str:

@@ -227,7 +227,7 @@ def _is_plugin_key(host: Host, key: str) -> bool:
 
 def _lookup_option_kind(ctx: typer.Context, key: str) -> str | tuple[str, ...] | None:
     """Return an option's type name, its tuple of choices, or None for a flag. Raises UsageError for an unknown key."""
-    option_kinds = load_command_table()["settings"]
+    option_kinds: dict[str, str | tuple[str, ...] | None] = load_command_table()["settings"]
     if key in option_kinds:
         return option_kinds[key]
     if _is_plugin_key(Host.of(ctx), key):

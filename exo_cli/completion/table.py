@@ -59,7 +59,7 @@ def _generate_table() -> "dict[str, Any]":
     return table
 
 
-def _stamp_sources(sources: "Iterable[str]") -> object:
+def _stamp_sources(sources: "Iterable[str]") -> tuple[str, list[tuple[int, int]]]:
     stats = [os.stat(_IMPORT_ROOT + source) for source in sources]
     return _IMPORT_ROOT, [(stat.st_mtime_ns, stat.st_size) for stat in stats]
 
