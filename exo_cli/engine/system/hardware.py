@@ -288,11 +288,18 @@ def install_fingerprint() -> str:
         parts.append(f"iogpu.wired_limit_mb={limit}")
     if os_version := platform.mac_ver()[0]:
         parts.append(f"macos={os_version}")
+    folder_times = tuple(folder.stat().st_mtime_ns for folder in map(Path, sys.path) if os.access(folder, os.R_OK))
+    return " ".join(parts + _list_packages(folder_times))
+
+
+@lru_cache(maxsize=1)
+def _list_packages(_folder_times: tuple[int, ...]) -> list[str]:
+    """Return the engines' versions and plugins. The scan is slow, and only repeated after an installation."""
+    packages = []
     for name in _DISTRIBUTIONS:
         with suppress(PackageNotFoundError):
-            parts.append(f"{name}={version(name)}")
-    parts += [f"{name}={entry_point.value}" for name, entry_point in discover_engine_plugins().items()]
-    return " ".join(parts)
+            packages.append(f"{name}={version(name)}")
+    return packages + [f"{name}={entry_point.value}" for name, entry_point in discover_engine_plugins().items()]
 
 
 def describe_installation() -> list[str]:
