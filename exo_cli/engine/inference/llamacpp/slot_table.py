@@ -25,6 +25,7 @@ from exo_cli.engine.inference.prefixes import (
     SUPERSEDED_FRACTION,
     PrefixEntry,
     common_prefix_length,
+    shares_prefix,
     space_checkpoints,
 )
 
@@ -213,7 +214,7 @@ class SlotTable:
         reuse_may_crash_server = self.shape.aborts_on_repeat or self._is_rewind_unsafe()
         self._forget_unsafe_prefixes(claim)
         slot, state_to_restore, cached_tokens = self._choose_source(claim)
-        branch_position = self._find_branch(claim)
+        branch_position = 0 if self.shape.is_trimmable else self._find_branch(claim)
         displaced = self._take_over_slot(claim, slot, state_to_restore)
         displaced_to_save = {slot: displaced} if displaced and self._should_save_displaced(displaced, claim) else {}
         claim.position = cached_tokens
@@ -380,6 +381,8 @@ class SlotTable:
             # state that serves at least as many tokens, and rate those states as if the slot were empty.
             states = [state for state in states if match_prompt(state.entry, claim.tokens) >= tokens_from_slot]
             tokens_without_restore = 0
+        # A state that does not reach past the slot's prefix usually differs at that token, which is quick to check.
+        states = [each for each in states if shares_prefix(each.entry.tokens, claim.tokens, tokens_without_restore + 1)]
         entries = [state.entry for state in states]
         index = find_best_entry(entries, claim.tokens, tokens_without_restore, self.shape.copy_speedup)
         return None if index is None else states[index]

@@ -7,7 +7,7 @@ as checkpoints. A sequence can then be rewound to a checkpoint without holding i
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from exo_cli.engine.core.placement.runtime_memory import CACHE_GROWTH_TOKENS
 from exo_cli.engine.inference.prefixes import (
@@ -100,7 +100,11 @@ class PrefixIndex:
 
         Each step shortens or frees one cache, and then frees the checkpoints that no entry uses any more.
         """
-        index_copy = PrefixIndex(self.entries.items())  # `shrink` mutates no entry, so the copy can share them.
+        # Only the lengths matter, and slicing a range copies nothing.
+        index_copy = PrefixIndex(
+            (cache_id, replace(entry, tokens=cast("list[int]", range(len(entry.tokens)))))
+            for cache_id, entry in self.entries.items()
+        )
         n_users = Counter(saved_id for entry in self.entries.values() for saved_id in entry.checkpoints.values())
         while index_copy.entries:
             first_entry = next(iter(index_copy.entries.values()))

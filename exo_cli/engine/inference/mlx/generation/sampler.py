@@ -165,7 +165,8 @@ class Sampler:
         """
         logits = localize(logits)  # Converts to NumPy on a CPU, and keeps the MLX array on a GPU.
         xp = namespace(logits)  # `numpy` or `mlx.core`
-        logits = logits.astype(xp.float32)
+        if logits.dtype != xp.float32:
+            logits = logits.astype(xp.float32)
         with np.errstate(all="ignore"):  # The check value reveals invalid logits, so NumPy need not warn.
             if self._logprob_collector is None:
                 max_logit = logits.max(axis=-1, keepdims=True)  # A cheap check value.
@@ -182,12 +183,12 @@ class Sampler:
             logits = localize(processor(logits))
         if self._temperature == 0:
             return logits.argmax(axis=-1)
-        # The filters and the noise need logprobs only up to a constant. Subtracting the maximum avoids underflow.
-        logprobs = logits - logits.max(axis=-1, keepdims=True)
-        vocab_size = logprobs.shape[-1]
+        vocab_size = logits.shape[-1]
         token_ids = None
         if self._top_k and self._top_k < vocab_size:
-            logprobs, token_ids = _apply_top_k(logprobs, self._top_k)
+            logits, token_ids = _apply_top_k(logits, self._top_k)
+        # The filters and the noise need logprobs only up to a constant. Subtracting the maximum avoids underflow.
+        logprobs = logits - logits.max(axis=-1, keepdims=True)
         for apply_filter in self._filters:
             logprobs = apply_filter(logprobs)
         # Use the Gumbel-max trick. MLX's sampler uses cumulative sums, where rounding differences between batch sizes

@@ -1,11 +1,13 @@
 """The sources of one request's draft tokens. Each predicts tokens, and estimates how likely they are to be accepted."""
 
 import sys
+from array import array
 from collections.abc import Sequence
 from itertools import cycle, islice
 from typing import cast
 
 import mlx.core as mx
+import numpy as np
 
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.spec_decode.draft_costs import MAX_DRAFT_TOKENS
@@ -40,7 +42,8 @@ class PromptLookup:
 
     def __init__(self, tokens: Sequence[int]) -> None:
         self.tokens = list(tokens)
-        self._token_chars = "".join(chr(token % sys.maxunicode) for token in tokens)
+        code_points = np.frombuffer(array("I", tokens), np.uint32) % sys.maxunicode
+        self._token_chars = code_points.tobytes().decode("utf-32-le", "surrogatepass")
         self._rates = list(_LOOKUP_PRIORS)  # The acceptance rate for each match length.
         self.n_correct = 0  # The number of correct predictions in a row.
         self._match_length = self._match_end = 0
