@@ -200,7 +200,8 @@ def test_commands_are_deduplicated_by_id(start_cluster):
 
 
 @pytest.mark.release_only
-def test_idle_cluster_uses_little_cpu_and_log_space(start_cluster, record_metric):
+def test_idle_cluster_uses_little_log_space(start_cluster, record_metric):
+    """CPU time depends on the machine, so `python -m bench idle --baseline EXO` judges it."""
     homes = start_cluster(3)
     time.sleep(15)  # let startup reports finish
     processes = [psutil.Process(home.pid) for home in homes]
@@ -215,7 +216,6 @@ def test_idle_cluster_uses_little_cpu_and_log_space(start_cluster, record_metric
     record_metric("three idle nodes, CPU per node", ", ".join(f"{100 * usage:.2f} %" for usage in cpu_usage), "1 %")
     record_metric(f"records per node in {IDLE_SECONDS} s", ", ".join(map(str, counts)), "a handful")
     assert max(counts) <= MAX_IDLE_RECORDS
-    assert max(cpu_usage) < 0.01
 
 
 @pytest.mark.parametrize("damage", ["empty", "torn"])
