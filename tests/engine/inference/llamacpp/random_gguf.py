@@ -1,5 +1,7 @@
 """Random GGUF files with a token per byte, in shapes that llama.cpp's GPU kernels and quantized caches accept."""
 
+import math
+
 import numpy as np
 
 from exo_cli.engine.inference.text.structured_output import UNICODE_TO_BYTE
@@ -268,8 +270,6 @@ def write_cache_model(path, kind, *, context, tokenizer):
 
 def write_table_model(path, random_rows):
     """Write a Gemma 4 with a lookup table of 4.4 GB. Apart from ASCII and `random_rows`, the table is a hole."""
-    import gguf
-
     n_tokens, width = 65536, 8448
     shapes = dict.fromkeys(("token_embd.weight", "output.weight"), (n_tokens, 64))
     shapes |= {"output_norm.weight": (64,), "rope_freqs.weight": (32,), "per_layer_proj_norm.weight": (width,)}
@@ -285,13 +285,7 @@ def write_table_model(path, random_rows):
         "attention.value_length_swa": 64, "attention.sliding_window": 64, "attention.layer_norm_rms_epsilon": 1e-6,
         "attention.sliding_window_pattern": [True, False],
     }  # fmt: skip
-    metadata = {f"gemma4.{key}": value for key, value in keys.items()} | _TOKENIZER
-    metadata["tokenizer.ggml.tokens"] = [*VOCAB, *(f"t{index}" for index in range(len(VOCAB), n_tokens))]
-    metadata["tokenizer.ggml.token_type"] = _TOKENIZER["tokenizer.ggml.token_type"] + [1] * (n_tokens - len(VOCAB))
-    writer = gguf.GGUFWriter(path, "gemma4")
-    for key, value in metadata.items():
-        kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
-        writer.add_key_value(key, value, kind)
+    writer = _create_writer(path, "gemma4", keys, n_tokens)
     table = np.broadcast_to(np.float32(0), (n_tokens, 2 * width))
     for name, tensor in (tensors | {"per_layer_token_embd.weight": table}).items():
         writer.add_tensor_info(name, tensor.shape, tensor.dtype, tensor.nbytes)
@@ -308,3 +302,53 @@ def write_table_model(path, random_rows):
             file.seek(start + row * table[0].nbytes)
             file.write(np.random.default_rng(row).standard_normal(2 * width, np.float32) * width**-0.5)
     return path
+
+
+def write_full_size_model(path, name):
+    """Write all of a model in `RECIPES` as random Q4_K blocks, one tensor at a time. It writes only ASCII."""
+    import gguf
+
+    recipe = RECIPES[name]
+    shapes = dict.fromkeys(("token_embd.weight", "output.weight"), (recipe.vocab_size, recipe.width))
+    shapes["output_norm.weight"] = (recipe.width,)
+    shapes |= {f"blk.{i}.{key}": shape for i in range(recipe.n_layers) for key, shape in recipe.layer(i).items()}
+    floats = _random_tensors({key: shape for key, shape in shapes.items() if len(shape) == 1 or "gate_inp" in key})
+    keys = {"block_count": recipe.n_layers, "embedding_length": recipe.width, "context_length": 131072} | recipe.keys
+    keys |= {"attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6}
+    writer = _create_writer(path, recipe.architecture, keys, recipe.vocab_size)
+    for key, shape in shapes.items():
+        kind = gguf.GGMLQuantizationType["F32" if key in floats else "Q4_K"]
+        n_bytes = math.prod(gguf.quant_shape_to_byte_shape(shape, kind))
+        writer.add_tensor_info(key, shape, np.dtype(np.float32), n_bytes, kind)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    bits = np.random.SFC64(0)
+    for key, shape in shapes.items():
+        if key in floats:
+            writer.write_tensor_data(floats[key])
+            continue
+        # Large embeddings keep the routing varied, and a large head gives a peaked distribution, as real models have.
+        step = {"token_embd.weight": 0.5, "output.weight": 0.04}.get(key, 0.002)
+        blocks = bits.random_raw(math.prod(shape) // 256 * 18).view(np.uint8).reshape(shape[0], -1, 144)
+        scales = np.float16([step, 7.5 * step]).tobytes() + bytes([1] * 8 + [0x11] * 4)
+        blocks[..., :16] = np.frombuffer(scales, np.uint8)
+        if key == "output.weight":
+            blocks[128:] = 0
+        writer.write_tensor_data(blocks)
+    writer.close()
+    return path
+
+
+def _create_writer(path, architecture, keys, n_tokens):
+    """Return a `GGUFWriter` without tensors, whose byte tokenizer is padded to `n_tokens`."""
+    import gguf
+
+    metadata = {f"{architecture}.{key}": value for key, value in keys.items()} | _TOKENIZER
+    metadata["tokenizer.ggml.tokens"] = [*VOCAB, *(f"t{index}" for index in range(len(VOCAB), n_tokens))]
+    metadata["tokenizer.ggml.token_type"] = _TOKENIZER["tokenizer.ggml.token_type"] + [1] * (n_tokens - len(VOCAB))
+    writer = gguf.GGUFWriter(path, architecture)
+    for key, value in metadata.items():
+        kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
+        writer.add_key_value(key, value, kind)
+    return writer

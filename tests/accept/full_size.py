@@ -1,0 +1,109 @@
+"""A 17 GB mixture of experts with random weights, fetched from a peer and split over two nodes, on both engines."""
+
+import shutil
+import time
+
+import psutil
+import pytest
+
+from tests.e2e.cluster import filter_alive, wait_until
+from tests.e2e.namespaces import create_lan
+from tests.e2e.rpc_splits import LOAD_SECONDS, boot, list_runner_family, read_instance, run_chat, share_secret
+from tests.e2e.shaping import sent_bytes
+from tests.engine.inference.llamacpp.random_gguf import write_full_size_model
+from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
+from tests.models.nodes import peak_rss_bytes
+from tests.models.reference import llama_cpp_logprobs
+
+NEEDS = ("root", "llama-rpc")
+
+pytestmark = pytest.mark.timeout(3600)
+PROMPT = tuple(b"Once upon a time")
+ANSWER_TOKENS, MAX_SILENT_SECONDS = 24, 60
+MAX_LOGPROB_ERROR = 0.5
+"""The logits have a standard deviation of 8, and the engines round activations differently in each of 48 layers."""
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("model")
+    if psutil.virtual_memory().total < 24e9 or shutil.disk_usage(folder).free < 40e9:
+        pytest.skip("not run: needs 24 GB of RAM and 40 GB of free disk space")
+    try:
+        yield write_full_size_model(folder / "full.gguf", "qwen3-30b-a3b")
+    finally:
+        shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="module")
+def expected_logprobs(model):
+    options = ("--device", "none", "--no-warmup", "--no-repack")
+    [logprobs] = llama_cpp_logprobs(find_program("llama-server"), model, PROMPT, (0,), options)
+    return logprobs
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with create_lan(tmp_path, "desk", "lap") as machines:
+        share_secret(machines)
+        for machine in machines:
+            machine.environment |= require_rpc_env()
+            boot(machine, "--max-memory", "12GB")
+        wait_until(lambda: all(len(machine.nodes()) == 2 for machine in machines), "two nodes")
+        yield machines
+    for machine in machines:
+        shutil.rmtree(machine.paths.models, ignore_errors=True)
+        shutil.rmtree(machine.paths.cache, ignore_errors=True)
+
+
+def kill_and_restart(machine):
+    orphans = machine.kill()
+    wait_until(lambda: not filter_alive(orphans), "the killed node's processes to exit", 60)
+    boot(machine)
+
+
+def measure_longest_silence(command):
+    """Wait for a command to end, and return the longest time in which it printed nothing."""
+    longest = 0.0
+    while command.process.poll() is None:
+        output, start = command.err, time.monotonic()
+        wait_until(lambda old=output: command.err != old or command.process.poll() is not None, "output", LOAD_SECONDS)
+        longest = max(longest, time.monotonic() - start)
+    return longest
+
+
+@pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
+def test_split_model_survives_a_kill(model, expected_logprobs, machines, engine, record_metric):
+    """Only desk has the model. lap is rank 0, which needs the file on both engines."""
+    desk, lap = machines
+    size, start = model.stat().st_size, time.monotonic()
+    desk.exo("models", "import", model, "full", seconds=LOAD_SECONDS).ok()
+    placing = desk.spawn("place", "full", "--engine", engine, "--layers", "lap=24,desk=24", "--context", 1024)
+    silent_seconds = measure_longest_silence(placing)
+    print(placing.wait().ok().err)
+    record_metric(f"{engine}: seconds to fetch and load", f"{time.monotonic() - start:.0f}")
+    record_metric(f"{engine}: longest silence, seconds", f"{silent_seconds:.0f}", f"< {MAX_SILENT_SECONDS}")
+
+    request = {"raw": True, "prompt_token_ids": PROMPT, "messages": [{"role": "user", "content": ""}]}
+    with desk.client() as client:
+        events = client.stream("chat", **request, top_logprobs=3, sampling={"temperature": 0, "max_tokens": 1})
+        [entry] = [entry for event in events for entry in event.get("logprobs") or ()]
+    error = max(abs(top["logprob"] - expected_logprobs[top["token_id"]]) for top in entry["top_logprobs"])
+    record_metric(f"{engine}: logprob error", f"{error:.3f}", f"< {MAX_LOGPROB_ERROR}")
+    shares = [
+        sum(map(peak_rss_bytes, list_runner_family(machine))) / shard["memory_bytes"]
+        for machine, shard in zip((lap, desk), read_instance(desk)["shards"], strict=True)
+    ]
+    record_metric(f"{engine}: peak RSS / reservation", " ".join(f"{share:.2f}" for share in shares), "<= 1")
+
+    start = time.monotonic()
+    sampling = {"temperature": 0, "max_tokens": ANSWER_TOKENS}
+    answer = run_chat(desk, lambda: kill_and_restart(lap), **request, sampling=sampling)
+    record_metric(f"{engine}: seconds for an answer across a kill", f"{time.monotonic() - start:.0f}")
+    assert (answer["finish_reason"], answer["usage"]["tokens"]) == ("length", ANSWER_TOKENS), answer
+    assert size < sent_bytes(desk) < 1.1 * size
+    assert sum(file.stat().st_size for file in lap.paths.cache.rglob("*.safetensors")) < 0.02 * size
+    assert error < MAX_LOGPROB_ERROR
+    assert max(shares) <= 1
+    assert silent_seconds < MAX_SILENT_SECONDS
+    desk.exo("replay", "--check").ok()
