@@ -1,5 +1,6 @@
 """A 17 GB mixture of experts with random weights, fetched from a peer and split over two nodes, on both engines."""
 
+import re
 import shutil
 import time
 
@@ -80,7 +81,7 @@ def test_split_model_survives_a_kill(model, expected_logprobs, machines, engine,
     desk.exo("models", "import", model, "full", seconds=LOAD_SECONDS).ok()
     placing = desk.spawn("place", "full", "--engine", engine, "--layers", "lap=24,desk=24", "--context", 1024)
     silent_seconds = measure_longest_silence(placing)
-    print(placing.wait().ok().err)
+    assert len(set(re.findall(r"loading layer \d+", placing.wait().ok().err))) > 3, placing.err
     record_metric(f"{engine}: seconds to fetch and load", f"{time.monotonic() - start:.0f}")
     record_metric(f"{engine}: longest silence, seconds", f"{silent_seconds:.0f}", f"< {MAX_SILENT_SECONDS}")
 

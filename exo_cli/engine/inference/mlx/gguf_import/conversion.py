@@ -81,6 +81,8 @@ def _write_missing_files(folder: Path, converter: "_Converter", layers: range | 
     if missing:
         files = _group_by_file(converter.weights)
         converter.total_bytes = sum(weight.size_bytes for file in missing for weight in files[file])
+        # The loader reads the native weights afterwards, and they are nearly all of a typical file.
+        converter.total_bytes += sum(weight.size_bytes for weight in converter.plan.weights if weight.is_native)
         for file in missing:
             create_once(folder / file, partial(converter.write_weights, files[file]))
 
