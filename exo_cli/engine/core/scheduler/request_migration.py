@@ -14,6 +14,7 @@ from exo_cli.engine.core.tasks import MigrationCause
 MAX_MIGRATIONS = 3
 """How often a request resumes in a row without getting any further."""
 MAX_WAIT_SECONDS = 300.0
+"""How long a request waits for an instance whose download or load makes no progress."""
 SETTLE_SECONDS = 3.0
 """How long the local state and failure detector may lag behind an interruption."""
 CRASH_REPORT_SECONDS = 30.0
@@ -79,6 +80,7 @@ class MigrationPolicy:
         self.cause: MigrationCause | None = None
         self._last_error_at = 0.0
         self._waiting_since: float | None = None
+        self._load_step_times = dict[str, float]()
         self._crashed_placement: str | None = None
         self.start(state, instance)
 
@@ -107,6 +109,7 @@ class MigrationPolicy:
             self._interruptions_in_a_row += 1
         if was_admitted or self._waiting_since is None:  # A request that was refused continues its earlier wait.
             self._waiting_since = now
+            self._load_step_times.clear()
         is_first_crash = self.cause == "runner_failed" and not self._has_retried_after_crash
         if is_first_crash:
             self._crashed_placement = self.instance.placement_id
@@ -121,8 +124,12 @@ class MigrationPolicy:
         """
         assert self._waiting_since is not None, "the request was interrupted"
         waited_seconds = now - self._waiting_since
-        if abort := self._check_deletion(state, now) or self._check_limits(waited_seconds):
+        if abort := self._check_deletion(state, now):
             return abort
+        if self._interruptions_in_a_row > MAX_MIGRATIONS:
+            return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
+        if now - max(self._load_step_times.values(), default=self._waiting_since) >= MAX_WAIT_SECONDS:
+            return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
         # When a node is lost, the runners on the instance's other nodes crash before the loss is detected.
         if self.cause == "runner_failed" and _read_incarnations(state, self.instance) != self._incarnations:
             self.cause = "node_lost"  # A changed incarnation means that a node has restarted or left.
@@ -151,14 +158,6 @@ class MigrationPolicy:
     def _is_deletion_error_unconfirmed(self, state: State) -> bool:
         """Return whether the error said that the instance was deleted, but the lagging state still lists it."""
         return self.cause == "instance_deleted" and self.instance.instance_id in state.instances
-
-    def _check_limits(self, waited_seconds: float) -> Abort | None:
-        """Return `Abort` if the request has used up its attempts or its time."""
-        if self._interruptions_in_a_row > MAX_MIGRATIONS:
-            return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
-        if waited_seconds >= MAX_WAIT_SECONDS:
-            return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
-        return None
 
     def _find_reason_not_to_resume(self, state: State, now: float, suspects: Collection[str]) -> Wait | Abort | None:
         """Return `Abort` after a second crash, `Wait` while it is too early to rule out an abort, and else None."""
@@ -240,6 +239,8 @@ class MigrationPolicy:
             if node is None or node_id in suspects:
                 return f"node {node.facts.name if node else node_id} is not responding"
         status, progress = instance_status(state, instance)
+        if progress.startswith(("downloading", "loading layer")):  # A step that a restart repeats is no progress.
+            self._load_step_times.setdefault(progress, now)
         if status != "ready":
             return progress
         # The runners that interrupted the request may look ready only because the state does not show their failure

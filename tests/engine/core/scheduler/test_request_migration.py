@@ -1,5 +1,7 @@
 """The request migration policy."""
 
+from dataclasses import replace
+
 import pytest
 
 from exo_cli.engine.core.events import (
@@ -13,6 +15,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.core.scheduler.request_migration import (
     MAX_MIGRATIONS,
     MAX_WAIT_SECONDS,
@@ -121,6 +124,16 @@ def test_request_that_advances_survives_any_number_of_drops():
         policy.start(state, SOURCE)
         policy.interrupt("node_lost", 0, n_tokens)
     assert policy.decide(state, SETTLE_SECONDS, ()) == Abort("the request was interrupted 4 times without progress")
+
+
+def test_request_waits_for_a_large_model_while_its_load_advances():
+    state, policy = interrupt("node_lost")
+    runner_id = SOURCE.runner_ids[0]
+    for step, n_layers in enumerate([1, 2, 3, 1], start=1):
+        status = RunnerLoading(layers_loaded=n_layers, total_layers=48)
+        state.runners[runner_id] = replace(state.runners[runner_id], status=status)
+        assert isinstance(policy.decide(state, step * (MAX_WAIT_SECONDS - 1), ()), Wait)
+    assert isinstance(policy.decide(state, 4 * MAX_WAIT_SECONDS, ()), Abort)
 
 
 def test_attempts_and_waiting_are_bounded():
