@@ -37,7 +37,7 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_elapsed, parse_duration
+from exo_cli.engine.core.lib.units import format_count, format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
@@ -63,8 +63,9 @@ __all__ = [
     "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
     "HeadersOption", "Hint", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError",
     "OutputOption", "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError",
-    "catalog_name", "chat_options", "decode_vector", "format_hint_inline", "install_command", "lock_target",
-    "normalize_model_name", "open_atomic", "quote", "rpc", "split_inputs", "write_error",
+    "catalog_name", "chat_options", "decode_vector", "format_count", "format_elapsed", "format_hint_inline",
+    "install_command", "lock_target", "normalize_model_name", "open_atomic", "quote", "rpc", "split_inputs",
+    "write_error",
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 60.0
@@ -617,13 +618,16 @@ def describe_ollama_model(item: rpc.Model) -> JsonObject:
     return {name: text for name, text in parts.items() if text}
 
 
-def read_lines(file: str) -> Iterator[tuple[int, str]]:
-    """Yield the number and text of each line of a user's file, or of stdin for `-`. Raises ExoError."""
+def read_lines(file: str, transcode: Callable[[bytes], bytes] = bytes) -> Iterator[tuple[int, str]]:
+    """Yield the number and text of each line of a user's file, or of stdin for `-`. Raises ExoError.
+
+    `transcode` may convert each line from a legacy encoding to UTF-8.
+    """
     from exo_cli.config.input_files import iter_lines
     from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 
     # `option` is the flag to name in error messages, and there is none here.
-    return iter_lines(file, option="", max_line_bytes=MAX_REQUEST_BYTES, keeps_blank=True)
+    return iter_lines(file, option="", max_line_bytes=MAX_REQUEST_BYTES, keeps_blank=True, transcode=transcode)
 
 
 def parse_json_line(text: str, file: str, line: int) -> object:

@@ -72,6 +72,10 @@ def install_qemu():
     )
 
 
+def install_libreoffice():
+    install_debian_packages({"soffice": "libreoffice-calc-nogui"})
+
+
 def install_agents():
     folder = BUILD_DIR / "agents"
     run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", folder, *NPM_AGENTS)
@@ -113,6 +117,7 @@ def install_ollama():
 INSTALLERS = {
     "root": (install_fault_tools, None),
     "qemu": (install_qemu, None),
+    "libreoffice": (install_libreoffice, None),
     "agents": (install_agents, "EXO_TEST_AGENTS"),
     "llama-source": (download_llama_source, "LLAMA_CPP_SOURCE"),
     "llama-rpc": (build_llama_with_rpc, "LLAMACPP_PREFIX"),

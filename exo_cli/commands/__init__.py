@@ -28,7 +28,7 @@ COMMANDS = (
     CommandEntry("engine", "Install llama.cpp for this machine's GPU", "exo_cli.commands.engine:app"),
     CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
     CommandEntry("launch", "Run a coding agent with a model on the cluster", "exo_serve.launch:app"),
-    CommandEntry("batch", "Run a file of prompts on all replicas of a model", "exo_serve.batch:app"),
+    CommandEntry("batch", "Answer a prompt for each row of a table or file", "exo_serve.batch:app"),
     CommandEntry("embed", "Compute text embeddings", "exo_cli.commands.embed:app"),
     CommandEntry("image", "Generate or edit images", "exo_cli.commands.image:app"),
     CommandEntry("bench", "Measure the throughput and latency of a placed model", "exo_cli.commands.bench:app"),

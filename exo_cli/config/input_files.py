@@ -8,7 +8,7 @@ import io
 import json
 import re
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
@@ -55,7 +55,12 @@ def decode_input(content: bytes, file: str, option: str = "", max_bytes: int = l
 
 
 def iter_lines(
-    file: str, option: str, max_line_bytes: int = limits.MAX_FILE_BYTES, *, keeps_blank: bool = False
+    file: str,
+    option: str,
+    max_line_bytes: int = limits.MAX_FILE_BYTES,
+    *,
+    keeps_blank: bool = False,
+    transcode: Callable[[bytes], bytes] = bytes,
 ) -> Iterator[tuple[int, str]]:
     """Yield each line's number and text as it arrives. Blank lines are skipped unless `keeps_blank` is set.
 
@@ -78,7 +83,7 @@ def iter_lines(
                     f"fold -s -w 2000 {quote_path(file)}",
                 )
             try:
-                text = decode_text(content, "utf-8")
+                text = decode_text(transcode(content), "utf-8")
             except TextError as error:
                 raise _encoding_error(error, file, option, number) from None
             if keeps_blank or text.strip():

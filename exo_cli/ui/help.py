@@ -50,7 +50,9 @@ OPTION_GROUPS = {
         "Sampling options": f"{_SAMPLING} --seed",
     },
     "batch": {
-        "File options": "--out --input-format --template --template-file --system --system-file",
+        "Prompt options": "--template --template-file --system --system-file",
+        "Input options": "--input-format --header --quotes --sheet --encoding",
+        "Result options": "--out --preview --delimiter",
         "Model options": "--model --spread --place --start",
         "Response options": "--max-tokens --stop --format --json-schema --tools --think --reasoning-effort",
         "Sampling options": f"{_SAMPLING} --seed",
@@ -89,7 +91,7 @@ _SHARED_GROUPS = {
 _COMMON_NODE_OPTIONS = "--serve --max-memory --keep-alive --device --name"
 COMMON_OPTIONS = {
     "chat": "--model --continue --file --image --system --think --temperature",
-    "batch": "--out --model --template --json-schema",
+    "batch": "--out --preview --model --template --json-schema",
     "place": "--context --keep-alive --min-nodes --nodes --dry-run",
     "replay": "--why --node --events --timeline --html --export",
     "models add": "--from --system --temperature --context --modelfile --replace",
@@ -116,7 +118,7 @@ EXAMPLES = {
     },
     "batch": {
         "Answer each line of a file; run it again to resume": "exo batch questions.txt --out answers.csv -m qwen3-4b",
-        "Fill a prompt from columns": "exo batch reviews.csv --out labels.csv --template 'Good or bad? {text}'",
+        "Try a prompt on a table": "exo batch reviews.xlsx -m qwen3-4b --template 'Rate: {text}' --preview 3",
     },
     "embed": {
         "Embed one text": 'exo embed "The sky is blue"',

@@ -1,6 +1,7 @@
 """`exo batch`: run a file of requests on all replicas of a model, with the output file as the journal."""
 
-from collections.abc import Callable
+import codecs
+import os
 from functools import cache, partial
 from pathlib import Path
 from typing import Annotated
@@ -9,17 +10,17 @@ import typer
 
 from exo_cli.api import (
     EndpointOption,
+    Hint,
     Host,
-    JsonObject,
     UnavailableError,
     UsageError,
+    catalog_name,
     chat_options,
-    normalize_model_name,
     quote,
     read_lines,
     rpc,
 )
-from exo_serve.batch.rows import HELP_HINT, InputFormat
+from exo_serve.batch.rows import HELP_HINT, InputFormat, RowReader
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 _CHAT_OPTIONS = (
@@ -31,8 +32,36 @@ _CHAT_OPTIONS = (
 @app.command()
 def batch(
     ctx: typer.Context,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="Lines, CSV, JSONL or OpenAI batch JSONL (- for stdin).")],
-    out: Annotated[Path, typer.Option(metavar="FILE", help="Write the results to FILE: JSONL, or CSV if it is *.csv.")],
+    files: Annotated[
+        list[str],
+        typer.Argument(metavar="FILE", help="A table, JSONL or lines (- for stdin), or text files and folders."),
+    ],
+    out: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write the results to FILE: .csv, .tsv, .xlsx, or else JSONL.")
+    ] = None,
+    preview: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Only show the first N prompts and answers, and estimate the time."),
+    ] = None,
+    delimiter: Annotated[
+        str | None,
+        typer.Option(metavar="CHAR", help="Delimiter of a .csv output: ',', ';' or '|'.", show_default="comma"),
+    ] = None,
+    header: Annotated[
+        bool, typer.Option("--header/--no-header", help="Whether a table names its columns; if not, use {1}, {2}, ...")
+    ] = True,
+    quotes: Annotated[
+        bool | None,
+        typer.Option(
+            "--quotes/--no-quotes", help="Whether quotes enclose cells.", show_default="yes; detected for TSV"
+        ),
+    ] = None,
+    sheet: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Sheet to read.", show_default="the first with the columns")
+    ] = None,
+    encoding: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Encoding of input that is not Unicode, such as cp1251 or gbk.")
+    ] = None,
     input_format: Annotated[
         InputFormat | None, typer.Option(help="Format of the input.", show_default="by its name and first line")
     ] = None,
@@ -41,7 +70,7 @@ def batch(
         typer.Option(
             metavar="TEXT",
             help="Prompt, with {NAME} for a column or key.",
-            show_default="{prompt}, or {line} for lines",
+            show_default="{prompt}, {line} or {text}",
         ),
     ] = None,
     template_file: Annotated[str | None, typer.Option(metavar="FILE", help="Read the template from FILE.")] = None,
@@ -51,8 +80,8 @@ def batch(
             "--model",
             "-m",
             metavar="MODEL",
-            help="Model for all rows; placed first if needed.",
-            show_default="each request's, else the placed one",
+            help="Model for all rows; loaded first if needed.",
+            show_default="each request's, else the loaded one",
         ),
     ] = None,
     spread: Annotated[
@@ -90,24 +119,21 @@ def batch(
     place: Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")] = True,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Run a file of prompts on all replicas of a model.
+    """Answer a prompt for each row of a table or file.
 
-    The whole input is checked first. Each result is appended to --out as it arrives, so running the same command again
-    does only the rows that are missing, failed or changed. A finished file is in input order, with one result or one
-    error per row. The job yields to interactive requests. For OpenAI requests, the options are defaults.
+    The whole input is checked first. Each result is saved as it arrives, so running the same command again does only
+    the rows that are missing, failed or changed. A finished file is in input order, with one result or one error per
+    row. The job yields to interactive requests. For OpenAI requests, the options are defaults.
 
     Exit with code 12 if the input has a bad row, and with code 7 if the file is finished but some rows failed.
     """
-    from exo_serve.batch.job import run_job
-    from exo_serve.batch.replicas import ReplicaOptions
-    from exo_serve.batch.requests import RequestBuilder
-    from exo_serve.batch.rows import read_rows
-
     host = Host.of(ctx)
-    if [file, template_file, system_file, json_schema, tools].count("-") > 1:
+    if [*files, template_file, system_file, json_schema, tools].count("-") > 1:
         raise UsageError("only one argument or option can read stdin (-)", HELP_HINT)
-    if str(out) == "-":
-        raise UsageError("--out must be a file, since a job resumes from it", "exo batch FILE --out results.jsonl")
+    if out is not None:
+        _check_output(ctx, out, delimiter)
+    elif not preview:
+        raise UsageError("missing option --out", Hint.advice("add --out results.csv, or --preview 3 to try a few rows"))
     if embed:
         _reject_chat_options(ctx)
     elif _is_on_command_line(ctx, "dimensions") or _is_on_command_line(ctx, "prompt_name"):
@@ -116,18 +142,54 @@ def batch(
         if template is not None:
             raise UsageError("--template cannot be used with --template-file", HELP_HINT)
         template = "\n".join(text for _, text in read_lines(template_file)).strip()
-    capability = "embedding" if embed else "completion"
+    if template is not None and "}" not in template:
+        raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
+    legacy_encoding = _parse_encoding(encoding)
+    if host.console.can_redraw and "-" not in files:  # The imports and opening a large workbook take a while.
+        host.console.progress("reading the input")
+    from exo_serve.batch.job import Job
+    from exo_serve.batch.replicas import ReplicaOptions
+    from exo_serve.batch.requests import RequestBuilder
+
+    chat_defaults = chat_options.build_request_options(ctx, host.console.info)
+    chat_defaults |= {"sampling": chat_options.build_sampling_params(ctx.params), "stop": [*(stop or ())]}
     builder = RequestBuilder(
-        model=normalize_model_name(model) if model else model,
-        find_default_model=cache(partial(_find_placed_model, host, capability)),
+        model=model,
+        find_default_model=cache(partial(_find_placed_model, host, embeds=embed)),
         embeds=embed,
         system=chat_options.read_system_prompt(ctx),
-        chat_defaults=_build_chat_defaults(ctx, host.console.info),
+        chat_defaults=chat_defaults,
         embedding_defaults={name: ctx.params[name] for name in ("dimensions", "prompt_name") if ctx.params[name]},
     )
     host.interrupt_message = "interrupted; run the same command to continue"
-    rows = read_rows(file, input_format, template, host.console.info)
-    run_job(host, file, rows, builder, out, ReplicaOptions(start, place, spread))
+    note_once = cache(host.console.info)
+    reader = RowReader(note_once, template, input_format, header, quotes, sheet, legacy_encoding)
+    job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)))
+    job.run(reader.read(files, out), out, delimiter, preview)
+
+
+def _check_output(ctx: typer.Context, out: Path, delimiter: str | None) -> None:
+    exists = os.path.exists(out)  # noqa: PTH110  Unlike Path.exists, this never raises.
+    if str(out) == "-" or str(out.parent) in ("/dev", "/dev/fd") or (exists and not out.is_file()):
+        hint = Hint.advice("use --out results.jsonl, or --preview 3 to see answers here")
+        raise UsageError("--out must be a regular file, since a job resumes from it", hint)
+    if out.suffix.lower() in (".xls", ".xlsm", ".ods", ".numbers", ".parquet") and not exists:
+        raise UsageError(f"--out: cannot write {out.suffix} files", Hint.advice("use .xlsx, .csv, .tsv or .jsonl"))
+    if delimiter not in (None, ",", ";", "|"):
+        raise UsageError("--delimiter must be ',', ';' or '|'", Hint.advice("for tabs, name the output *.tsv"))
+    if _is_on_command_line(ctx, "delimiter") and out.suffix.lower() != ".csv":
+        raise UsageError("--delimiter applies only to a .csv output", HELP_HINT)
+
+
+def _parse_encoding(name: str | None) -> str | None:
+    """Return the codec for the lines of the input. Any kind of Unicode has been converted to UTF-8 by then."""
+    if name is None:
+        return None
+    try:
+        "a".encode(name)
+    except (LookupError, ValueError):
+        raise UsageError(f"--encoding: unknown encoding {name!a}", HELP_HINT) from None
+    return "utf-8" if codecs.lookup(name).name.startswith("utf") else name
 
 
 def _is_on_command_line(ctx: typer.Context, name: str) -> bool:
@@ -144,13 +206,8 @@ def _reject_chat_options(ctx: typer.Context) -> None:
             raise UsageError(f"{flags} cannot be used with --embed", HELP_HINT)
 
 
-def _build_chat_defaults(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:
-    params = chat_options.build_request_options(ctx, warn)
-    return {**params, "sampling": chat_options.build_sampling_params(ctx.params), "stop": [*(ctx.params["stop"] or ())]}
-
-
-def _find_placed_model(host: Host, capability: str) -> str:
-    """Return the only placed (loaded) model with a capability, as the default for `--model`.
+def _find_placed_model(host: Host, *, embeds: bool) -> str:
+    """Return the only placed (loaded) model of the right kind, as the default for `--model`.
 
     Raises UsageError if there is none or several: a job runs too long to risk a wrong guess.
     """
@@ -160,12 +217,12 @@ def _find_placed_model(host: Host, capability: str) -> str:
         if error.details.get("reason") != "absent":  # "absent" means that no node is running.
             raise
         instances = []
+    capability = "embedding" if embeds else "completion"
     models = sorted({item["model"] for item in instances if capability in item.get("capabilities", ())})
     if not models:
-        raise UsageError(
-            "no suitable model is placed, so --model is required", "exo batch --model MODEL FILE --out FILE"
-        )
+        hint: str = Hint("exo models fit", "lists the models that fit")
+        raise UsageError("no suitable model is loaded, so -m MODEL is required", hint)
     if len(models) > 1:
         hint = f"exo batch --model {quote(models[0])} FILE --out FILE"
         raise UsageError(f"multiple models are placed: {', '.join(models)}", hint, code="several_models")
-    return models[0]
+    return catalog_name(models[0])

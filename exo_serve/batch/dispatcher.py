@@ -2,17 +2,28 @@
 
 import math
 import time
+from collections import Counter
 from contextlib import suppress
 
 import trio
 
-from exo_cli.api import ExoError, Host, InternalError, JsonObject, NotFoundError, UnavailableError, rpc
+from exo_cli.api import (
+    BadDataError,
+    ConflictError,
+    ExoError,
+    Hint,
+    Host,
+    InternalError,
+    JsonObject,
+    NotFoundError,
+    UnavailableError,
+    rpc,
+)
 from exo_serve.apis.embeddings import EmbeddingRequest
-from exo_serve.batch.index import RowIndex
+from exo_serve.batch.index import RowIndex, build_record_id
 from exo_serve.batch.journal import Journal
 from exo_serve.batch.replicas import select_matches
-from exo_serve.batch.requests import RowRequest
-from exo_serve.batch.rows import format_position
+from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit
 from exo_serve.generation import ChoiceDelta, Generation
 
 MAX_REPORTED_ROWS = 10
@@ -32,52 +43,61 @@ _MAX_CRASHES = 2
 class Dispatcher:
     """Runs pending rows (inputs without a result) and appends their records (results or errors) to the output file."""
 
-    def __init__(self, host: Host, file: str, index: RowIndex, journal: Journal, n_pending: int) -> None:
+    def __init__(self, host: Host, index: RowIndex) -> None:
         self._console = host.console
         self._node = host.async_client()
-        self._file = file
         self._index = index
-        self._journal = journal
-        self._n_pending = n_pending
-        self.n_done = index.n_rows - n_pending
-        self.n_failed = 0
+        self._journal: Journal | None = None
+        self._n_run = 0
+        self.failures = Counter[str]()
+        """The number of failed rows by error code."""
+        self.busy_seconds = 0.0
         # Limits how many rows run at once. `_monitor` raises the limit when it finds ready replicas.
         self._window = trio.CapacityLimiter(1)
-        self._started_at = math.inf  # `run` keeps its earliest start time here with `min`, so any time replaces this.
+        self._started_at = 0.0
         self._last_progress_at = time.monotonic()
         self._wait_reason = ""
         self._warnings = set[str]()
 
-    def run(self, model: str, capability: str) -> None:
+    def run(self, model: ServedModel, journal: Journal | None) -> None:
         """Run the pending rows of a model. Raises ExoError or OSError if the job cannot go on."""
-        self._started_at = min(self._started_at, time.monotonic())  # The ETA counts from the first model's start.
-        self._last_progress_at = time.monotonic()
+        self._journal = journal
+        self._started_at = self._last_progress_at = time.monotonic()
         try:
-            trio.run(self._dispatch, model, capability)
+            trio.run(self._dispatch, model)
         except BaseExceptionGroup as group:
             error: BaseException = group  # Each nursery wraps errors in a group. Raise the first one by itself.
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
             raise error from None
         finally:
+            self.busy_seconds += time.monotonic() - self._started_at
             self._console.end_progress()
 
-    async def _dispatch(self, model: str, capability: str) -> None:
+    async def _dispatch(self, model: ServedModel) -> None:
         """Start a task for each pending row as soon as the concurrency window has room, and wait for them all."""
         async with trio.open_nursery() as monitors:
             monitors.start_soon(self._monitor, model)
             async with trio.open_nursery() as rows:
-                for line, key, request in self._index.iter_pending(model, capability):
+                for number, key, request in self._index.iter_pending():
                     await self._window.acquire_on_behalf_of(key)
-                    rows.start_soon(self._run_row, line, key, request)
+                    rows.start_soon(self._run_row, model, number, key, request)
             monitors.cancel_scope.cancel()
 
-    async def _monitor(self, model: str) -> None:
+    async def _monitor(self, model: ServedModel) -> None:
         """Periodically scale the limit on concurrent rows to the ready replicas, show progress and sync the journal."""
         last_reply_at = time.monotonic()
+        checked_ids = set[str]()
         while True:
             try:
-                instances = select_matches(await self._node.call(rpc.instances(model=model)))
+                instances = select_matches(await self._node.call(rpc.instances(model=model.target)))
+                instance_ids = {item["instance_id"] for item in instances}
+                if not instance_ids <= checked_ids:
+                    reply = await self._node.call(rpc.instances(model=model.target, details=True))
+                    if not set(reply.get("weights", ())) <= set(model.weights):
+                        hint = Hint.advice("run the same command to answer all rows with the new ones")
+                        raise ConflictError(f"the weights of {model.name} changed during the job", hint)
+                    checked_ids = instance_ids
             except UnavailableError:  # Give the node time to restart before failing the job.
                 if time.monotonic() - last_reply_at > MAX_OUTAGE_SECONDS:
                     raise
@@ -87,19 +107,19 @@ class Dispatcher:
                 max_rows = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
                 self._window.total_tokens = max_rows  # This is a trio.CapacityLimiter, which calls its slots "tokens".
             self._show_progress()
-            await trio.to_thread.run_sync(self._journal.sync)
+            if self._journal:
+                await trio.to_thread.run_sync(self._journal.sync)
             await trio.sleep(_POLL_SECONDS)
 
     def _show_progress(self) -> None:
         """Show the row counts, the estimated time left and, if no row has finished lately, the reason for the wait."""
         now = time.monotonic()
-        n_left = self._index.n_rows - self.n_done
-        parts = [f"rows: {self.n_done}/{self._index.n_rows}"]
-        if self.n_failed:
-            parts.append(f"{self.n_failed} failed")
-        n_done_in_this_run = self._n_pending - n_left
-        if n_done_in_this_run:
-            seconds_left = round((now - self._started_at) * n_left / n_done_in_this_run)
+        n_left = self._index.n_rows - self._index.n_done
+        parts = [f"rows: {self._index.n_done}/{self._index.n_rows}"]
+        if self.failures:
+            parts.append(f"{self.failures.total()} failed")
+        if self._n_run:
+            seconds_left = round((self.busy_seconds + now - self._started_at) * n_left / self._n_run)
             minutes, seconds = divmod(seconds_left, 60)
             hours, minutes = divmod(minutes, 60)
             parts.append(f"{hours}:{minutes:02}:{seconds:02} left")
@@ -108,57 +128,58 @@ class Dispatcher:
             parts.append(self._wait_reason)
         self._console.progress(", ".join(parts))
 
-    async def _run_row(self, line: int, key: str, request: RowRequest) -> None:
+    async def _run_row(self, model: ServedModel, number: int, key: str, request: RowRequest) -> None:
         """Run a row, append its result or failure to the journal, and free its slot in the concurrency window."""
         try:
-            record = await self._generate_with_retries(key, request)
+            if request.row.problem:
+                raise BadDataError(request.row.problem, code="bad_row")
+            record = await self._generate_with_retries(model, key, request)
         except (InternalError, NotFoundError, UnavailableError):
             raise  # The next row would fail too.
         except ExoError as error:
             record = request.format_failure(key, error)
-            self.n_failed += 1
-            if self.n_failed <= MAX_REPORTED_ROWS:
-                self._console.info(f"warning: {format_position(self._file, line)}: {error.message}")
-        extent = self._journal.append(record)
-        self._index.add_records([(key, extent)])
-        self.n_done += 1
+            self.failures[error.code] += 1
+            if self.failures.total() <= MAX_REPORTED_ROWS:
+                self._console.warning(f"{request.row.position}: {error.message}")
+        if self._journal:
+            self._journal.append(request, record)
+        self._index.finish_row(number, record)
+        self._n_run += 1
         self._last_progress_at = time.monotonic()
         self._wait_reason = ""
         self._window.release_on_behalf_of(key)
 
-    async def _generate_with_retries(self, key: str, request: RowRequest) -> JsonObject:
+    async def _generate_with_retries(self, model: ServedModel, key: str, request: RowRequest) -> JsonObject:
         """Generate a row's record, retrying a few runner crashes, and an outage until it has lasted too long."""
         n_crashes = 0
         first_failed_at = math.inf
         while True:
             try:
-                return await self._generate(key, request)
+                return await self._generate(model, key, request)
             except ExoError as error:
                 first_failed_at = min(first_failed_at, time.monotonic())
                 self._wait_reason = error.message
                 if error.code in _CRASH_CODES and n_crashes < _MAX_CRASHES:
                     n_crashes += 1
                 elif isinstance(error, UnavailableError) or error.code in _OUTAGE_CODES:
-                    self._check_outage_length(error, first_failed_at)
+                    stalled_since = max(first_failed_at, self._last_progress_at)
+                    if time.monotonic() - stalled_since > MAX_OUTAGE_SECONDS:
+                        message = f"no row could run for {MAX_OUTAGE_SECONDS:g} s: {error.message}"
+                        raise UnavailableError(message, *error.hints, code=error.code) from None
                 else:
                     raise
             await trio.sleep(_RETRY_SECONDS)
 
-    def _check_outage_length(self, error: ExoError, first_failed_at: float) -> None:
-        """Raise UnavailableError if a row has been failing for `MAX_OUTAGE_SECONDS` in which no other has finished."""
-        stalled_since = max(first_failed_at, self._last_progress_at)
-        if time.monotonic() - stalled_since > MAX_OUTAGE_SECONDS:
-            message = f"no row could run for {MAX_OUTAGE_SECONDS:g} s: {error.message}"
-            raise UnavailableError(message, *error.hints, code=error.code) from None
-
-    async def _generate(self, key: str, request: RowRequest) -> JsonObject:
+    async def _generate(self, model: ServedModel, key: str, request: RowRequest) -> JsonObject:
         """Send a row to the node once, and return its record. Raises ExoError."""
         body = request.parse()
         deltas = list[ChoiceDelta]()
         if isinstance(body, EmbeddingRequest):
             await body.prepare()
-        params: rpc.RoutingParams = {"client": "exo batch", "background": True}
-        generation = Generation(key, self._node, request.to_node_request(body).with_params(params))
+        params: rpc.RoutingParams = {"model": model.target, "client": "exo batch", "background": True}
+        if min_context := model.preset.get("context_tokens"):
+            params["placement"] = {"context_tokens": min_context}
+        generation = Generation(key, self._node, request.to_node_request(model.preset, body).with_params(params))
         async with trio.open_nursery() as nursery:
             generation.start(nursery)
             with suppress(ExoError):  # Raised again below, where the nursery cannot wrap it in a group.
@@ -172,4 +193,5 @@ class Dispatcher:
             if warning and warning not in self._warnings:
                 self._warnings.add(warning)
                 self._console.info(f"warning: {warning}")
-        return request.format_result(key, body, deltas, generation.results)
+        record_id = build_record_id(key, get_token_limit(generation.request), generation.results)
+        return request.format_result(record_id, body, deltas, generation.results)

@@ -1,78 +1,159 @@
-"""Index a batch's input rows and the positions of their output records, in SQLite so that memory stays flat."""
+"""Match a batch's rows to their results, in SQLite so that memory stays flat.
+
+A row's *key* is a hash of the weights and the request without its token limit. A result's ID is that key and the limits
+for which it holds: `_minN` for an answer that ends by itself at any limit from N, `_cutN` for one that was cut when the
+limit was N (0: none). The IDs of 0.5.0 have no such ending, and hash the row and the options as they were typed.
+"""
 
 import hashlib
-import json
+import pickle
+import re
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
+from typing import Any
 
-from exo_serve.batch.journal import KEY_DIGITS, KEY_PREFIX, Extent
-from exo_serve.batch.requests import RowRequest, get_capability
-from exo_serve.validation import field_error
+from exo_cli.api import JsonObject
+from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit
+from exo_serve.batch.rows import row_error
+from exo_serve.generation import ChoiceResult
 
+KEY_PREFIX, KEY_DIGITS = "row_", 24
+RECORD_ID = re.compile(
+    rf"(?P<key>{KEY_PREFIX}[0-9a-f]{{{KEY_DIGITS}}}(_\d+)?)(_(?P<ending>min|cut)(?P<limit>\d{{1,18}}))?"
+)
 _SCHEMA = """
-CREATE TABLE rows (
-    line INTEGER PRIMARY KEY, digest TEXT, copy INTEGER, key TEXT UNIQUE, custom_id TEXT UNIQUE,
-    model TEXT, capability TEXT, sort_key TEXT, request TEXT
+CREATE TABLE rows (number INTEGER PRIMARY KEY, custom_id TEXT UNIQUE, model TEXT, capability TEXT, request BLOB);
+CREATE TABLE copies (digest TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID;
+CREATE TABLE pending (number INTEGER PRIMARY KEY, key TEXT, sort_key TEXT);
+CREATE TABLE done (number INTEGER PRIMARY KEY, id TEXT UNIQUE);
+CREATE TABLE results (
+    id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, is_cut INTEGER, result BLOB,
+    is_in_output INTEGER, is_old INTEGER
 );
-CREATE INDEX copies ON rows (digest, copy);
-CREATE TABLE records (key TEXT PRIMARY KEY, offset INTEGER, size INTEGER);
+CREATE INDEX keys ON results (key);
 """
-_IS_PENDING = "key NOT IN (SELECT key FROM records)"
+_FIND_RESULT = """
+SELECT id FROM results
+WHERE key = :key AND (ending = 'cut' AND tokens = :limit OR ending = 'min' AND (tokens <= :limit OR :limit = 0))
+ORDER BY is_in_output DESC
+"""
+
+
+def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult]) -> str:
+    """Return the ID of a row's result."""
+    if any(end.item.get("finish_reason") == "length" for end in ends):
+        return f"{key}_cut{token_limit}"
+    n_tokens = 1 + max((end.item["usage"]["tokens"] for end in ends), default=0)  # With the stop token.
+    return f"{key}_min{min(n_tokens, token_limit or n_tokens)}"
 
 
 class RowIndex:
-    """Matches rows to records by key. Methods raise sqlite3.Error.
-
-    A row's key is a hash of its request, so it survives edits elsewhere in the input.
-    """
+    """The rows, and the results of this run and earlier ones. Methods raise sqlite3.Error."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("")  # An unlinked file, which SQLite creates once its cache is full.
         self._database.executescript(_SCHEMA)
+        self._has_legacy_results = False
         self.n_rows = 0
+        self.n_done = 0
+        self.n_legacy = 0
 
     def close(self) -> None:
         self._database.close()
 
-    def add_row(self, line: int, request: RowRequest) -> None:
-        """Insert a row under a key that is derived from its request. Raises UsageError if its `custom_id` is taken."""
-        digest = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()[:KEY_DIGITS]
+    def _select(self, query: str, parameters: Any = ()) -> Any:
+        """Return the first value of a query, or None."""
+        found = self._database.execute(query, parameters).fetchone()
+        return found[0] if found else None
+
+    def add_row(self, request: RowRequest) -> None:
+        """Append a row. Raises BadDataError if its `custom_id` is taken."""
         custom_id = None if request.custom_id is None else ascii(request.custom_id)
-        duplicate = self._database.execute("SELECT line FROM rows WHERE custom_id = ?", [custom_id]).fetchone()
-        if duplicate:
-            [earlier_line] = duplicate
-            raise field_error("custom_id", f"{custom_id} is also on line {earlier_line}")
-        # Number identical rows, such as repeated samples of one prompt, so that each gets its own key.
-        next_copy_query = "SELECT ifnull(max(copy), 0) + 1 FROM rows WHERE digest = ?"
-        [copy_number] = self._database.execute(next_copy_query, [digest]).fetchone()
-        key = f"{KEY_PREFIX}{digest}" if copy_number == 1 else f"{KEY_PREFIX}{digest}_{copy_number}"
-        model = request.body["model"]
-        capability = get_capability(request)
-        values = (line, digest, copy_number, key, custom_id, model, capability, request.sort_key, json.dumps(request))
-        self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        if custom_id and (other := self._select("SELECT request FROM rows WHERE custom_id = ?", [custom_id])):
+            reason = f"custom_id: {custom_id} is also at {pickle.loads(other).row.position}"
+            raise row_error(request.row.file, request.row.line, reason)
+        values = (custom_id, request.body["model"], request.capability, pickle.dumps(request))
+        self._database.execute("INSERT INTO rows VALUES (NULL, ?, ?, ?, ?)", values)
         self.n_rows += 1
 
-    def add_records(self, records: Iterable[tuple[str, Extent]]) -> None:
-        values = ((key, *extent) for key, extent in records)
-        self._database.executemany("INSERT OR IGNORE INTO records VALUES (?, ?, ?)", values)
+    def keep_first(self, n_rows: int) -> None:
+        self.n_rows = min(self.n_rows, n_rows)
+        self._database.execute("DELETE FROM rows WHERE number > ?", [self.n_rows])
 
-    def count_pending(self) -> dict[tuple[str, str], int]:
-        """Count the rows without a record, by model and capability."""
-        query = f"SELECT model, capability, count(*) FROM rows WHERE {_IS_PENDING} GROUP BY 1, 2 ORDER BY min(line)"
-        return {(model, capability): count for model, capability, count in self._database.execute(query)}
+    def list_models(self) -> list[tuple[str, str]]:
+        """Return each model with the capability that its rows need."""
+        return self._database.execute(
+            "SELECT model, capability FROM rows GROUP BY 1, 2 ORDER BY min(number)"
+        ).fetchall()
 
-    def iter_pending(self, model: str, capability: str) -> Iterator[tuple[int, str, RowRequest]]:
-        """Yield the line, key and request of a model's rows without a record, with shared prefixes adjacent."""
-        query = f"SELECT line, key, request FROM rows WHERE model = ? AND capability = ? AND {_IS_PENDING}"
-        for line, key, request in self._database.execute(f"{query} ORDER BY sort_key, line", [model, capability]):
-            yield line, key, RowRequest(*json.loads(request))
+    def add_result(self, result: JsonObject, *, is_old: bool) -> None:
+        """Add a result from the output or, with `is_old`, from `FILE.old`. The first with an ID wins."""
+        parts = RECORD_ID.fullmatch(result["id"])
+        assert parts is not None, "the journal checks the IDs that it reads"
+        if not parts["ending"] and not result["error"]:
+            self._has_legacy_results = True
+        is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
+        values = (*parts.group(0, "key", "ending", "limit"), is_cut, pickle.dumps(result), not is_old, is_old)
+        query = "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+        self._database.execute(f"{query} ON CONFLICT (id) DO UPDATE SET is_old = excluded.is_old", values)
 
-    def iter_records(self) -> Iterator[Extent]:
-        """Yield the record of each row, in input order."""
-        query = "SELECT offset, size FROM rows JOIN records USING (key) ORDER BY line"
-        return map(Extent._make, self._database.execute(query))
+    def finish_row(self, number: int, result: JsonObject) -> None:
+        self.add_result(result, is_old=False)
+        self._mark_done(number, result["id"])
 
-    def list_orphans(self) -> list[Extent]:
-        """Return the records of rows that were changed or removed."""
-        query = "SELECT offset, size FROM records WHERE key NOT IN (SELECT key FROM rows) ORDER BY offset"
-        return list(map(Extent._make, self._database.execute(query)))
+    def _mark_done(self, number: int, record_id: str) -> None:
+        self._database.execute("INSERT INTO done VALUES (?, ?)", [number, record_id])
+        self.n_done += 1
+
+    def match_rows(self, model: ServedModel, capability: str) -> Iterator[bool]:
+        """Give each of a model's rows an earlier result, or else make it pending. Yield whether it is pending."""
+        self._database.execute("DELETE FROM pending")
+        query = "SELECT number, request FROM rows WHERE model = ? AND capability = ? ORDER BY number"
+        for number, data in self._database.execute(query, [model.name, capability]):
+            request: RowRequest = pickle.loads(data)
+            identity, limit = "", 0
+            if not request.row.problem:
+                node_request = request.to_node_request(model.preset)
+                identity, limit = request.identify(node_request, model.weights), get_token_limit(node_request)
+            key = self._take_key(identity)
+            record_id = self._select(_FIND_RESULT, {"key": key, "limit": limit})
+            if self._has_legacy_results:
+                legacy_key = self._take_key(request.identify_as_legacy())
+                if not record_id and self._select("SELECT 1 FROM results WHERE id = ?", [legacy_key]):
+                    record_id = legacy_key
+                    self.n_legacy += 1
+            if record_id:
+                self._mark_done(number, record_id)
+            else:
+                self._database.execute("INSERT INTO pending VALUES (?, ?, ?)", [number, key, request.sort_key])
+            yield not record_id
+
+    def _take_key(self, identity: str) -> str:
+        """Hash a request. Equal ones, such as repeated samples of a prompt, are numbered so that each gets a result."""
+        digest = hashlib.sha256(identity.encode()).hexdigest()[:KEY_DIGITS]
+        count = 1 + (self._select("SELECT count FROM copies WHERE digest = ?", [digest]) or 0)
+        self._database.execute("INSERT OR REPLACE INTO copies VALUES (?, ?)", [digest, count])
+        return f"{KEY_PREFIX}{digest}" if count == 1 else f"{KEY_PREFIX}{digest}_{count}"
+
+    def iter_pending(self) -> Iterator[tuple[int, str, RowRequest]]:
+        """Yield the number, key and request of the rows that `match_rows` left, with shared prefixes adjacent."""
+        for number, key in self._database.execute("SELECT number, key FROM pending ORDER BY sort_key, number"):
+            yield number, key, pickle.loads(self._select("SELECT request FROM rows WHERE number = ?", [number]))
+
+    def iter_results(self) -> Iterator[tuple[RowRequest, JsonObject]]:
+        """Yield each finished row with its result, in input order."""
+        query = "SELECT request, result FROM rows JOIN done USING (number) JOIN results USING (id) ORDER BY number"
+        for request, result in self._database.execute(query):
+            yield pickle.loads(request), pickle.loads(result)
+
+    def count_cut(self) -> int:
+        return int(self._select("SELECT count(*) FROM done JOIN results USING (id) WHERE is_cut"))
+
+    def count_restored(self) -> int:
+        return int(self._select("SELECT count(*) FROM done JOIN results USING (id) WHERE NOT is_in_output"))
+
+    def is_used(self, record_id: str) -> bool:
+        return bool(self._select("SELECT 1 FROM done WHERE id = ?", [record_id]))
+
+    def is_old(self, record_id: str) -> bool:
+        return bool(self._select("SELECT is_old FROM results WHERE id = ?", [record_id]))

@@ -1,11 +1,15 @@
-"""The phases of a batch: check the input, recover the journal, run the pending rows and sort the output."""
+"""The phases of a batch: check the input, recover earlier results, run the pending rows and write the output."""
 
 import fcntl
 import os
+import shutil
 import sqlite3
+import time
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
+from itertools import chain
 from pathlib import Path
+from typing import TypeVar
 
 from exo_cli.api import (
     BadDataError,
@@ -15,124 +19,196 @@ from exo_cli.api import (
     Hint,
     Host,
     UsageError,
+    format_count,
+    format_elapsed,
     lock_target,
     quote,
     write_error,
 )
+from exo_serve.batch import workbook
 from exo_serve.batch.dispatcher import MAX_REPORTED_ROWS, Dispatcher
 from exo_serve.batch.index import RowIndex
-from exo_serve.batch.journal import Journal
-from exo_serve.batch.replicas import ReplicaOptions, provide_replicas
+from exo_serve.batch.journal import Journal, is_jsonl_output
+from exo_serve.batch.layout import Layout
+from exo_serve.batch.replicas import ReplicaOptions, load_model, spread_replicas
 from exo_serve.batch.requests import RequestBuilder
-from exo_serve.batch.rows import Row, row_error
+from exo_serve.batch.rows import HELP_HINT, Row
+from exo_serve.batch.template import format_value
+
+_T = TypeVar("_T")
+_DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}
+_PROGRESS_SECONDS = 0.25
+_MAX_PREVIEW_CHARACTERS = 2000
+_LIMIT_HINT = Hint.advice("run it again with a higher --max-tokens, which repeats only those rows")
 
 
-def run_job(
-    host: Host,
-    file: str,
-    rows: Iterable[Row | BadDataError],
-    builder: RequestBuilder,
-    out: Path,
-    options: ReplicaOptions,
-) -> None:
-    """Run the rows that have no result in `out` yet, then rewrite `out` in input order.
+class Job:
+    """One run of `exo batch`."""
 
-    Raises BadStateError if the file is complete but some rows failed, and another ExoError if the job cannot finish.
-    """
-    is_csv = out.suffix.lower() == ".csv"
-    try:
-        with closing(RowIndex()) as index:
-            columns = _check_rows(file, rows, builder, index, is_csv=is_csv)
-            with _open_journal(out, csv_columns=columns if is_csv else None) as journal:
-                index.add_records(journal.recover(host.console.info))  # The results of earlier runs.
-                n_failed = _run_pending(host, file, index, journal, options)
+    def __init__(self, host: Host, builder: RequestBuilder, options: ReplicaOptions) -> None:
+        self._host = host
+        self._console = host.console
+        self._builder = builder
+        self._options = options
+        self._index = RowIndex()
+        self._dispatcher = Dispatcher(host, self._index)
 
-                if unmatched_records := index.list_orphans():
-                    old_path = journal.set_aside(unmatched_records)
-                    host.console.info(f"moved {len(unmatched_records)} results that match no input row to {old_path}")
-                journal.rewrite(index.iter_records())
-    except BlockingIOError:
-        raise ConflictError(f"another exo batch is writing {out}", f"wc -l {quote(out)}", code="locked") from None
-    except OSError as error:
-        raise write_error(out, error.strerror or str(error)) from None
-    except sqlite3.OperationalError as error:
-        hint = Hint("df /var/tmp", "or set TMPDIR to a directory with room for twice the input")
-        raise FailedError(f"cannot write the temporary index of the input: {error}", hint) from None
-    if n_failed:
-        hint = Hint(f"cat {quote(out)}", "has each error; the same command runs these rows again")
-        raise BadStateError(f"{n_failed} of {index.n_rows} rows failed", hint, code="rows_failed")
-    host.console.success(f"{out} has all {index.n_rows} rows")
+    def run(
+        self, rows: Iterable[Row | BadDataError], out: Path | None, delimiter: str | None, n_preview: int | None
+    ) -> None:
+        """Run the rows that have no result in `out` yet, or show the first `n_preview` and leave `out` alone.
 
+        Raises BadStateError if the job finished but some rows failed, and another ExoError if it cannot finish.
+        """
+        try:
+            with closing(self._index):
+                if n_preview:
+                    self._preview(rows, n_preview)
+                elif out:
+                    self._write(rows, out, delimiter if out.suffix.lower() == ".csv" else None)
+                self._report_problems()
+        except BlockingIOError:
+            raise ConflictError(f"another exo batch is writing {out}", f"wc -l {quote(out)}", code="locked") from None
+        except BrokenPipeError:
+            raise
+        except OSError as error:
+            raise write_error(out or Path("a temporary file"), error.strerror or str(error)) from None
+        except sqlite3.OperationalError as error:
+            hint = Hint("df /var/tmp", "or set TMPDIR to a directory with more room")
+            raise FailedError(f"cannot write the temporary index of the input: {error}", hint) from None
+        if not n_preview:
+            n_rows = self._index.n_rows
+            self._console.success(f"{out} has all {n_rows} rows" if n_rows > 1 else f"{out} has 1 row")
 
-@contextmanager
-def _open_journal(out: Path, csv_columns: list[str] | None) -> Iterator[Journal]:
-    """Lock and open the output file, following symlinks. Raises BlockingIOError if another job holds the lock."""
-    is_special_file = out.exists() and not out.is_file()  # Such as a pipe, which `Journal` will reject.
-    path = out if is_special_file else Path(os.path.realpath(out))
-    with lock_target(path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB), closing(Journal(path, csv_columns)) as journal:
-        yield journal
+    def _write(self, rows: Iterable[Row | BadDataError], out: Path, delimiter: str | None) -> None:
+        path = Path(os.path.realpath(out))
+        suffix = out.suffix.lower()
+        has_content = path.exists() and path.stat().st_size > 0
+        if has_content and suffix in (".tsv", ".xlsx") and is_jsonl_output(path):
+            self._console.warning(f"exo 0.5.0 began {out} as JSONL, so it stays JSONL")
+            suffix = ".jsonl"
+        columns = self._check_rows(rows, suffix, suggests_delimiter=suffix == ".csv" and not delimiter)
+        layout = Layout(delimiter or _DELIMITER_BY_SUFFIX.get(suffix), columns, self._builder.list_properties())
+        journal_path = path
+        if suffix == ".xlsx":  # Nothing can be appended to a workbook.
+            journal_path = path.with_name(f"{path.name}.jsonl")
+            workbook.check_output(path, self._index.n_rows)
+        with (
+            lock_target(journal_path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB),
+            closing(Journal(journal_path, layout, self._index, self._console.info)) as journal,
+        ):
+            self._run_pending(journal)
+            if n_restored := self._index.count_restored():
+                self._console.info(f"restored {format_count(n_restored, 'result')} from {journal.old_path.name}")
+            journal.finish()
+            if suffix == ".xlsx":
+                workbook.check_output(path, self._index.n_rows)  # It may have been edited meanwhile.
+                cells = (layout.list_cells(*each) for each in self._track("writing", self._index.iter_results()))
+                if n_shortened := workbook.write_workbook(path, chain([map(workbook.Cell, layout.names)], cells)):
+                    count = format_count(n_shortened, "cell")
+                    self._console.warning(f"shortened {count} to Excel's limit; {journal_path.name} has the whole text")
+                shutil.copymode(journal_path, path)
 
+    def _preview(self, rows: Iterable[Row | BadDataError], n_rows: int) -> None:
+        self._check_rows(rows)
+        n_total = self._index.n_rows
+        self._index.keep_first(n_rows)
+        self._run_pending(None)
+        for request, result in self._index.iter_results():
+            self._console.text(f"--- {request.row.position}\n")
+            for label, value in request.describe(result):
+                text = format_value(value)
+                if len(text) > _MAX_PREVIEW_CHARACTERS:
+                    half = _MAX_PREVIEW_CHARACTERS // 2
+                    text = f"{text[:half]} [{len(text) - 2 * half} more characters] {text[-half:]}"
+                self._console.text(f"{label}: {text}\n")
+        if n_answered := self._index.n_rows - self._dispatcher.failures.total():
+            seconds = self._dispatcher.busy_seconds
+            self._console.info(
+                f"{format_count(n_answered, 'row')} took {format_elapsed(seconds)}; "
+                f"at that rate, all {n_total} take {format_elapsed(seconds * n_total / n_answered)}"
+            )
 
-def _check_rows(
-    file: str, rows: Iterable[Row | BadDataError], builder: RequestBuilder, index: RowIndex, *, is_csv: bool
-) -> list[str]:
-    """Validate and index every row. Return the input's column names for CSV output, or else [].
+    def _track(self, verb: str, items: Iterable[_T]) -> Iterator[_T]:
+        """Yield the items, and show their count if that takes a while."""
+        shown_at = time.monotonic()
+        for count, item in enumerate(items):
+            if time.monotonic() - shown_at > _PROGRESS_SECONDS:
+                self._console.progress(f"{verb} rows: {count}")
+                shown_at = time.monotonic()
+            yield item
+        self._console.end_progress()
 
-    Raises BadDataError if there are no rows or any are bad, reporting up to `MAX_REPORTED_ROWS` of them.
-    """
-    errors = list[BadDataError]()
-    n_errors = 0
-    columns = dict[str, None]()  # An ordered set.
-    for row in rows:
-        if isinstance(row, BadDataError):  # The row could not be parsed.
-            error: BadDataError | None = row
-        else:
-            error = _index_row(file, row, builder, index, writes_csv=is_csv)
-            if is_csv and error is None:
+    def _check_rows(
+        self, rows: Iterable[Row | BadDataError], suffix: str = "", *, suggests_delimiter: bool = False
+    ) -> list[str]:
+        """Validate and index every row. Return the input's column names if the output's suffix is that of a table.
+
+        Raises BadDataError if there are no rows or any are bad, reporting up to `MAX_REPORTED_ROWS` of them.
+        """
+        errors = list[BadDataError]()
+        n_errors = 0
+        columns = dict[str, None]()  # An ordered set.
+        for row in self._track("checking", rows):
+            try:
+                if isinstance(row, BadDataError):
+                    raise row
+                request = self._builder.build(row)
+                self._index.add_row(request)
+            except BadDataError as error:
+                n_errors += 1
+                errors = [*errors, error][:MAX_REPORTED_ROWS]
+                continue
+            if suffix in _DELIMITER_BY_SUFFIX:
+                if request.custom_id is not None:
+                    hint = f"exo batch {quote(row.file)} --out results.jsonl"
+                    raise UsageError(f"OpenAI batch requests have no {suffix[1:].upper()} output", hint)
                 columns.update(dict.fromkeys(row.fields))
-        if error is not None:
-            n_errors += 1
-            if len(errors) < MAX_REPORTED_ROWS:
-                errors.append(error)
-    if n_errors == 1:
-        raise errors[0]
-    if errors:
-        lines = [f"{n_errors} bad rows; nothing was run", *(error.message for error in errors)]
-        raise BadDataError("\n".join(lines), *errors[0].hints, details=errors[0].details)
-    if not index.n_rows:
-        raise BadDataError("the input has no rows", f"head {quote(file)}")
-    return list(columns)
+            if suggests_delimiter and row.delimiter == ";":
+                self._console.info("the output has commas; --delimiter ';' writes semicolons, like the input")
+                suggests_delimiter = False
+        if n_errors == 1:
+            raise errors[0]
+        if errors:
+            lines = [f"{n_errors} bad rows; nothing was run", *(error.message for error in errors)]
+            raise BadDataError("\n".join(lines), *errors[0].hints, details=errors[0].details)
+        if not self._index.n_rows:
+            raise BadDataError("the input has no rows", HELP_HINT)
+        return list(columns)
 
-
-def _index_row(
-    file: str, row: Row, builder: RequestBuilder, index: RowIndex, *, writes_csv: bool
-) -> BadDataError | None:
-    """Build a row's request and add it to the index. Return the row's error if it is invalid.
-
-    Raises UsageError if the row is an OpenAI batch request and the output file is CSV.
-    """
-    is_openai_request = row.prompt is None  # Such a row has a whole request body instead of a prompt.
-    if writes_csv and is_openai_request:
-        raise UsageError("OpenAI batch requests have no CSV output", f"exo batch {quote(file)} --out results.jsonl")
-    model = builder.select_model(row)
-    try:
-        index.add_row(row.line, builder.build(row, model))
-    except UsageError as error:
-        return row_error(file, row.line, error.message)
-    return None
-
-
-def _run_pending(host: Host, file: str, index: RowIndex, journal: Journal, options: ReplicaOptions) -> int:
-    """Run the rows without a result, one model at a time, and return how many failed."""
-    pending = index.count_pending()
-    dispatcher = Dispatcher(host, file, index, journal, n_pending=sum(pending.values()))
-    if dispatcher.n_done:
-        host.console.info(f"{dispatcher.n_done} of {index.n_rows} rows are already done")
-    if pending:
+    def _run_pending(self, journal: Journal | None) -> None:
+        """Run the rows without a result, one model at a time. Only a loaded model shows which weights would answer."""
+        index = self._index
         # A temporary node runs for as long as this connection is open.
-        with host.connect_or_start("batch", start=options.start) as client:
-            for model, capability in pending:
+        with self._host.connect_or_start("batch", start=self._options.start) as client:
+            for name, capability in index.list_models():
                 client.reconnect()  # The node may have restarted.
-                with provide_replicas(host, client, model, capability, options):
-                    dispatcher.run(model, capability)
-    return dispatcher.n_failed
+                model = load_model(self._host, client, name, capability, self._options)
+                n_done_before = index.n_done
+                n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
+                if index.n_done > n_done_before:
+                    self._console.info(f"{index.n_done} of {index.n_rows} rows are already done")
+                if n_pending:
+                    with spread_replicas(self._host, client, name, is_enabled=self._options.spread):
+                        self._dispatcher.run(model, journal)
+
+    def _report_problems(self) -> None:
+        """Warn of doubtful results. Raises BadStateError if any row failed."""
+        index = self._index
+        if index.n_legacy:
+            count = format_count(index.n_legacy, "result")
+            self._console.warning(f"kept {count} of exo 0.5.0, which recorded no weights or preset")
+        n_cut = index.count_cut()
+        if n_cut and self._builder.embeds:
+            self._console.warning(f"the context cut off {n_cut} of {format_count(index.n_rows, 'text')}")
+        elif n_cut:
+            message = f"the token limit or the context cut off {n_cut} of {format_count(index.n_rows, 'answer')}"
+            self._console.warning(message, _LIMIT_HINT)
+        if failures := self._dispatcher.failures:
+            hint = Hint.advice("the same command runs these rows again")
+            if "truncated" in failures:
+                hint = _LIMIT_HINT
+            elif failures.keys() == {"bad_row"}:
+                hint = Hint.advice("the other rows are done; correct or remove these in the input")
+            message = f"{failures.total()} of {format_count(index.n_rows, 'row')} failed"
+            raise BadStateError(message, hint, code="rows_failed")

@@ -4,8 +4,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple, cast
 
-from exo_cli.api import Client, ExoError, Host, JsonObject, NotFoundError, quote, rpc
+from exo_cli.api import Client, ExoError, Hint, Host, JsonObject, NotFoundError, UnavailableError, quote, rpc
+from exo_serve.batch.requests import ServedModel
 
+MODELS_HINT = Hint("exo models fit", "lists the models that fit")
 _KEEP_ALIVE_SECONDS = 120
 """Removes the added replicas if the command is killed."""
 _SHARED_OPTIONS = ("engine", "context_tokens", "kv_bits", "draft")
@@ -13,11 +15,12 @@ _SHARED_OPTIONS = ("engine", "context_tokens", "kv_bits", "draft")
 
 
 class ReplicaOptions(NamedTuple):
-    """The values of `--start`, `--place` and `--spread`."""
+    """The values of `--start`, `--place` and `--spread`, and whether `--model` is set."""
 
     start: bool
     place: bool
     spread: bool
+    has_model: bool
 
 
 def select_matches(reply: rpc.InstanceList) -> list[rpc.Instance]:
@@ -25,24 +28,45 @@ def select_matches(reply: rpc.InstanceList) -> list[rpc.Instance]:
     return [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
 
 
-@contextmanager
-def provide_replicas(
-    host: Host, client: Client, model: str, capability: str, options: ReplicaOptions
-) -> Iterator[None]:
-    """Place (load) a model that has no instance, or with `--no-place` raise NotFoundError, before the block runs.
+def load_model(host: Host, client: Client, name: str, capability: str, options: ReplicaOptions) -> ServedModel:
+    """Place a model that has no instance, or with `--no-place` raise NotFoundError, and identify its weights."""
+    if not select_matches(client.call(rpc.instances(model=name))):
+        try:
+            if not options.place:
+                raise NotFoundError(f"{name} is not placed", f"exo place {quote(name)}", code="no_instance")
+            # `again` reuses the keep-alive of the model's last instance.
+            instance = host.place(client, {"model": name, "evict": True, "again": True, "capability": capability})
+        except ExoError as error:
+            if not options.has_model:
+                hint = Hint.advice(f"the input names {name}; add -m MODEL to use another model")
+                error.hints = (hint, MODELS_HINT) if error.code == NotFoundError.code else (hint, *error.hints)
+            raise
+        host.wait_until_ready(client, instance, timeout_seconds=None)
+    while True:
+        try:
+            reply = client.call(rpc.instances(model=name, details=True), deadline_seconds=60)
+            break
+        except UnavailableError as error:
+            if error.code != "hashing":
+                raise
+            host.console.progress(error.message)
+    instances = select_matches(reply)
+    weights = reply.get("weights") or sorted({item["model"] for item in instances})
+    if "weights" not in reply:
+        host.console.warning("the node is too old to identify weights, so a newer one repeats these rows")
+    if len(weights) > 1:
+        host.console.warning(f"the replicas of {name} have different weights", "exo runners")
+    copies = client.call(rpc.models(model=name))["items"] if any(item.get("presets") for item in instances) else []
+    preset = next((item for item in copies if item.get("source") == "preset"), None)
+    return ServedModel(name, weights, dict(preset or {}))
 
-    With `--spread`, also start extra replicas, without waiting for them, and unload them after the block.
-    """
-    instances = select_matches(client.call(rpc.instances(model=model)))
-    if not instances:
-        if not options.place:
-            raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code="no_instance")
-        # `again` reuses the keep-alive of the model's last instance.
-        instance = host.place(client, {"model": model, "evict": True, "again": True, "capability": capability})
-        instances = [host.wait_until_ready(client, instance, timeout_seconds=None)]
+
+@contextmanager
+def spread_replicas(host: Host, client: Client, model: str, *, is_enabled: bool) -> Iterator[None]:
+    """Start extra replicas, without waiting for them, and unload them after the block."""
     extra_replica_ids = list[str]()
     try:
-        if options.spread:
+        if is_enabled and (instances := select_matches(client.call(rpc.instances(model=model)))):
             extra_replica_ids.extend(_place_extra_replicas(host, client, model, instances))
         yield
     finally:

@@ -1,42 +1,96 @@
 """Turn a row into a node request and its outcome into a record, with the request models of `exo serve`."""
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, cast
+from functools import cache
+from typing import ClassVar, NamedTuple, cast
 
-from exo_cli.api import BadStateError, ExoError, JsonObject, catalog_name, normalize_model_name
-from exo_serve.apis.embeddings import EmbeddingRequest, merge_results
-from exo_serve.apis.openai import ChatRequest, ChatSerializer, CompletionRequest, CompletionSerializer
+from exo_cli.api import (
+    BadStateError,
+    ExoError,
+    JsonObject,
+    UsageError,
+    catalog_name,
+    chat_options,
+    normalize_model_name,
+    rpc,
+)
+from exo_serve.apis import anthropic, openai
+from exo_serve.apis.embeddings import EmbeddingBody, EmbeddingRequest, RerankRequest, merge_results
 from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
-from exo_serve.batch.rows import Row
+from exo_serve.batch.rows import UNNAMED_PREFIX, Row, row_error
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.validation import SEED_LIMIT, drop_none, field_error, parse_body
 
+
+class _ImageEditRequest(openai.ImageEditRequest):
+    """In a batch, an edit is JSON and not a form."""
+
+    media_type: ClassVar[str] = "application/json"
+
+
 CHAT_URL, EMBEDDING_URL, RESPONSES_URL = "/v1/chat/completions", "/v1/embeddings", "/v1/responses"
-Body = ChatRequest | CompletionRequest | EmbeddingRequest | ResponseRequest
-_BODY_TYPES: Mapping[str, type[Body]] = {
-    CHAT_URL: ChatRequest,
-    "/v1/completions": CompletionRequest,
-    EMBEDDING_URL: EmbeddingRequest,
-    RESPONSES_URL: ResponseRequest,
+MESSAGES_URL = "/v1/messages"
+Body = (
+    openai.ChatRequest
+    | openai.CompletionRequest
+    | openai.ImageRequest
+    | EmbeddingBody
+    | ResponseRequest
+    | anthropic.MessagesRequest
+)
+_ENDPOINTS: Mapping[str, tuple[type[Body], str]] = {
+    CHAT_URL: (openai.ChatRequest, "completion"),
+    "/v1/completions": (openai.CompletionRequest, "completion"),
+    RESPONSES_URL: (ResponseRequest, "completion"),
+    MESSAGES_URL: (anthropic.MessagesRequest, "completion"),
+    EMBEDDING_URL: (EmbeddingRequest, "embedding"),
+    "/v1/rerank": (RerankRequest, "rerank"),
+    "/v1/images/generations": (openai.ImageRequest, "image"),
+    "/v1/images/edits": (_ImageEditRequest, "image_edit"),
 }
+"""The body type of each URL, and the capability that it needs."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
+_CONVERSATION_KEYS = (
+    "messages", "model", "tools", "tool_choice", "response_format", "reasoning_effort", "stop", "logit_bias",
+    "max_completion_tokens", *chat_options.SAMPLING_OPTIONS,
+)  # fmt: skip
+"""The keys of a row of `messages` that belong to its request. The others are the user's data."""
+
+
+class ServedModel(NamedTuple):
+    """What a model's name stands for during a job. `preset` is empty unless it names one."""
+
+    name: str
+    weights: list[str]
+    preset: JsonObject
+
+    @property
+    def target(self) -> str:
+        """The name to route to. The job applies a preset itself, so that editing it cannot affect running rows."""
+        return self.preset.get("adapter") or self.preset.get("from") or self.name
 
 
 class RowRequest(NamedTuple):
-    """Everything that determines a row's record.
+    """A row's request.
 
     Attributes:
         defaults: The node parameters from the command's options, for what `body` leaves open.
-        custom_id: Set for an OpenAI batch request, whose record has that API's format.
-        fields: The input of any other row.
+        custom_id: Set for a batch API's request, whose record has OpenAI's format.
     """
 
     url: str
     body: JsonObject
     defaults: JsonObject
     custom_id: str | None
-    fields: JsonObject | None
+    row: Row
+
+    @property
+    def capability(self) -> str:
+        _, capability = _ENDPOINTS[self.url]
+        return capability
 
     @property
     def sort_key(self) -> str:
@@ -46,95 +100,159 @@ class RowRequest(NamedTuple):
 
     def parse(self) -> Body:
         """Validate the body. Raises UsageError."""
-        body = parse_body(json.dumps(self.body).encode(), _BODY_TYPES[self.url])
+        body_type, _ = _ENDPOINTS[self.url]
+        body = parse_body(json.dumps(self.body).encode(), body_type)
         if isinstance(body, ResponseRequest) and (
             body.previous_response_id or any(item.type == "item_reference" for item in body.items)
         ):
             raise field_error("input", "must have the whole conversation, because a batch stores no responses")
         return body
 
-    def to_node_request(self, body: Body) -> NodeRequest:
-        """Convert the parsed body to a node request, with the command's defaults. Raises UsageError."""
-        request = body.to_node_request(body.model)
-        choices = [self._apply_defaults(choice) for choice in request.choices]
-        uses_default_seed = "seed" in self.defaults.get("sampling", ()) and self.body.get("seed") is None
-        if uses_default_seed:  # With one seed, all choices would be equal.
-            for index, choice in enumerate(choices):
-                choice["sampling"]["seed"] = (choice["sampling"]["seed"] + index) % SEED_LIMIT
+    def to_node_request(self, preset: JsonObject, body: Body | None = None) -> NodeRequest:
+        """Convert the body. What it leaves open comes from the options, then the preset. Raises UsageError."""
+        if self.row.prompt and self.url == CHAT_URL:  # Parsing would take most of the time before a large job starts.
+            messages = [
+                {**message, "content": _SURROGATE.sub("\ufffd", message["content"])}
+                for message in self.body["messages"]
+            ]
+            request = NodeRequest(rpc.chat, [{"messages": messages}])
+        else:
+            request = (body or self.parse()).to_node_request(self.body["model"])
+        if request.method != rpc.chat:
+            return NodeRequest(request.method, [{**self.defaults, **choice} for choice in request.choices])
+        limit_names = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+        has_own_limit = any(self.body.get(name) is not None for name in limit_names)
+        command_sampling = self.defaults["sampling"]
+        choices = list[JsonObject]()
+        for index, choice in enumerate(request.choices):
+            params: JsonObject = {}
+            for source in ({name: preset.get(name) for name in ("stop", "logit_bias")}, self.defaults, choice):
+                params |= {name: value for name, value in source.items() if value not in (None, [])}
+            sampling = (preset.get("sampling") or {}) | command_sampling | params["sampling"]
+            if not has_own_limit and "max_tokens" in command_sampling:  # The option overrides an API's default.
+                sampling["max_tokens"] = command_sampling["max_tokens"]
+            if "seed" in sampling and self.body.get("seed") is None:  # With one seed, all choices would be equal.
+                sampling["seed"] = (sampling["seed"] + index) % SEED_LIMIT
+            if preset and not params.get("raw"):
+                params["messages"] = _insert_preset_messages(params["messages"], preset)
+            choices.append(params | {"sampling": sampling})
         return NodeRequest(request.method, choices)
 
-    def _apply_defaults(self, row_params: Mapping[str, Any]) -> JsonObject:
-        """Merge the command's options (`defaults`) with the RPC parameters that were converted from this row.
+    def identify(self, request: NodeRequest, weights: list[str]) -> str:
+        """Return what determines the result, apart from the token limit. Nested keys keep the order the model sees."""
+        is_chat = request.method == rpc.chat
+        choices = []
+        for choice in request.choices if is_chat else [self.defaults | self.body]:
+            params = {**choice, **cast("JsonObject", choice.get("sampling", {}))}
+            for name in ("model", "user", "user_id", "sampling", "max_tokens"):
+                params.pop(name, None)
+            choices.append(sorted(params.items()))
+        response_options = [self.body.get(name) for name in ("echo", "include", "thinking")]
+        return json.dumps([weights, self.url, self.custom_id is None, choices, response_options])
 
-        The row's parameters win, except that an empty list counts as unset.
-        """
-        explicit_params = {name: value for name, value in row_params.items() if value != []}
-        params = self.defaults | explicit_params
-        if "sampling" in row_params:
-            params["sampling"] = self._merge_sampling(row_params["sampling"])
-        return params
+    def identify_as_legacy(self) -> str:
+        """Return what exo 0.5.0 hashed. It dropped the columns without a name."""
+        fields = None
+        if self.custom_id is None:
+            fields = {name: value for name, value in self.row.fields.items() if not name.startswith(UNNAMED_PREFIX)}
+        return json.dumps([self.url, self.body, self.defaults, self.custom_id, fields], sort_keys=True)
 
-    def _merge_sampling(self, row_sampling: JsonObject) -> JsonObject:
-        """Merge the command's sampling options with the row's. The values that the row sets explicitly win."""
-        command_sampling = self.defaults["sampling"]
-        sampling: JsonObject = command_sampling | row_sampling
-        # If the row's request body has no token limit, `row_sampling` may still hold the API's default limit.
-        # The command's --max-tokens overrides that default.
-        limit_names = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-        body_has_limit = any(self.body.get(name) is not None for name in limit_names)
-        if not body_has_limit and command_sampling.get("max_tokens") is not None:
-            sampling["max_tokens"] = command_sampling["max_tokens"]
-        return sampling
+    def describe(self, result: JsonObject) -> list[tuple[str, object]]:
+        """Return the labeled parts of the prompt and its result, for a person to read."""
+        parts = list[tuple[str, object]]()
+        if not self.row.problem:
+            parts += [(name, self.body.get(name)) for name in ("system", "instructions", "query", "prompt", "input")]
+            if self.url in (CHAT_URL, MESSAGES_URL):
+                parts += [(message["role"], message.get("content")) for message in self.body["messages"]]
+        match result:
+            case {"error": {"message": message}}:
+                parts.append(("error", message))
+            case {"response": {"body": {"choices": [{"message": {"content": str(answer)}}]}} | {"body": answer}}:
+                parts.append(("answer", answer))
+            case _:
+                parts += [
+                    ("reasoning", result.get("reasoning")),
+                    ("answer", result.get("tool_calls") or result["output"]),
+                ]
+        return [(label, value) for label, value in parts if value is not None]
 
     def format_result(self, key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
-        """Build the output record of a finished row: in OpenAI's batch format if it has a `custom_id`, else flat.
+        """Build the result of a finished row: in OpenAI's batch format if it has a `custom_id`, else flat.
 
-        Raises BadStateError if a flat record's answer was truncated and is unusable.
+        Raises BadStateError if a flat result's answer was truncated and is unusable.
         """
         response = _build_response(key, body, deltas, ends)
         if self.custom_id is not None:
-            envelope = {"status_code": 200, "request_id": key, "body": response}
-            return {"id": key, "custom_id": self.custom_id, "response": envelope, "error": None}
+            return {"id": key, "response": {"status_code": 200, "request_id": key, "body": response}, "error": None}
         if isinstance(body, EmbeddingRequest):
             # Nine digits identify a float32; the json module would print 17.
             vector = [float(f"{value:.9g}") for value in response["data"][0]["embedding"]]
-            result = {"output": vector, "finish_reason": "length" if "truncated" in response else "stop"}
-        else:
-            result = self._format_answer(response)
-        return {"id": key, "input": self.fields, **result, "error": None}
-
-    def _format_answer(self, response: JsonObject) -> JsonObject:
-        """Extract a record's fields from a chat completion. Raises BadStateError if truncation made it unusable."""
+            reason = "length" if "truncated" in response else "stop"
+            return {"id": key, "output": vector, "finish_reason": reason, "error": None}
         message = response["choices"][0]["message"]
         reason = response["choices"][0]["finish_reason"]
-        is_structured = "json_schema" in self.defaults or "tools" in self.defaults
+        is_structured = {"json_schema", "response_format", "tools"} & {*self.defaults, *self.body}
         # Truncated prose is still usable, unlike truncated JSON, a truncated tool call or no text at all.
         if reason == "length" and (is_structured or not message["content"]):
             raise BadStateError("the token limit or the context cut off the answer", code="truncated")
         details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
-        return {"output": message["content"], **details, "finish_reason": reason, "usage": response["usage"]}
+        answer = {"output": message["content"], **details, "finish_reason": reason, "usage": response["usage"]}
+        return {"id": key, **answer, "error": None}
 
     def format_failure(self, key: str, error: ExoError) -> JsonObject:
         failure = {"code": error.code, "message": error.message}
         if self.custom_id is not None:
-            return {"id": key, "custom_id": self.custom_id, "response": None, "error": failure}
-        return {"id": key, "input": self.fields, "output": None, "finish_reason": "error", "error": failure}
+            return {"id": key, "response": None, "error": failure}
+        return {"id": key, "output": None, "finish_reason": "error", "error": failure}
+
+
+def get_token_limit(request: NodeRequest) -> int:
+    """Return the most tokens that a choice may generate, or 0 for no limit."""
+    match request.choices:
+        case [{"sampling": {"max_tokens": int(limit)}}, *_]:
+            return min(limit, chat_options.WHOLE_CONTEXT)
+        case _:
+            return 0
+
+
+def _insert_preset_messages(messages: list[JsonObject], preset: JsonObject) -> list[JsonObject]:
+    """Insert a preset's messages as a node does: after the row's own system prompt, which replaces the preset's."""
+    inserted = [{"role": "system", "content": preset["system"]}] if preset.get("system") else []
+    inserted += preset.get("messages", ())
+    is_system = [message["role"] in ("system", "developer") for message in messages]
+    if any(is_system):
+        inserted = [message for message in inserted if message["role"] != "system"]
+    start = [*is_system, False].index(False)
+    return [*messages[:start], *inserted, *messages[start:]]
 
 
 def _build_response(key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
     """Build the API's response, without the time and the cache hits, which differ between runs."""
-    if isinstance(body, EmbeddingRequest):
-        merged = merge_results(key, ends, seconds=0)
-        truncation = {"truncated": merged.truncated} if merged.truncated else {}
-        return body.build_response(merged) | truncation
-    if isinstance(body, ResponseRequest):
-        response = ResponsesApiSerializer(key, body).build_response(deltas, ends)
-        response["usage"]["input_tokens_details"]["cached_tokens"] = 0  # OpenAI's clients require the key.
-        return response | {"created_at": 0}
-    serializer = ChatSerializer(key, body) if isinstance(body, ChatRequest) else CompletionSerializer(key, body)
-    response = serializer.build_response(deltas, ends)
+    match body:
+        case EmbeddingBody():
+            merged = merge_results(key, ends, seconds=0)
+            return body.build_response(merged) | drop_none(truncated=merged.truncated or None)
+        case ResponseRequest():
+            response = ResponsesApiSerializer(key, body).build_response(deltas, ends)
+            response["usage"]["input_tokens_details"]["cached_tokens"] = 0  # OpenAI's clients require the key.
+            return response | {"created_at": 0}
+        case anthropic.MessagesRequest():
+            response = anthropic.MessageSerializer(key, body).build_response(deltas, ends)
+            response["usage"]["input_tokens"] += response["usage"].pop("cache_read_input_tokens")
+            return response
+        case openai.ImageRequest():
+            return openai.ImageSerializer(key, body).build_response(deltas, ends) | {"created": 0}
+        case openai.ChatRequest():
+            response = openai.ChatSerializer(key, body).build_response(deltas, ends)
+        case openai.CompletionRequest():
+            response = openai.CompletionSerializer(key, body).build_response(deltas, ends)
     del response["usage"]["prompt_tokens_details"]
     return response | {"created": 0}
+
+
+@cache
+def _shorten_model_name(name: str) -> str:
+    return catalog_name(normalize_model_name(name))
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,42 +266,52 @@ class RequestBuilder:
     chat_defaults: JsonObject
     embedding_defaults: JsonObject
 
-    def select_model(self, row: Row) -> str:
-        """Return a row's model: `--model`, else the one in its OpenAI request, else the default.
+    def list_properties(self) -> list[str]:
+        """Return the top-level properties of `--json-schema`."""
+        match json.loads(self.chat_defaults.get("json_schema", "{}")):
+            case {"properties": dict(properties)} if not self.embeds:
+                return list(properties)
+            case _:
+                return []
 
-        The name is shortened to its catalog form, so that another spelling does not change the row's hash.
-        """
-        is_openai_request = row.prompt is None
-        requested = row.fields["body"].get("model") if is_openai_request else None
-        if self.model is None and requested and isinstance(requested, str):
-            return catalog_name(normalize_model_name(requested))
-        return catalog_name(self.model or self.find_default_model())
-
-    def build(self, row: Row, model: str) -> RowRequest:
-        """Build and validate a row's request. Raises UsageError."""
-        url = EMBEDDING_URL if self.embeds else CHAT_URL
-        body = {}
-        custom_id = None
-        is_openai_request = row.prompt is None  # Such a row has its own URL and body. Any other has just a prompt.
-        if is_openai_request:
-            url = row.fields.get("url", url)
-            body = row.fields["body"]
-            custom_id = row.fields.get("custom_id")
-            if not isinstance(custom_id, str):
-                raise field_error("custom_id", "a string is required")
-            if not isinstance(url, str) or url not in _BODY_TYPES:
-                raise field_error("url", f"expected one of {', '.join(_BODY_TYPES)}")
-        elif self.embeds:
-            body = {"input": row.prompt}
-        else:
-            body = {"messages": [{"role": "user", "content": row.prompt}]}
+    def build(self, row: Row) -> RowRequest:
+        """Build a row's request. Raises BadDataError if it is invalid, and UsageError if no model is named."""
+        url, body, custom_id = self._unpack(row)
+        name = self.model or body.get("model")
+        model = _shorten_model_name(name) if name and isinstance(name, str) else self.find_default_model()
         body = {**body, "model": model, **self._build_system_override(url, body)}
         body.pop("stream", None)
-        defaults = self.embedding_defaults if url == EMBEDDING_URL else self.chat_defaults
-        input_fields = None if is_openai_request else row.fields
-        request = RowRequest(url, body, defaults, custom_id, input_fields)
-        request.to_node_request(request.parse())  # Only to validate it.
+        _, capability = _ENDPOINTS[url]
+        defaults = {"completion": self.chat_defaults, "embedding": self.embedding_defaults}.get(capability, {})
+        request = RowRequest(url, body, defaults, custom_id, row)
+        if row.prompt is None and not row.problem:  # A body that was built from a prompt is always valid.
+            try:
+                request.to_node_request({})
+            except UsageError as error:
+                raise row_error(row.file, row.line, error.message) from None
         return request
+
+    def _unpack(self, row: Row) -> tuple[str, JsonObject, str | None]:
+        """Return a row's URL, body and custom ID. Raises BadDataError."""
+        url = EMBEDDING_URL if self.embeds else CHAT_URL
+        if row.prompt or row.problem:
+            body: JsonObject = {"messages": [{"role": "user", "content": row.prompt}]}
+            return url, {"input": row.prompt} if self.embeds else body, None
+        match row.fields:
+            case {"body": dict(body)}:  # Azure's URLs have no version.
+                url = "/v1/" + str(row.fields.get("url", url)).strip("/").removeprefix("v1/")
+            case {"messages": list()}:
+                return url, drop_none(**{name: row.fields.get(name) for name in _CONVERSATION_KEYS}), None
+            case _:
+                url, body = MESSAGES_URL, row.fields["params"]
+        if not isinstance(row.fields.get("custom_id"), str):
+            raise row_error(row.file, row.line, "custom_id: a string is required")
+        if url not in _ENDPOINTS:
+            raise row_error(row.file, row.line, f"url: expected one of {', '.join(_ENDPOINTS)}")
+        match body:
+            case {"images": [{"image_url": str(image_url)}], **others} if image_url.startswith("data:"):
+                body = others | {"image": image_url.partition(",")[2]}
+        return url, body, row.fields["custom_id"]
 
     def _build_system_override(self, url: str, body: JsonObject) -> JsonObject:
         """Return the field that gives a conversation `--system`, or {} if it has its own system prompt."""
@@ -193,12 +321,9 @@ class RequestBuilder:
                 return {}
             case _ if self.system and url == RESPONSES_URL:
                 return {"instructions": body.get("instructions") or self.system}
+            case _ if self.system and url == MESSAGES_URL:
+                return {"system": body.get("system") or self.system}
             case [_, *_] if self.system:
                 return {"messages": [{"role": "system", "content": self.system}, *cast("list[object]", turns)]}
             case _:
                 return {}
-
-
-def get_capability(request: RowRequest) -> str:
-    """Return what an instance must support to serve a request."""
-    return "embedding" if request.url == EMBEDDING_URL else "completion"

@@ -3,19 +3,24 @@
 The environment variable ROWS sets the job's size, and REFERENCE a file that keeps the undisturbed output between runs.
 """
 
+import base64
+import io
 import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psutil
 import pytest
+from PIL import Image
 
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.embedding_reference import DATA, TINY_TEXTS
 from tests.models.nodes import peak_rss_bytes
+from tests.support.tiny_architectures import write_tiny_model
 
 NEEDS = ("root",)
 
@@ -103,6 +108,44 @@ def test_embeddings_on_a_temporary_node_equal_those_of_exo_embed(new_home, tmp_p
         assert (record["finish_reason"] == "length") == row["truncated"]
 
 
+def test_other_weights_repeat_the_rows_and_another_name_does_not(new_home, tmp_path):
+    home, model = new_home(), write_tiny_model(tmp_path / "tiny", "llama")
+    home.start()
+
+    def run(model):
+        options = ("--max-tokens", 4, "--logit-bias", "97=100")
+        return home.exo("batch", "-", "--out", tmp_path / "out", "-m", model, *options, stdin="a", seconds=600)
+
+    run(model).ok()
+    time.sleep(2)  # The error of a process's start time.
+    with (model / "model.safetensors").open("r+b") as file:
+        file.seek(-4, os.SEEK_END)
+        file.write(b"\0\0\0\x3f")
+    run(model).failed(11, "changed after it was loaded", "exo stop tiny")
+    home.exo("stop", "tiny").ok()
+    assert "already done" not in run(model).ok().err
+    assert "already done" in run(model.rename(tmp_path / "renamed")).ok().err
+
+
+def test_rerank_request(new_home, tmp_path):
+    row = json.dumps({"custom_id": "a", "url": "/v1/rerank", "body": {"query": "a", "documents": ["b", "c"]}})
+    options = ("--out", tmp_path / "out", "-m", DATA / "modernbert-reranker")
+    new_home().exo("batch", "-", *options, stdin=row, seconds=600).ok()
+    [record] = read_jsonl(tmp_path / "out")
+    assert {result["index"] for result in record["response"]["body"]["results"]} == {0, 1}
+
+
+def test_image_requests(new_home, script, tmp_path):
+    home, buffer = new_home(), io.BytesIO()
+    Image.new("RGB", (64, 64)).save(buffer, "PNG")
+    png = base64.b64encode(buffer.getvalue()).decode()
+    home.start(engine=script(f"image {png}"))
+    bodies = {"generations": {}, "edits": {"images": [{"image_url": f"data:image/png;base64,{png}"}]}}
+    rows = [{"custom_id": k, "url": f"/v1/images/{k}", "body": {"prompt": "a", **v}} for k, v in bodies.items()]
+    home.exo("batch", "-", "--out", tmp_path / "out", "-m", "paint", stdin="\n".join(map(json.dumps, rows))).ok()
+    assert [record["response"]["body"]["data"] for record in read_jsonl(tmp_path / "out")] == [[{"b64_json": png}]] * 2
+
+
 @pytest.fixture
 def small_disk(tmp_path):
     """A file system of 64 KiB."""
@@ -131,15 +174,18 @@ def test_full_disk_and_restart_of_the_own_node_lose_nothing(new_home, script, tm
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not run: needs the peak RSS from /proc")
+@pytest.mark.release_only
 def test_memory_is_flat(new_home, script, tmp_path, record_metric):
-    """Each job is stopped after ROWS rows. With ROWS=100000, both run to their end."""
+    """Each job is stopped after ROWS rows. With ROWS=300000, both run to their end."""
     home, peaks = new_home(), []
     home.start("--no-fsync", engine=script("seats 16", "echo"))
-    for count in (10_000, 100_000):
+    for count in (30_000, 300_000):
         write_prompts(tmp_path / "in", count)
         out = tmp_path / f"out-{count}"
         job, peak = home.spawn("batch", tmp_path / "in", "--out", out, "-m", "echo"), 0
         process = psutil.Process(job.process.pid)
+        wait_until(lambda job=job: "rows: " in job.err, "progress")
+        record_metric(f"CPU time until progress, {count:,} rows", f"{sum(process.cpu_times()[:2]):.1f} s")
         while count <= N_ROWS or count_lines(out) < N_ROWS:
             peak = max(peak, peak_rss_bytes(process))
             try:

@@ -10,6 +10,7 @@ from openai.types.chat import ChatCompletion
 from openai.types.responses import Response
 
 from tests.e2e.cluster import wait_until
+from tests.support.tables import read_table, write_table
 
 pytestmark = pytest.mark.long
 
@@ -84,10 +85,66 @@ def test_openai_requests_get_openai_results_and_options_are_defaults(home, take_
     assert sent == {("Be brief.", 1, 99), ("once", 7, 99), ("once", 8, 99), ("Be brief.", 7, 50)}
 
 
+def test_other_request_forms_run(home, tmp_path):
+    body = {"messages": [{"role": "user", "content": "hi"}]}
+    rows = [{"custom_id": "a", "url": "/chat/completions", "body": body}, {"custom_id": "b", "params": body}, body]
+    home.exo("batch", "-", "--out", tmp_path / "o", "-m", "echo", stdin="\n".join(map(json.dumps, rows))).ok()
+    azure, anthropic, conversation = read_jsonl(tmp_path / "o")
+    assert azure["response"]["body"]["choices"][0]["message"]["content"] == "hi"
+    assert anthropic["response"]["body"]["content"][0]["text"] == "hi"
+    assert (conversation["input"], conversation["output"]) == (body, "hi")
+    row = json.dumps(body | {"model": "gpt-4o-mini"})
+    home.exo("batch", "-", "--preview", 1, "--no-place", stdin=row).failed(3, "add -m MODEL")
+
+
+def test_table_gains_the_schemas_columns_and_an_empty_cell_costs_one_row(home, take_requests, tmp_path):
+    rows = [["sum", "prompt"], ["-12,50", '{"sum": 1, "ok": true}'], ["-5%", ""]]
+    source, out = write_table(tmp_path / "in.csv", rows, ";"), tmp_path / "out.csv"
+    argv, schema = ("batch", source, "--out", out, "--json-schema", "-"), '{"properties": {"sum": {}, "ok": {}}}'
+    home.exo(*argv, stdin=schema).failed(7, "in.csv:3: the fields of the prompt are empty", "--delimiter ';'")
+    home.exo(*argv, "--delimiter", ";", stdin=schema).failed(7)
+    assert [row[:2] for row in read_table(out, ";")] == rows
+    assert [row[6:] for row in read_table(out, ";")] == [["output_sum", "ok"], ["1", "true"], ["", ""]]
+    assert len(take_requests()) == 1
+
+
+def test_limits_and_trials_repeat_only_what_they_change(home, take_requests, tmp_path):
+    out = tmp_path / "out.csv"
+
+    def run(*options, stdin="a\nb c d e\n"):
+        result = home.exo("batch", "-", "--out", out, *options, stdin=stdin).ok()
+        return result, sorted(list_prompts(take_requests()))
+
+    assert "cut off 1 of 2 answers" in run("--max-tokens", 3)[0].err
+    assert run("--max-tokens", 30, "-m", "ECHO")[1] == ["b c d e"]
+    finished = out.read_bytes()
+    preview, _ = run("--preview", 1, "--template", "Say {line}")
+    assert (preview.out, out.read_bytes()) == ("--- <stdin>:1\nuser: Say a\nanswer: Say a\n", finished)
+    assert "all 2 take" in preview.err
+    assert run("--max-tokens", 2, stdin="b c d e")[1] == ["b c d e"]
+    assert (run()[1], out.read_bytes()) == ([], finished)
+
+
+def test_preset_applies_as_in_a_chat_and_editing_it_repeats_the_rows(home, take_requests, tmp_path):
+    preset = {"from": "smollm2", "sampling": {"seed": 3, "top_k": 5}, "stop": ["x"], "logit_bias": [[1, 2.0]]}
+    preset["messages"] = [{"role": "user", "content": "q"}, {"role": "assistant", "content": "r"}]
+    argv = ("batch", "-", "--out", tmp_path / "out", "-m", "tuned")
+    for system, options in [("English", ()), ("French", ()), ("French", ("--system", "Own", "--top-k", 9))]:
+        home.call("add_preset", name="tuned", replace=True, system=system, **preset)
+        home.exo(*argv, *options, stdin="a").ok()
+        home.exo("chat", "-m", "tuned", *options, "a").ok()
+        from_batch, from_chat = take_requests()
+        for key in ("messages", "sampling", "stop", "logit_bias"):
+            assert from_batch[key] == from_chat[key]
+    home.exo("delete", "tuned").ok()
+
+
 def test_failed_rows_are_recorded_and_run_again(home, take_requests, tmp_path):
     argv = ("batch", "-", "--out", tmp_path / "out.csv", "--format", "json", "--max-tokens", 3)
     for expected in (["=1+1", "far too many words here"], ["far too many words here"]):
-        home.exo(*argv, stdin="far too many words here\n=1+1\n").failed(7, "<stdin>:1: ", "1 of 2 rows failed")
+        home.exo(*argv, stdin="far too many words here\n=1+1\n").failed(
+            7, "<stdin>:1: ", "1 of 2 rows failed", "--max-tokens"
+        )
         assert sorted(list_prompts(take_requests())) == expected
         with (tmp_path / "out.csv").open(encoding="utf-8-sig", newline="") as file:
             rows = [(row["output"], row["finish_reason"]) for row in csv.DictReader(file)]
@@ -110,7 +167,10 @@ def test_bad_rows_and_foreign_files_stop_the_job_before_it_starts(home, take_req
     [
         (("--embed", "--system", "query:"), "--system cannot be used with --embed"),
         (("--dimensions", 8), "require --embed"),
-        (("--out", "-"), "--out must be a file"),
+        (("--out", "-"), "--out must be a regular file"),
+        (("--out", "/dev/stdout"), "--out must be a regular file"),
+        (("--delimiter", ";"), "only to a .csv output"),
+        (("--sheet", "a"), "--sheet does not apply"),
     ],
 )
 def test_option_that_would_be_ignored_is_refused(home, tmp_path, options, message):

@@ -1,21 +1,29 @@
 """The input forms and the journal of `exo batch`."""
 
 import csv
+import datetime
 import fcntl
 import resource
+from contextlib import closing, contextmanager
 
+import openpyxl
 import pytest
 
-from exo_cli.api import BadDataError, ConflictError, UsageError, lock_target
-from exo_serve.batch.job import run_job
+from exo_cli.api import BadDataError, ConflictError, Console, Host, NotFoundError, UsageError, lock_target
+from exo_serve.batch.index import RowIndex
+from exo_serve.batch.job import Job
 from exo_serve.batch.journal import Journal
-from exo_serve.batch.requests import RequestBuilder
-from exo_serve.batch.rows import Row, read_rows
+from exo_serve.batch.layout import Layout
+from exo_serve.batch.requests import RequestBuilder, ServedModel
+from exo_serve.batch.rows import Row, RowReader
+from exo_serve.batch.workbook import Cell, check_output, parse_number, write_workbook
+
+BUILDER = RequestBuilder("m", str, False, None, {"sampling": {}}, {})
 
 
-def read(tmp_path, name, text, template=None, encoding="utf-8"):
-    (tmp_path / name).write_bytes(text.encode(encoding))
-    rows = read_rows(str(tmp_path / name), None, template, print)
+def read(tmp_path, name, text, template=None, codec="utf-8", **options):
+    (tmp_path / name).write_bytes(text.encode(codec))
+    rows = RowReader(print, template, **options).read([str(tmp_path / name)])
     return [row.details["line"] if isinstance(row, BadDataError) else (row.line, row.prompt) for row in rows]
 
 
@@ -26,7 +34,12 @@ def read(tmp_path, name, text, template=None, encoding="utf-8"):
         ("a", "x\n", r'Reply {"a": {"b": 1}} or \{c} to {{ line }}', [(1, 'Reply {"a": {"b": 1}} or {c} to x')]),
         ("a", 'id,Prompt\n1,"a\n\n b"\n,\n2,c,\n', None, [(2, "a\n\n b"), (6, "c")]),
         ("a.csv", "sep=;\r\nReport\r\n\r\nA ;b\r\n1,5;{a}\r\n", "{a} {b}", [(5, "1,5 {a}")]),
-        ("a.csv", "id,prompt\n1,a,b\n2\n3,\n4,ok\n", None, [2, 3, 4, (5, "ok")]),
+        ("a.csv", "id,prompt\n1,a,b\n2\n3,\n4,ok\n", None, [2, (3, None), (4, None), (5, "ok")]),
+        ("a.csv", "Name,Q1: Comment,What's wrong?\na,b,c", "{Name} {Q1: Comment} {What's wrong?}", [(2, "a b c")]),
+        ("a.csv", '"two\nlines",x {y},,n,n\na,b,c,d,e', "{two lines}{x {y}}{(column 3)}{n (column 5)}", [(3, "abce")]),
+        ("a.tsv", "prompt\na, b", None, [(2, "a, b")]),
+        ("a.json", '[\n{"prompt": "a"},\n\n{"prompt": "b"}]', None, [(1, "a"), (2, "b")]),
+        ("a.md", "a\n\nb\n", "Shorten {text}", [(1, "Shorten a\n\nb")]),
         ("a", '{"n": [1], "t": "é"}\n3\n{"n": 1}\n', "{t}{n}", [(1, "é[1]"), 2, 3]),
     ],
 )
@@ -39,9 +52,9 @@ def test_rows_have_their_prompt_or_the_line_of_their_error(tmp_path, name, text,
     ("name", "text", "message"),
     [
         ("a.csv", 'prompt\nok\n"open\nmore\n', "a.csv:3: invalid CSV"),
-        ("a.csv", "id,text\n1,a\n", "no header has the columns prompt"),
-        ("a.csv", "prompt,prompt\n1,a\n", "appears twice"),
-        ("a.json", '[\n{"prompt": "a"}]', "one JSON object per line"),
+        ("a.csv", "id,text\n1,a\n", "no header has a column for {prompt}; this row has: id, text"),
+        ("a.csv", "prompt,prompt\n1,a\n", r"has: prompt \(column 1\), prompt \(column 2\)"),
+        ("a.xlsx", "prompt", "as an .xlsx workbook"),
     ],
 )
 def test_unreadable_file_is_refused(tmp_path, name, text, message):
@@ -50,7 +63,7 @@ def test_unreadable_file_is_refused(tmp_path, name, text, message):
 
 
 def test_blank_placeholder_matches_no_column(tmp_path):
-    with pytest.raises(BadDataError, match="no header has the columns '';"):
+    with pytest.raises(BadDataError, match=r"no header has a column for { };"):
         read(tmp_path, "a.csv", ",,\n1,2,3\n", "{ }")
 
 
@@ -58,19 +71,111 @@ def test_csv_cell_can_hold_a_long_document(tmp_path):
     assert read(tmp_path, "a.csv", "prompt\n" + "a" * 200_000) == [(2, "a" * 200_000)]
 
 
-def build_record(number, text):
-    key = f"row_{number:024x}"
-    return {"id": key, "input": {"output": text}, "output": text, "finish_reason": "stop", "error": None}
+@pytest.mark.parametrize(
+    ("name", "text", "options", "prompts", "note"),
+    [
+        ("a.tsv", 'prompt\n"Best\nCold\n12"\nFine', {}, ['"Best', "Cold", '12"', "Fine"], "with --quotes"),
+        ("a.tsv", 'prompt\n"Best\nCold\n12"\nFine', {"quotes": True}, ["Best\nCold\n12", "Fine"], ""),
+        ("a.tsv", 'n\tprompt\n1\t"a"\n2\t"b" c', {}, ['"a"', '"b" c'], "with --quotes"),
+        ("a.tsv", 'n\tprompt\n1\t"a\n""b"""', {}, ['a\n"b"'], "--no-quotes"),
+        ("a.csv", 'n,prompt\n1,"a\n2,b"', {}, ["a\n2,b"], "--no-quotes"),
+        ("a.csv", "a, b, c;1\nd;2", {"has_header": False}, ["a, b, c", "d"], "at ';'"),
+        ("a.csv", "a;b\nc\nd", {"has_header": False}, ["a;b", "c", "d"], "as one column"),
+        ("a.csv", 'prompt\na, b,\n"c"', {}, ["a, b,", "c"], "as one column"),
+        ("a.csv", "a,Q: b\n1,2", {"template": "{a}{Q: c}"}, ["1{Q: c}"], "{Q: c} is not a column"),
+        ("a.csv", "prompt\ncafé", {"codec": "cp1252"}, ["café"], "Windows-1252"),
+        ("a.csv", "prompt\n日本", {"codec": "gbk", "encoding": "gbk"}, ["日本"], ""),
+    ],
+)
+def test_guess_is_reported(tmp_path, capsys, name, text, options, prompts, note):
+    assert [prompt for _, prompt in read(tmp_path, name, text, **options)] == prompts
+    assert note in capsys.readouterr().out
 
 
-def write_journal(path, columns, texts):
-    journal = Journal(path, columns)
-    keys = [key for key, _ in journal.recover(print)]
-    extents = [journal.append(build_record(number, text)) for number, text in enumerate(texts) if number >= len(keys)]
-    journal.close()
-    return extents
+def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):
+    (tmp_path / "sub").mkdir()
+    for name, text in {"a.md": "a\nb", "b.png": "\0\0", "sub/c": "c", ".x": "x", "out": "x", "out.old": "x"}.items():
+        (tmp_path / name).write_text(text)
+    rows = RowReader(print).read([str(tmp_path)], tmp_path / "out")
+    assert [row.prompt or row.problem for row in rows] == ["a\nb", "not UTF-8 text: NUL character", "c"]
+    with pytest.raises(UsageError, match="both input and output"):
+        list(RowReader(print).read([str(tmp_path / "out")], tmp_path / "out"))
 
 
+def test_workbook_keeps_its_cells_and_is_not_overwritten_once_edited(tmp_path):
+    path = tmp_path / "a.xlsx"
+    day = Cell(datetime.datetime.fromisoformat("2024-03-01"), "d.m.yy")
+    cells = [day, Cell(0.07, "0%"), Cell(12, "0000"), Cell("=1\x1b")]
+    assert write_workbook(path, [map(Cell, "abcde"), [*cells, Cell("x" * 40_000)]]) == 1
+    check_output(path, 1)
+    workbook = openpyxl.load_workbook(path)
+    workbook.create_sheet("cover", 0).append(["Report"])
+    workbook.save(path)
+    [row] = RowReader(print, "{a} {b} {c} {d}").read([str(path)])
+    assert (row.prompt, list(row.cells.values())[:4]) == ("2024-03-01 7% 0012 =1\x1b", cells)
+    with pytest.raises(ConflictError):
+        check_output(path, 1)
+    with pytest.raises(NotFoundError, match="no sheet 'x'"):
+        list(RowReader(print, sheet="x").read([str(path)]))
+
+
+def test_only_text_that_is_clearly_a_number_becomes_one():
+    assert [parse_number(text) for text in ("-1,200.00", "-5%")] == [(-1200, "#,##0.00"), (-0.05, "0%")]
+    assert [parse_number(text, has_decimal_comma=True).value for text in ("-12,50", "1.200")] == [-12.5, "1.200"]
+    codes = ["007", "+49", "1e5", "1,2", "1" * 16]
+    assert [parse_number(text).value for text in codes] == codes
+
+
+@contextmanager
+def open_journal(path, columns, texts):
+    """Yield the journal of a job that echoes `texts`, and the request and result of each pending row."""
+    with closing(RowIndex()) as index:
+        for text in texts:
+            index.add_row(BUILDER.build(Row("in", 1, {"output": text}, text)))
+        with closing(Journal(path, Layout("," if columns else None, columns or (), ["p"]), index, print)) as journal:
+            list(index.match_rows(ServedModel("m", ["w"], {}), "completion"))
+            pending = []
+            for number, key, request in sorted(index.iter_pending()):
+                result = {"id": f"{key}_min1", "output": request.row.prompt, "finish_reason": "stop", "error": None}
+                index.finish_row(number, result)
+                pending.append((request, result))
+            yield journal, pending
+
+
+def write_journal(path, columns, texts, finishes=False):
+    """Return the IDs of the rows that had to run."""
+    with open_journal(path, columns, texts) as (journal, pending):
+        for request, result in pending:
+            journal.append(request, result)
+        if finishes:
+            journal.finish()
+    return [result["id"] for _, result in pending]
+
+
+def test_id_of_a_request_is_stable(tmp_path):
+    """A change would repeat every row of every stored output."""
+    assert write_journal(tmp_path / "out", None, ["a"]) == ["row_9d81d0f4dafed87fbabee70e_min1"]
+
+
+def test_prompt_gives_the_same_request_as_a_conversation_of_it():
+    text = " a\ud800 "
+    rows = Row("in", 1, {}, text), Row("in", 1, {"messages": [{"role": "user", "content": text}]})
+    first, second = (request.identify(request.to_node_request({}), []) for request in map(BUILDER.build, rows))
+    assert first == second
+
+
+def test_order_of_a_schemas_properties_is_part_of_the_request():
+    def identify(names, **extra):
+        schema = {"name": "s", "schema": {"type": "object", "properties": {name: {} for name in names}}}
+        messages = [{"role": "user", "content": "a"}]
+        body = {**extra, "messages": messages, "response_format": {"type": "json_schema", "json_schema": schema}}
+        request = BUILDER.build(Row("in", 1, {"custom_id": str(extra), "body": body}))
+        return request.identify(request.to_node_request({}), ["w"])
+
+    assert identify("ab") == identify("ab", user="u", max_tokens=5) != identify("ba")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("columns", [None, ["output"]])
 def test_file_torn_at_any_byte_is_completed_to_the_same_content(tmp_path, columns):
     path, texts = tmp_path / "out", ['é "a"\r\nb', '","stop","","row_9"\r\n', "c"]
@@ -82,32 +187,37 @@ def test_file_torn_at_any_byte_is_completed_to_the_same_content(tmp_path, column
         assert path.read_bytes() == whole, size
 
 
-def test_csv_with_other_columns_is_set_aside(tmp_path):
-    write_journal(tmp_path / "out", ["output", "b"], ["a"])
-    before = (tmp_path / "out").read_bytes()
-    assert len(write_journal(tmp_path / "out", ["b", "output"], ["a"])) == 1
+def test_results_survive_other_columns_and_damage(tmp_path):
+    out = tmp_path / "out"
+    write_journal(out, ["output", "b"], "ab")
+    before = out.read_bytes()
+    assert len(write_journal(out, ["b", "output"], "acd")) == 2
     assert (tmp_path / "out.old").read_bytes() == before
+    out.write_bytes(out.read_bytes().replace(b'"d"', b'"d', 1))
+    for texts in ("c", "b", "abc"):
+        assert not write_journal(out, ["output"], texts, finishes=True)
+    assert b'"d,"d"' in (tmp_path / "out.old").read_bytes()
 
 
 def test_failed_write_leaves_no_part_of_a_record(tmp_path):
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    journal = Journal(tmp_path / "out", None)
-    size = journal.append(build_record(0, "a")).size
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size + 10, limits[1]))
-    try:
-        with pytest.raises(OSError, match="too large"):
-            journal.append(build_record(1, "b"))
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-        journal.close()
+    with open_journal(tmp_path / "out", None, "ab") as (journal, [first, second]):
+        journal.append(*first)
+        size = (tmp_path / "out").stat().st_size
+        resource.setrlimit(resource.RLIMIT_FSIZE, (size + 10, limits[1]))
+        try:
+            with pytest.raises(OSError, match="too large"):
+                journal.append(*second)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert (tmp_path / "out").stat().st_size == size
 
 
 def test_csv_text_is_never_a_formula(tmp_path):
-    write_journal(tmp_path / "out", ["output"], ["=A1", " +cmd", "- item", "@SUM(1)", "\tx", "-1.5", "a;=1"])
+    write_journal(tmp_path / "out", ["output"], ["=A1", " +cmd", "- item", "@SUM(1)", "\tx", "-1.5", "a;=1", "-1+1"])
     with (tmp_path / "out").open(encoding="utf-8-sig", newline="") as file:
         rows = list(csv.DictReader(file))
-    expected = ["'=A1", "' +cmd", "'- item", "'@SUM(1)", "'\tx", "-1.5", "a;=1"]
+    expected = ["'=A1", "' +cmd", "'- item", "'@SUM(1)", "'\tx", "-1.5", "a;=1", "'-1+1"]
     assert [row["input_output"] for row in rows] == [row["output"] for row in rows] == expected
 
 
@@ -118,30 +228,29 @@ def test_csv_text_is_never_a_formula(tmp_path):
 def test_foreign_file_is_refused(tmp_path, columns, content):
     (tmp_path / "out").write_bytes(content)
     with pytest.raises(ConflictError):
-        Journal(tmp_path / "out", columns)
+        write_journal(tmp_path / "out", columns, "a")
 
 
 def test_link_to_a_new_file_shares_the_lock_of_that_file(tmp_path):
     (tmp_path / "link").symlink_to("out")
-    rows, builder = [Row(1, {"line": "a"}, "a")], RequestBuilder("m", str, True, None, {}, {})
     with lock_target(tmp_path / "out", "a", fcntl.LOCK_EX), pytest.raises(ConflictError, match="another exo batch"):
-        run_job(None, "-", rows, builder, tmp_path / "link", None)
+        Job(Host(Console()), BUILDER, None).run([Row("-", 1, {"line": "a"}, "a")], tmp_path / "link", None, None)
 
 
 @pytest.mark.parametrize(
     "body", [{"input": "a", "previous_response_id": "r"}, {"input": [{"type": "item_reference", "id": "r"}]}]
 )
 def test_reference_to_a_stored_response_is_refused(body):
-    row = Row(1, {"custom_id": "a", "url": "/v1/responses", "body": body}, None)
-    with pytest.raises(UsageError, match="whole conversation"):
-        RequestBuilder("m", str, False, None, {}, {}).build(row, "m")
+    row = Row("in", 1, {"custom_id": "a", "url": "/v1/responses", "body": body}, None)
+    with pytest.raises(BadDataError, match="whole conversation"):
+        RequestBuilder("m", str, False, None, {}, {}).build(row)
 
 
 @pytest.mark.parametrize(("url", "field"), [("/v1/chat/completions", "messages"), ("/v1/responses", "input")])
 @pytest.mark.parametrize(("role", "expected"), [("user", "option"), ("assistant", "option"), ("system", "own")])
 def test_system_option_applies_unless_a_row_has_its_own(url, field, role, expected):
     turns = [{"role": role, "content": "own"}, {"role": "user", "content": "hi"}]
-    row = Row(1, {"custom_id": "a", "url": url, "body": {field: turns}}, None)
-    request = RequestBuilder("m", str, False, "option", {"sampling": {}}, {}).build(row, "m")
-    [params] = request.to_node_request(request.parse()).choices
+    row = Row("in", 1, {"custom_id": "a", "url": url, "body": {field: turns}}, None)
+    request = RequestBuilder("m", str, False, "option", {"sampling": {}}, {}).build(row)
+    [params] = request.to_node_request({}).choices
     assert [turn["content"] for turn in params["messages"] if turn["role"] == "system"] == [expected]

@@ -27,6 +27,7 @@ from exo_cli.engine.rpc.handlers.model_info import describe_residency
 from exo_cli.engine.rpc.names import resolve_model_name, resolve_node, resolve_request_target, serves_model
 from exo_cli.engine.rpc.node_json import cluster_status_item, local_node_item, node_items
 from exo_cli.engine.rpc.peers import gather_items
+from exo_cli.engine.rpc.weights import identify_weights
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import list_model_ids, short_names
 from exo_cli.engine.store.presets import Preset
@@ -206,6 +207,9 @@ class StatusHandlers:
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
         if resolved_name:
             response["matches"] = _find_serving_ids(state, resolved_name, presets)
+            if params.get("details"):
+                matches = [each for each in desired_instances(state) if each.instance_id in response["matches"]]
+                response["weights"] = sorted({await identify_weights(self._node, each) for each in matches})
         return response
 
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:

@@ -214,7 +214,7 @@ self_test_llamacpp = Method("self_test_llamacpp", Empty, items.SelfTestTrials, N
 class ModelParams(TypedDict, total=False):
     """A model. `presets: false` omits presets from a list, and `local` keeps `model_info` from asking a peer.
 
-    With `brief`, `model_info` omits the capabilities, which are slow to read. `details` is for `models`.
+    With `brief`, `model_info` omits the capabilities, which are slow to read. `details` is for the lists.
     """
 
     model: str | None
@@ -225,9 +225,13 @@ class ModelParams(TypedDict, total=False):
 
 
 class InstanceList(ListResult[items.Instance]):
-    """All instances. `matches` has the IDs of those that would serve a request for `model`, if that was given."""
+    """All instances. `matches` has the IDs of those that would serve a request for `model`, if that was given.
+
+    With `details`, `weights` has an identifier for each distinct set of weights among those.
+    """
 
     matches: NotRequired[list[str]]
+    weights: NotRequired[list[str]]
 
 
 class PlaceParams(CommandMetadata, Conditional, total=False):

@@ -1,0 +1,45 @@
+"""Identify the weights with which an instance answers, so that a client can tell when its saved answers are stale."""
+
+from contextlib import suppress
+
+import psutil
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import ConflictError
+from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.store.pinned import list_pinned_files
+
+_START_TIME_ERROR_SECONDS = 2
+
+
+async def identify_weights(node: RpcContext, instance: Instance) -> str:
+    """Return the digest, or the name and commit, of an instance's model and of any adapter.
+
+    Raises:
+        UnavailableError: with code `hashing`. Hashing continues, so call again.
+        ConflictError: a local model's files are no longer those that were loaded.
+    """
+    now = node.now().at.timestamp()
+    parts = []
+    for card in filter(None, (instance.model_card, instance.adapter)):
+        digest = card.digest
+        # A local model that runs only here is loaded as its files are, whatever they were at placement.
+        if card.origin == node.node_id and instance.node_ids == (node.node_id,):
+            pid = node.runner_pids.get(instance.runner_ids[0])
+            if pid and await trio.to_thread.run_sync(_has_changed_since_start, node, card.unpinned(), pid, now):
+                hint = Hint(f"exo stop {quote(instance.served_card.model_id)}", "then run the command again")
+                raise ConflictError(f"the files of {card.model_id} changed after it was loaded", hint)
+            digest = (await node.store.pin(card.unpinned())).digest
+        parts.append(digest or f"{card.model_id}@{card.commit or ''}")
+    return "+".join(parts)
+
+
+def _has_changed_since_start(node: RpcContext, card: ModelCard, pid: int, now: float) -> bool:
+    with suppress(psutil.Error, OSError, ValueError):  # Hashing reports an unreadable file.
+        started_at = psutil.Process(pid).create_time() + _START_TIME_ERROR_SECONDS
+        files = list_pinned_files(card, node.store.model_path(card)).values()
+        return any(started_at < file.stat().st_mtime <= now for file in files)
+    return False

@@ -1,0 +1,79 @@
+"""How a row and its result appear in the output: as a JSON record, or as the cells of a table."""
+
+import csv
+import io
+import json
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from exo_cli.api import JsonObject
+from exo_serve.batch.requests import RowRequest
+from exo_serve.batch.template import format_value
+from exo_serve.batch.workbook import Cell, parse_number
+
+RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
+_FORMULA = re.compile(r"\s*[-+=@]|[\t\r]")
+_SIGNED_NUMBER = re.compile(r"[-+]+| *[-+] ?[$€£¥]? ?[.,]?\d[\d.,' \xa0\u202f]*([eE][-+]?\d+)?[%$€£¥]?")
+
+
+class Layout:
+    """The output's columns: the input's, `RESULT_COLUMNS`, then a schema's properties. JSONL has no `delimiter`."""
+
+    def __init__(self, delimiter: str | None, columns: Sequence[str] = (), properties: Sequence[str] = ()) -> None:
+        self.delimiter = delimiter
+        self._columns = columns
+        self._properties = properties
+        self.names = list[str]()
+        for name in columns:
+            self.names.append(_rename(name, "input_", columns) if name in RESULT_COLUMNS else name)
+        self.names += RESULT_COLUMNS
+        for name in properties:
+            self.names.append(_rename(name, "output_", self.names))
+        # Without the byte order mark, Excel assumes a legacy encoding.
+        self.header = "\ufeff".encode() + _format_csv(self.names, delimiter) if delimiter else b""
+
+    def format_record(self, request: RowRequest, result: JsonObject) -> bytes:
+        fields = request.row.fields
+        if self.delimiter:
+            return _format_csv([*map(fields.get, self._columns), *self._list_values(result)], self.delimiter)
+        source = {"input": fields} if request.custom_id is None else {"custom_id": request.custom_id}
+        record = {"id": result["id"], **source, **result}
+        return f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace")
+
+    def list_cells(self, request: RowRequest, result: JsonObject) -> list[Cell]:
+        """Return a row of a workbook."""
+        row = request.row
+        if row.delimiter:
+            cells = [
+                parse_number(row.fields.get(name), has_decimal_comma=row.delimiter == ";") for name in self._columns
+            ]
+        else:
+            cells = [(row.cells or {}).get(name, Cell(row.fields.get(name))) for name in self._columns]
+        output, *others = self._list_values(result)
+        return [*cells, parse_number(output), *map(Cell, others)]
+
+    def _list_values(self, result: JsonObject) -> list[object]:
+        properties = [None] * len(self._properties)
+        if properties:
+            with suppress(ValueError, TypeError, AttributeError):  # A failure or a tool call has no such object.
+                properties = list(map(json.loads(result["output"]).get, self._properties))
+        error = result["error"]["message"] if result["error"] else None
+        return [result.get("tool_calls") or result["output"], result["finish_reason"], error, result["id"], *properties]
+
+
+def _rename(name: str, prefix: str, taken: Sequence[str]) -> str:
+    while name in taken:
+        name = prefix + name
+    return name
+
+
+def _format_csv(values: Iterable[object], delimiter: str) -> bytes:
+    """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
+    cells = list[str]()
+    for text in map(format_value, values):
+        is_formula = _FORMULA.match(text) and not _SIGNED_NUMBER.fullmatch(text)
+        cells.append(f"'{text}" if is_formula else text)
+    buffer = io.StringIO()
+    csv.writer(buffer, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow(cells)
+    return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")

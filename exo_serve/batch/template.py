@@ -1,0 +1,75 @@
+"""Prompt templates, in which `{NAME}` or `{{NAME}}` stands for a column or key."""
+
+import json
+import re
+import unicodedata
+from functools import lru_cache
+from typing import NamedTuple
+
+from exo_cli.api import JsonObject
+
+
+class BoundTemplate(NamedTuple):
+    """A template whose placeholders have been matched to columns.
+
+    Attributes:
+        texts: The literal text before each of `columns`, and after the last.
+        missing: The placeholders that match no column, or several.
+        doubtful: Literal text in braces that may be a misspelled placeholder, such as `{Q1: Coment}`.
+    """
+
+    texts: list[str]
+    columns: list[str]
+    missing: list[str]
+    doubtful: list[str]
+
+    def render(self, fields: JsonObject) -> str | None:
+        """Return the prompt, or None if all its fields are blank."""
+        values = [format_value(fields.get(name)) for name in self.columns]
+        if not "".join(values).strip():
+            return None
+        return "".join(text + value for text, value in zip(self.texts, [*values, ""], strict=True))
+
+
+@lru_cache(maxsize=16)
+def bind_template(template: str, columns: tuple[str, ...]) -> BoundTemplate:
+    """Match each placeholder to the column of that name, else to the one that differs only in case or spacing."""
+    names_with_braces = sorted((name for name in columns if "{" in name or "}" in name), key=len, reverse=True)
+    alternatives = [r"\\\{", *(rf"\{{({re.escape(name)})\}}" for name in names_with_braces)]
+    alternatives += [r"\{\{([^{}]+)\}\}", r"\{([^{}]+)\}"]
+    bound = BoundTemplate([""], [], [], [])
+    position = 0
+    for match in re.finditer("|".join(alternatives), template):
+        bound.texts[-1] += template[position : match.start()]
+        position = match.end()
+        if match.lastindex is None:  # An escaped brace.
+            bound.texts[-1] += "{"
+            continue
+        name = match[match.lastindex]
+        matches = [column for column in columns if column in (name, name.strip())][:1]
+        matches = matches or [column for column in columns if _normalize(column) == _normalize(name)]
+        if len(matches) == 1:
+            bound.columns.append(name if name in columns else matches[0])
+            bound.texts.append("")
+        elif matches or not re.search("[\"':\n]", name):
+            bound.missing.append(match[0])
+        else:
+            bound.texts[-1] += match[0]
+            is_json_example = re.match(r"""\s*(["']).*?\1\s*:""", name)
+            if not is_json_example:
+                bound.doubtful.append(match[0])
+    bound.texts[-1] += template[position:]
+    return bound
+
+
+def _normalize(name: str) -> str:
+    return " ".join(unicodedata.normalize("NFKC", name).casefold().replace("\u2019", "'").split())
+
+
+def format_value(value: object) -> str:
+    """Return a field's value as text: a string unchanged, nothing for null, and JSON for anything else."""
+    if isinstance(value, str):
+        return value
+    if value is None:
+        return ""
+    return json.dumps(value, ensure_ascii=False)
