@@ -21,6 +21,7 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
+from exo_cli.engine.core.topology import is_significant_change
 from tests.sim.node import SimNode
 from tests.sim.placements import check_placements
 from tests.sim.workload import Clients
@@ -164,7 +165,7 @@ def check_tasks_end_once(world: World, events: list[Event]) -> None:
 
 
 def check_no_stale_state(world: World) -> None:
-    """Check that the state matches the actual nodes and runner processes and has no leftover tasks."""
+    """Check that the state matches the actual nodes, downloads and runner processes, and has no leftover tasks."""
     state = _get_master_state(world)
     if set(state.nodes) != set(world.nodes):
         world.fail(f"unexpected cluster members: {sorted(state.nodes)}")
@@ -177,6 +178,16 @@ def check_no_stale_state(world: World) -> None:
         if instance is None:
             world.fail(f"runner {runner_id} is {runner.status.type} without an instance")
     for node in world.nodes.values():
+        if is_significant_change(state.nodes[node.name].facts, node.replica.facts):
+            world.fail(f"the facts of {node.name} are stale")
+        serving = [each for each in node.executor.processes.values() if f"Runner{each.status}" in SERVING]
+        loaded = {each.instance.model_card.model_id for each in serving if not each.instance.uses_rpc} & node.files
+        for model_id, download in state.downloads.get(node.name, {}).items():
+            is_over = model_id not in node.executor.active_downloads
+            if is_over and (
+                download.kind == "DownloadOngoing" or (model_id in loaded and not download.has_layers(None))
+            ):
+                world.fail(f"the download {download.name} is not {download.kind}")
         for process in node.executor.processes.values():
             recorded = state.runners.get(process.runner_id)
             if (

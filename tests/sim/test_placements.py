@@ -9,7 +9,6 @@ from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.events import By, InstanceCreated
 from exo_cli.engine.core.protocol.commands import DeleteInstance, MergePlacements, Submission
 from exo_cli.engine.core.scheduler import partition_merge, planner, rescheduler
-from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from exo_cli.engine.store.adapters import card_from_adapter_config
 from tests.sim.invariants import check_all
 from tests.sim.scenario import make_world
@@ -143,7 +142,6 @@ def discard_changes_of_the_losing_side(patch):
 
 def keep_runners_of_replaced_instances(patch):
     patch.setattr(planner.LocalRunner, "is_placed", lambda runner, state: True)
-    patch.setattr(Reconciler, "report_missing_runners", lambda *_: [])  # A rejected report would also end them.
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from contextlib import nullcontext
 
 import pytest
 
-from exo_cli.engine.core.protocol.commands import ReportNode
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from tests.sim.invariants import check_all
@@ -136,8 +135,6 @@ def test_losing_side_of_a_partition_keeps_the_shared_history():
 @pytest.mark.parametrize("reports_again", [True, False])
 def test_runner_restarted_under_a_lone_master_is_reported_again(monkeypatch, crash_seconds, reports_again):
     """The node hears nothing and elects itself, while its peer keeps it as a member."""
-    if not reports_again:
-        monkeypatch.setattr(Reconciler, "report_rolled_back_runners", lambda *_: [])
     world = make_world(1, n_nodes=2)
     for node in world.nodes.values():
         node.start()
@@ -150,6 +147,8 @@ def test_runner_restarted_under_a_lone_master_is_reported_again(monkeypatch, cra
     executor.crash(*executor.processes.values())
     world.run(38.0)
     world.partitions.clear()
+    if not reports_again:
+        monkeypatch.setattr(Reconciler, "list_differences", lambda *_: [])
     world.run(60.0)
     with nullcontext() if reports_again else pytest.raises(InvariantViolationError, match="is Ready, but the state"):
         check_all(world, clients)
@@ -158,8 +157,6 @@ def test_runner_restarted_under_a_lone_master_is_reported_again(monkeypatch, cra
 @pytest.mark.parametrize("reports_missing", [True, False])
 def test_runner_that_started_under_a_lone_master_is_reported(monkeypatch, reports_missing):
     """The node hears nothing after a placement, and its runner is up only once the node has elected itself."""
-    if not reports_missing:
-        monkeypatch.setattr(Reconciler, "report_missing_runners", lambda *_: [])
     world = make_world(1, n_nodes=2)
     for node in world.nodes.values():
         node.start()
@@ -176,6 +173,8 @@ def test_runner_that_started_under_a_lone_master_is_reported(monkeypatch, report
     clients.send(make_place_command(make_card("good"), nodes=("n1",)))
     world.run(24.0)
     world.partitions.clear()
+    if not reports_missing:
+        monkeypatch.setattr(Reconciler, "list_differences", lambda *_: [])
     world.run(50.0)
     with nullcontext() if reports_missing else pytest.raises(InvariantViolationError, match="but the state has None"):
         check_all(world, clients)
@@ -195,13 +194,3 @@ def test_master_is_elected_when_the_newest_log_is_on_a_sole_member_that_waits_fo
     cluster.run(20)
     assert [node.replica.is_member for node in (old_master, survivor)] == [True, True]
     assert old_master.replica.state.master == survivor.replica.state.master
-
-
-@pytest.mark.parametrize("index", [0, 1])
-def test_facts_are_reported_again_if_the_log_lost_them(index):
-    cluster = Cluster(2)
-    node = cluster.nodes[index]
-    stale = node.facts.model_copy(update={"cores": node.facts.cores + 1})
-    cluster.submit(ReportNode(node_id=node.name, incarnation=node.incarnation, facts=stale))
-    cluster.settle()
-    assert node.replica.state.nodes[node.name].facts == node.facts

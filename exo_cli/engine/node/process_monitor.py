@@ -8,7 +8,6 @@ import trio
 
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.health import Condition, ConditionKind
-from exo_cli.engine.core.protocol.commands import ReportRunner
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.conditions import ConditionBoard
@@ -99,9 +98,7 @@ class ProcessMonitor:
             yield self._board.build(ConditionKind.RUNNER_UNTRACKED, detail, subject=stray.runner_id)
         if not replica.has_current_state(trio.current_time()):
             return
-        queued_commands = (submission.command for submission in replica.follower.outbox)
-        ids_with_queued_status = {command.runner_id for command in queued_commands if isinstance(command, ReportRunner)}
         for kind, runner_id, detail in find_mismatches(replica.state, replica.node_id, self._runner_pids()):
-            if runner_id in ids_with_queued_status:
+            if runner_id in replica.reconciler.local.unlogged_runners:
                 continue  # The state is merely behind, because the master has not logged this runner's latest status.
             yield self._board.build(kind, detail, subject=runner_id)

@@ -21,8 +21,7 @@ async def test_download_for_a_deleted_instance_does_not_block_later_downloads(nu
     reconciler.local.downloading.add("model")
 
     async def enqueue(change):
-        for report in reconciler.downloads.handle_progress(change.progress, 0.0):
-            reconciler.settle_report(report, state)
+        reconciler.downloads.handle_progress(change.progress, 0.0)
 
     executor = ActionExecutor(
         nursery=nursery,

@@ -9,10 +9,10 @@ import sys
 import pytest
 import trio
 
-from exo_cli.engine.core.events import By, DeleteReason
+from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.instance import Placement
-from exo_cli.engine.core.protocol.commands import ReportRunner, Submission
+from exo_cli.engine.core.protocol.commands import ReportRunner
 from exo_cli.engine.core.protocol.instance_json import add_process_findings, paused_runner_items, runner_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import RunnerFailed
@@ -88,7 +88,7 @@ async def test_stale_state_is_no_mismatch(fault, mock_clock):
         replica.follower.link.head = replica.state.index + 1
     elif fault == "report does not arrive":
         report = ReportRunner(node_id="a", runner_id="i-0", attempt=0, status=RunnerFailed(error_message="killed"))
-        replica.follower.outbox.append(Submission(command_id="c", by=By(node="a"), command=report))
+        list(replica.reconciler.list_differences(replica.state, [report], 0.0))
     monitor = ProcessMonitor(replica, board, None, dict)
     for _ in range(CHECKS_TO_REPORT):
         await monitor.check()

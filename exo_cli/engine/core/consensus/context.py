@@ -1,7 +1,6 @@
 """State shared by the components of a replica. The context never calls back into them.
 
-The tentative state is the committed state plus the proposed records that are not yet durable. A report is a command in
-which a node tells the master its own status, such as its facts (hardware and addresses) or a runner's.
+The tentative state is the committed state plus the proposed records that are not yet durable.
 """
 
 from collections.abc import Iterable, Sequence
@@ -11,9 +10,7 @@ from exo_cli.engine.core.consensus.effects import Effects, Now, SendResponse
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.follower import Follower
 from exo_cli.engine.core.consensus.log import ReplicaLog
-from exo_cli.engine.core.consensus.reports import ReportTracker
 from exo_cli.engine.core.events import By, Event, Record
-from exo_cli.engine.core.protocol.commands import ReportDownload, ReportNode, ReportRunner
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Message
 from exo_cli.engine.core.reducer import apply
@@ -56,7 +53,6 @@ class ReplicaContext:
         previous_address = _find_previous_address(state, node_id, seeds)
         self.follower = Follower(address, facts, [*seeds, *member_addresses], state.index + 1, previous_address)
         self.reconciler = Reconciler(node_id)
-        self.reports = ReportTracker(f"r-{node_id}-{incarnation}")
         self.open_streams = 0
         self.fully_replicated_index = -1
         self.last_master_contact = float("-inf")
@@ -100,12 +96,6 @@ class ReplicaContext:
         node = self.state.nodes.get(self.node_id)
         return node is not None and node.incarnation == self.incarnation
 
-    @property
-    def has_queued_node_report(self) -> bool:
-        """Whether a report of this node's facts is on its way to the log."""
-        queued = (*self.follower.outbox, *self.reports.postponed)
-        return any(isinstance(submission.command, ReportNode) for submission in queued)
-
     def is_disabled(self, node_id: str, now: float) -> bool:
         """Return whether a node has a condition for which it counts as lost."""
         return self.conditions.is_disabled(node_id, self.state, now)
@@ -132,22 +122,6 @@ class ReplicaContext:
     def record_master_contact(self, now: float) -> None:
         """Reset the election timer."""
         self.last_master_contact = max(self.last_master_contact, now)
-
-    def set_fully_replicated_index(self, index: int) -> None:
-        """Record that every live node has the log up to `index`, and drop the reports it covers."""
-        self.fully_replicated_index = index
-        self.reports.discard_replicated(index)
-
-    def acknowledge_report(self, command_id: str, index: int | None) -> None:
-        """Record the log index at which the master committed a local report. None means that it was rejected."""
-        self.reports.acknowledge(command_id, -1 if index is None else index)
-        self.settle_reports()
-
-    def settle_reports(self) -> None:
-        """Tell the reconciler which runner and download reports were rejected or have reached the local state."""
-        for command in self.reports.take_settled(self.state.index):
-            if isinstance(command, ReportRunner | ReportDownload):
-                self.reconciler.settle_report(command, self.state)
 
     def propose(self, events: Iterable[Event], by: By, now: Now, effects: Effects) -> list[Record]:
         records = self.log.propose(events, by, now.at)

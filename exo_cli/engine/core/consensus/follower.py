@@ -110,12 +110,11 @@ class Follower:
         return now - self.link.master_seen_at <= MASTER_TIMEOUT_SECONDS
 
     def tick(self, now: Now, effects: Effects) -> None:
-        """Look for a master if none is reachable, and retry unacknowledged commands."""
+        """Look for a master if none is reachable."""
         master_timed_out = not self.hears_master(now.seconds)
         if (self.link.phase == "seeking" or master_timed_out) and now.seconds >= self._next_hello_at:
             known_addresses = [*self.link.seeds, *self.link.peers, self.link.master_address]
             self._send_next_hello([*known_addresses, *self.lost_addresses, *self.discovered_addresses], now, effects)
-        self.flush_outbox(now, effects)
 
     def probe_peers(self, now: Now, effects: Effects) -> None:
         """As master, send `Hello` to seed, lost and discovered addresses until each responds.
@@ -370,11 +369,10 @@ class Follower:
                 records.append(record)
         return self.reorder_buffer.offer(records)
 
-    def forward(self, submission: Submission, now: Now, effects: Effects) -> None:
+    def forward(self, submission: Submission) -> None:
         """Queue a command for the master, deduplicated by command ID."""
         if all(queued.command_id != submission.command_id for queued in self.outbox):
             self.outbox.append(submission)
-        self.flush_outbox(now, effects)
 
     def delay_submit(self, now: Now) -> None:
         self._next_submit_at = now.seconds + SUBMIT_RETRY_SECONDS

@@ -1,8 +1,5 @@
 """Handlers for published messages, responses and requests from peers.
 
-A *report* is a command that tells the master a node's own status. `MasterRole` submits reports in either role: on a
-follower, it forwards them. A *placement* is a request to keep a model running, and an *instance* is the running model.
-
 `context.follower.link` is this node's connection to the master. Its phase is "seeking" (no master), "joining" (awaiting
 a snapshot), "catching" (fetching the missing tail of the log) or "following" (caught up). `context.state.cluster_id` is
 the cluster in the local log. `context.cluster_id` is the same, or else the cluster that this node has begun to join.
@@ -30,7 +27,7 @@ from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.desired_state import desired_instances, placement_id_of
 from exo_cli.engine.core.events import By, DeleteReason, NodeJoined, Record
 from exo_cli.engine.core.ids import derive_id
-from exo_cli.engine.core.protocol.commands import ReportNode, Submission
+from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import (
     Ack,
     AddressUpdate,
@@ -66,7 +63,6 @@ class PeerMessageHandler:
     _master_role: MasterRole
     _proposals: PendingProposals
     _verified_index: int = -1  # where the state hash was last compared with the master's
-    _matched_term: int = -1  # the last term in which the local log was confirmed to match the master's
 
     def handle_message(self, envelope: Envelope, now: Now, effects: Effects) -> None:
         """Dispatch a published message: any node's `PeerHeartbeat`, or the master's `Heartbeat` or `LogBatch`."""
@@ -112,9 +108,9 @@ class PeerMessageHandler:
         if isinstance(body, Heartbeat):
             follower.handle_heartbeat(body, context.state.term, now, effects)
             if follower.link.log_matches:  # Otherwise the master's indexes may denote other records than ours.
-                context.set_fully_replicated_index(body.fully_replicated_index)
+                context.fully_replicated_index = body.fully_replicated_index
             self._verify_state_hash(body, effects)
-            self._check_own_membership(now, effects)
+            self._identity.stop_if_superseded(effects)
         elif follower.check_log_match(body.term, context.state.term, effects):
             records = follower.receive_records(body, effects)
             self._append_records(records, effects)
@@ -150,28 +146,16 @@ class PeerMessageHandler:
             case Snapshot() | LogTail() | SubmitResponse() if self._context.is_master:
                 pass  # this node has become master since it sent the request, so the response is obsolete
             case Snapshot():
-                self._install_snapshot(body, now, effects)
-            case LogTail():
-                self._append_tail(body, now, effects)
+                self._install_snapshot(body, effects)
+            case LogTail() if not self._election.is_stale(follower.link.term):
+                self._append_records(follower.receive_records(body, effects), effects)
+                self._identity.stop_if_superseded(effects)
             case VoteResponse() if response.envelope is not None:
                 self._election.handle_vote_response(response.envelope.source, body, now, effects)
             case SubmitResponse():
                 self._proposals.handle_master_response(body, now, effects)
-                follower.flush_outbox(now, effects)
             case _:
                 pass
-
-    def _append_tail(self, tail: LogTail, now: Now, effects: Effects) -> None:
-        """Resend lost reports, append the tail's records and ask to join. Ignore a master of an outdated term."""
-        follower = self._context.follower
-        master_term = follower.link.term
-        if self._election.is_stale(master_term):
-            return
-        # The master sends a tail only if it has every record of the local log.
-        self._resubmit_reports_to_new_master(last_shared_index=self._context.state.index, now=now, effects=effects)
-        records = follower.receive_records(tail, effects)
-        self._append_records(records, effects)
-        self._check_own_membership(now, effects)
 
     def _handle_welcome(self, welcome: Welcome, address: str, now: Now, effects: Effects) -> None:
         """Follow the master named in a `Welcome` if allowed. A master first steps down if the clusters should merge."""
@@ -201,17 +185,6 @@ class PeerMessageHandler:
         if (context.state.index < 0, context.node_id) < (rejection.details.get("fresh") is True, envelope.source):
             self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
 
-    def _resubmit_reports_to_new_master(self, last_shared_index: int, now: Now, effects: Effects) -> None:
-        """Once per term, resend the reports that the previous master may have acknowledged but never replicated.
-
-        The new master is known to have the log up to `last_shared_index`. Any report logged after that is resent.
-        """
-        link = self._context.follower.link
-        is_new_master = link.term != self._matched_term
-        if is_new_master and link.log_matches:
-            self._matched_term = link.term
-            self._transitions.resubmit_reports(last_shared_index, now, effects)
-
     def _follow_master(self, welcome: Welcome, sender_address: str, now: Now, effects: Effects) -> None:
         """Link to the master in a `Welcome`, then request its log tail, or a snapshot if it leads another cluster."""
         self._identity.clear_rejection()  # the sender did not reject this node's ID as a duplicate
@@ -233,7 +206,7 @@ class PeerMessageHandler:
         else:
             self._context.follower.request_snapshot(effects)
 
-    def _install_snapshot(self, snapshot: Snapshot, now: Now, effects: Effects) -> None:
+    def _install_snapshot(self, snapshot: Snapshot, effects: Effects) -> None:
         """Adopt the master's snapshot, or go back to seeking a master if the snapshot cannot be used.
 
         A snapshot cannot be used if it is invalid or from an older term. Nor can it be used if it would undo changes to
@@ -258,24 +231,20 @@ class PeerMessageHandler:
         if has_submitted_changes:
             self._context.follower.link.phase = "seeking"  # wait for a snapshot that includes those changes
             return
-        self._adopt_snapshot(snapshot, new_state, now, effects)
+        self._adopt_snapshot(snapshot, new_state, effects)
 
-    def _adopt_snapshot(self, snapshot: Snapshot, new_state: State, now: Now, effects: Effects) -> None:
-        """Replace the local state with the snapshot's `new_state`, and request the records after the snapshot.
-
-        The snapshot may lack some of this node's earlier status reports, so those are sent to the master again.
-        """
+    def _adopt_snapshot(self, snapshot: Snapshot, new_state: State, effects: Effects) -> None:
+        """Replace the local state with the snapshot's `new_state`, and request the records after the snapshot."""
         context = self._context
         old_state = context.state
         _journal_discarded_state(old_state, new_state, effects)
-        self._restore_state(new_state, snapshot.term, effects)
+        if old_state.cluster_id != new_state.cluster_id:
+            self._election.reset_vote(effects)
+        context.restore(new_state, snapshot.term)
+        effects.reset_log = context.build_header({"index": old_state.index, "term": old_state.term})
         # `repair` lets the local log keep the records that it shares with the master's. Two clusters share no records.
         effects.log_repair = snapshot.repair if old_state.cluster_id == new_state.cluster_id else None
         context.follower.link.log_matches = True
-        self._resubmit_reports_to_new_master(context.fully_replicated_index, now, effects)
-        # Reports that were already discarded cannot be resubmitted, so make new ones from the runners' status.
-        reports = context.reconciler.report_rolled_back_runners(new_state)
-        self._master_role.submit_reports(reports, now, effects)
         context.follower.request_tail(snapshot.term, effects)
 
     def _submit_placement_changes(self, snapshot: State, effects: Effects) -> bool:
@@ -295,22 +264,14 @@ class PeerMessageHandler:
         )
         return True
 
-    def _restore_state(self, state: State, term: int, effects: Effects) -> None:
-        """Adopt a snapshot's state and restart the log from it. Moving to another cluster also clears the vote."""
-        if self._context.state.cluster_id != state.cluster_id:
-            self._election.reset_vote(effects)
-        previous_position = {"index": self._context.state.index, "term": self._context.state.term}
-        self._context.restore(state, term)
-        effects.reset_log = self._context.build_header(previous_position)
-
     def subscribe_to_new_members(self, records: Iterable[Record], effects: Effects) -> None:
         for record in records:
             event = record.event
             if isinstance(event, NodeJoined) and event.node_id != self._context.node_id and event.facts.addresses:
                 effects.messages.append(Subscribe(event.facts.addresses[0], "gossip"))
 
-    def continue_catch_up(self, now: Now, effects: Effects) -> None:
-        """After an append, request more records, or join the cluster if the log has reached the master's head."""
+    def continue_catch_up(self, effects: Effects) -> None:
+        """After an append, request more records, unless the log has reached the master's head."""
         link = self._context.follower.link
         state = self._context.state
         if link.phase == "catching":
@@ -318,25 +279,7 @@ class PeerMessageHandler:
                 self._context.follower.request_tail(state.term, effects)
             else:
                 link.phase = "following"
-        self._check_own_membership(now, effects)
-
-    def _check_own_membership(self, now: Now, effects: Effects) -> None:
-        """Request a shutdown if a newer node has taken this node's ID. Independently, ask to join if that is due."""
         self._identity.stop_if_superseded(effects)
-        if self._should_ask_to_join(now):
-            self._master_role.report_node(now, effects)  # a non-member's `ReportNode` command is its request to join
-
-    def _should_ask_to_join(self, now: Now) -> bool:
-        """Return whether this node has caught up, has not joined or asked yet, and is healthy enough to be a member."""
-        context = self._context
-        if not context.follower.link.has_caught_up:
-            return False
-        has_asked = any(isinstance(submission.command, ReportNode) for submission in context.follower.outbox)
-        if context.is_member or has_asked:
-            return False
-        is_firewalled = context.conditions.is_firewalled(context.state, now.seconds)
-        has_disabling_fault = context.is_disabled(context.node_id, now.seconds)  # e.g. the log cannot be written
-        return not (is_firewalled or has_disabling_fault)
 
 
 def _journal_discarded_state(local: State, snapshot: State, effects: Effects) -> None:

@@ -6,11 +6,10 @@ the committed state. Each gets exactly one result: "committed", "refused", or "u
 
 A "member" is a node in the state's `nodes`. A "peer" is a node, member or not, whose heartbeats this node tracks.
 An "instance" is a running model. Its "placement" is the request to keep that model running, even after a node is lost.
-A "report" is a command that tells the master a node's own status. A "condition" is an impairment of a node or link.
 A "strict" cluster acknowledges a client's command only once a quorum has stored it.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
@@ -18,7 +17,7 @@ from exo_cli.engine.core.consensus.effects import CommandSubmitted, Effects, Jou
 from exo_cli.engine.core.consensus.lag_monitor import LagMonitor
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals, PendingRequest, rejected_result
-from exo_cli.engine.core.consensus.reports import failure_journal_entries
+from exo_cli.engine.core.consensus.reports import Reporter
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.health import Impact, impact_of
@@ -63,7 +62,10 @@ _GENERIC_OUTCOME = Outcome(index=-1, subject=None, changed="changed")
 class MasterRole:
     """Decides commands while this node is master, and forwards them to the master otherwise."""
 
-    def __init__(self, context: ReplicaContext, proposals: PendingProposals, progress: ProgressTracker) -> None:
+    def __init__(
+        self, context: ReplicaContext, proposals: PendingProposals, progress: ProgressTracker, reporter: Reporter
+    ) -> None:
+        self._reporter = reporter
         self._context = context
         self._proposals = proposals
         self._progress = progress
@@ -76,7 +78,6 @@ class MasterRole:
         self._drainer = DrainTracker()
         self._rescheduler = RescheduleTracker()
         self._next_write_test_at = float("-inf")  # when to append again if the log has become unwritable
-        self.reported_facts = context.facts  # this node's hardware and addresses, as of its last report
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
 
     def handle_client_command(self, request: CommandSubmitted, now: Now, effects: Effects) -> None:
@@ -87,7 +88,7 @@ class MasterRole:
         if self._context.is_master:
             self.decide(submission, now, effects)
         else:
-            self._context.follower.forward(submission, now, effects)
+            self._context.follower.forward(submission)
 
     def handle_forwarded_commands(self, submit: SubmitRequest, reply_to: object, now: Now, effects: Effects) -> None:
         """Decide a follower's batch of commands. The response is sent once all have results."""
@@ -98,25 +99,13 @@ class MasterRole:
         for submission in submit.submissions:
             self.decide(submission, now, effects)
 
-    def report_node(self, now: Now, effects: Effects) -> None:
-        """Report this node's incarnation and facts, to join the cluster or to update them."""
-        context = self._context
-        self.reported_facts = context.facts
-        report = ReportNode(node_id=context.node_id, incarnation=context.incarnation, facts=context.facts)
-        self.submit_reports([report], now, effects)
-
-    def submit_reports(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
-        """Decide or forward this node's reports. To keep their order, they wait behind any whose append failed."""
-        context = self._context
-        for command in commands:
-            effects.journal += failure_journal_entries(command, context.state)
-            submission = context.reports.add(command, By(node=context.node_id))
-            if context.reports.postponed:
-                context.reports.postpone(submission.command_id)
-            elif context.is_master:
-                self.decide(submission, now, effects)
-            else:
-                context.follower.forward(submission, now, effects)
+    def decide_outbox(self, now: Now, effects: Effects) -> None:
+        """Decide this node's reports, such as its join, and then the commands queued for the previous master."""
+        follower = self._context.follower
+        submissions = sorted(follower.outbox, key=lambda each: each.command_id not in self._reporter.in_flight)
+        follower.outbox = []
+        for submission in submissions:
+            self.decide(submission, now, effects)
 
     def decide(self, submission: Submission, now: Now, effects: Effects) -> None:
         """Reject a command or propose its events. An accepted command gets its result once the records are durable."""
@@ -319,7 +308,9 @@ class MasterRole:
 
     def _postpone_or_reject(self, command_id: str, error: str, effects: Effects) -> None:
         """Handle a command that could not be logged: retry a local report later, and reject anything else."""
-        if not self._context.reports.postpone(command_id):
+        if report := self._reporter.in_flight.get(command_id):
+            self._context.follower.outbox.append(report.submission)
+        else:
             rejection = Rejection("read_only", f"the log cannot be written: {error}", "df -h", ExitCode.FAILED)
             self._proposals.resolve(rejected_result(command_id, rejection), effects)
 

@@ -38,7 +38,7 @@ class ProgressTracker:
         follower_count = self.follower_count(now.seconds)
         if follower_count > 0:  # This node is master, and its term has begun. A master counts as its own follower.
             # The master heartbeat tells the followers how much of the log every member has, so update that index first.
-            context.set_fully_replicated_index(self._min_match_index())
+            context.fully_replicated_index = self._min_match_index()
             effects.messages.append(Publish("events", self._build_master_heartbeat()))
         unreachable = context.membership.unreachable_peers(context.state, context.node_id, now.seconds)
         heartbeat = PeerHeartbeat(

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import ClientResponse, Effects, JournalEntry, Now
+from exo_cli.engine.core.consensus.reports import Reporter
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import MAX_HINT_CHARS, CommandResult, ErrorResponse, SubmitResponse
@@ -31,8 +32,9 @@ class PendingRequest:
 class PendingProposals:
     """Matches command results to pending requests, and responds to each request exactly once."""
 
-    def __init__(self, context: ReplicaContext) -> None:
+    def __init__(self, context: ReplicaContext, reporter: Reporter) -> None:
         self._context = context
+        self._reporter = reporter
         self._pending: list[PendingRequest] = []
         self._result_cache: dict[str, tuple[object, ...]] = {}  # by command ID; see `_pack_result`
 
@@ -46,8 +48,7 @@ class PendingProposals:
 
     def resolve(self, result: CommandResult, effects: Effects) -> None:
         """Deliver a command's result to every request waiting for it, and cache it for retries."""
-        # The command may be one of this node's own status reports, which are tracked until the master answers them.
-        self._context.acknowledge_report(result.command_id, result.index)
+        self._reporter.acknowledge(result)
         if result.refusal is None or result.refusal.code not in _TRANSIENT_CODES:
             self._result_cache[result.command_id] = _pack_result(result)
         if len(self._result_cache) > MAX_CACHED_RESULTS:
@@ -76,7 +77,7 @@ class PendingProposals:
             if rejection is not None:
                 effects.journal.append(JournalEntry("refused", {"code": rejection.code, "reason": rejection.reason}))
             is_master_log_unwritable = rejection is not None and rejection.code == "read_only"
-            if is_master_log_unwritable and self._context.reports.is_pending(result.command_id):
+            if is_master_log_unwritable and result.command_id in self._reporter.in_flight:
                 follower.delay_submit(now)  # This is one of this node's status reports, so retry it later.
             elif result.status != "unknown":
                 resolved_ids.add(result.command_id)

@@ -2,8 +2,6 @@
 
 It dispatches inputs to the election, master, follower, failure detector and reconciler components. The caller must
 execute effects in the field order of `Effects`, so that no event is visible before it is durable.
-
-A node's "facts" are its hardware and addresses, and a "report" is a command that tells the master a node's own status.
 """
 
 from collections.abc import Sequence
@@ -43,6 +41,7 @@ from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals, rejected_result
+from exo_cli.engine.core.consensus.reports import Reporter
 from exo_cli.engine.core.consensus.roaming import AddressAnnouncer
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.events import Record
@@ -53,10 +52,9 @@ from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.topology import NodeFacts, is_significant_change
+from exo_cli.engine.core.topology import NodeFacts
 
 APPEND_RETRY_SECONDS = 1.0
-FACTS_CHECK_SECONDS = 5.0
 
 
 class Replica:
@@ -79,18 +77,19 @@ class Replica:
         """
         self.context = context = ReplicaContext(node_id, incarnation, address, facts, state, version, seeds)
         self.progress = ProgressTracker(context)
-        self.proposals = PendingProposals(context)
-        self.master_role = MasterRole(context, self.proposals, self.progress)
+        self.reporter = Reporter(context)
+        self.proposals = PendingProposals(context, self.reporter)
+        self.master_role = MasterRole(context, self.proposals, self.progress, self.reporter)
         self.transitions = RoleTransitions(context, self.master_role, self.proposals, self.progress)
         self.identity = IdentityGuard(context)
-        self.announcer = AddressAnnouncer(context, self.master_role)
+        self.announcer = AddressAnnouncer(context)
         self.merger = ClusterMerger(context, self.transitions, seeds)
         self.election = Election(context, self.identity, self.transitions, self.progress, last_vote or Vote())
         self.request_handler = PeerRequestHandler(context, self.election, self.identity, self.merger, self.master_role)
         self.message_handler = PeerMessageHandler(
             context, self.election, self.identity, self.merger, self.transitions, self.master_role, self.proposals
         )
-        self._next_retry_at = self._next_facts_check_at = float("-inf")
+        self._next_retry_at = float("-inf")
 
     @property
     def node_id(self) -> str:
@@ -165,6 +164,7 @@ class Replica:
         else:
             peer_addresses = self.membership.peer_addresses(self.state, self.node_id).values()
             effects.messages += [Subscribe(address, "gossip") for address in peer_addresses]
+        self._reconcile(now, effects)
         return effects
 
     def step(self, event: Input, now: Now) -> Effects:
@@ -189,15 +189,11 @@ class Replica:
                 reports = self.reconciler.handle_runner_status(
                     event.runner_id, event.attempt, event.status, now.seconds
                 )
-                self.master_role.submit_reports(reports, now, effects)
+                self.reporter.add(reports, now, effects)
             case DownloadChanged():
-                self.master_role.submit_reports(
-                    self.reconciler.downloads.handle_progress(event.progress, now.seconds), now, effects
-                )
+                self.reporter.add(self.reconciler.downloads.handle_progress(event.progress, now.seconds), now, effects)
             case FactsChanged():
                 self.context.set_facts(self.announcer.with_current_address(event.facts))
-                if self.is_member and is_significant_change(self.master_role.reported_facts, self.facts):
-                    self.master_role.report_node(now, effects)
             case ConditionsChanged():
                 self.context.conditions.set_reported(event.conditions, self.state, now)
             case AddressChanged():
@@ -207,7 +203,7 @@ class Replica:
             case TaskCancelled():
                 effects.actions += self.reconciler.cancel_task(event.task_id)
             case TaskEnded():
-                self.master_role.submit_reports(self.reconciler.finish_task(event.task), now, effects)
+                self.reporter.add(self.reconciler.finish_task(event.task), now, effects)
             case PeersDiscovered() | PeersRestored():
                 self.merger.update_peers(event)
             case _:
@@ -221,10 +217,20 @@ class Replica:
             result = rejected_result(request.submission.command_id, rejection)
             effects.responses.append(ClientResponse(request.reply_to, result))
         else:
+            self._report(now, effects)  # A node that has just taken over must join first.
             self.master_role.handle_client_command(request, now, effects)
 
+    def _report(self, now: Now, effects: Effects) -> None:
+        """Compare this node with the log, and submit the outbox."""
+        self.reporter.report_differences(now, effects)
+        if not self.is_master:
+            self.follower.flush_outbox(now, effects)
+        elif self.context.term_started and now.seconds >= self._next_retry_at:
+            self.master_role.decide_outbox(now, effects)
+
     def _reconcile(self, now: Now, effects: Effects) -> None:
-        """Add the actions that bring the local tasks, downloads and runners in line with the committed state."""
+        """Add the reports and actions that bring this node and the committed state in line with each other."""
+        self._report(now, effects)
         # The master unloads idle instances, so it must learn at once when one becomes busy or idle.
         if not self.is_master and self.reconciler.busy_instances != self.progress.reported_busy_instances:
             self.progress.publish_heartbeats(now, effects)
@@ -249,15 +255,11 @@ class Replica:
         self.merger.tick(now, effects)
         self.announcer.tick(now, effects)
 
-        self._repair_logged_facts(now, effects)
-        due_reports = self.reconciler.tick(now.seconds)
-        self.master_role.submit_reports(due_reports, now, effects)
-        if self.is_member:
-            missing_reports = self.reconciler.report_missing_runners(self.state)
-            self.master_role.submit_reports(missing_reports, now, effects)
-
+        self.reporter.add(self.reconciler.tick(now.seconds), now, effects)
         if self.is_master:
-            self._retry_failed_appends(now, effects)
+            if not self.context.term_started and now.seconds >= self._next_retry_at:
+                self.transitions.propose_term_start(now, effects)
+            self._report(now, effects)  # Maintenance must see that this master has joined.
             self.master_role.tick(now, effects)
             self.follower.probe_peers(now, effects)
         else:
@@ -266,33 +268,6 @@ class Replica:
         self.proposals.expire(now, effects)
         if now.seconds >= self.progress.next_heartbeat_at:
             self.progress.publish_heartbeats(now, effects)
-
-    def _repair_logged_facts(self, now: Now, effects: Effects) -> None:
-        """Periodically report this node's facts again if the logged ones differ, as after a partition heals."""
-        context = self.context
-        if now.seconds < self._next_facts_check_at:
-            return
-        self._next_facts_check_at = now.seconds + FACTS_CHECK_SECONDS
-        if self.is_master and not context.term_started:
-            return  # A master can log a report only after it has proposed the first record of its term.
-        if not self.is_master and self.follower.link.phase != "following":
-            return  # In any other phase, this follower has not caught up with the master's log.
-        if not self.is_member:
-            return  # The log has no facts from this run of the node yet.
-        if context.has_queued_node_report:
-            return  # That report will replace the logged facts.
-        logged_facts = self.state.nodes[self.node_id].facts
-        if is_significant_change(logged_facts, self.facts):
-            self.master_role.report_node(now, effects)
-
-    def _retry_failed_appends(self, now: Now, effects: Effects) -> None:
-        """Propose the start of the term and the postponed reports again, once the retry delay has passed."""
-        if now.seconds < self._next_retry_at:
-            return
-        if not self.context.term_started:
-            self.transitions.propose_term_start(now, effects)
-        for submission in self.context.reports.take_postponed():
-            self.master_role.decide(submission, now, effects)
 
     # Log ---------------------------------------------------------------------------------------------------------
 
@@ -304,8 +279,7 @@ class Replica:
         if self.is_master:
             self.master_role.publish_committed(records, now, effects)
             return
-        self.context.settle_reports()  # This node's own reports among these records are no longer in flight.
-        self.message_handler.continue_catch_up(now, effects)
+        self.message_handler.continue_catch_up(effects)
         # Before it answers a client, the master waits for a majority of voters to store the records. A master that is
         # the only voter waits for any follower. In both cases, tell the master at once that this node has the records.
         is_master_only_voter = len(self.state.voters) == 1

@@ -1,107 +1,116 @@
-"""A node's reports of its own status to the master, retained until every live node has logged them.
+"""Keep the log in line with this node: compare its facts, runners, downloads and tasks, and report each difference.
 
-A report is "pending" until the master answers, then "acknowledged" at a log index. It is "settled" once the local state
-has reached that index and `take_settled` has returned it.
+The comparison follows every input, so it does not matter whether the node changed, or a report was lost, rolled back
+or wrong. What it cannot see is history (a failure, a finished task), which the reconciler hands over as it happens.
 """
 
+from collections import deque
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from math import inf
 
-from exo_cli.engine.core.consensus.effects import JournalEntry
+from exo_cli.engine.core.consensus.context import ReplicaContext
+from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now
+from exo_cli.engine.core.consensus.follower import SUBMIT_RETRY_SECONDS
 from exo_cli.engine.core.events import By, DownloadKind
-from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, Submission
+from exo_cli.engine.core.protocol.commands import (
+    Command,
+    ReportDownload,
+    ReportNode,
+    ReportRunner,
+    ReportTask,
+    Submission,
+)
+from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.runners import RunnerFailed
-from exo_cli.engine.core.state import State
-
-MAX_SETTLED_REPORTS = 1024
-"""Bounds the retained reports, which would otherwise accumulate while a live node is not replicating."""
+from exo_cli.engine.core.state import MAX_OUTCOMES, State
+from exo_cli.engine.core.topology import is_significant_change
 
 
-class ReportTracker:
-    """Retains this node's reports, in order, until every live node has replicated them.
+@dataclass(slots=True)
+class _Report:
+    """A report, which is in flight until the local state has reached `index` and the clock `retry_at`."""
 
-    A lost master may take its log tail with it, so acknowledged reports can be resubmitted: delivery is at least once.
-    """
+    submission: Submission
+    retry_at: float
+    index: float = inf
 
-    def __init__(self, prefix: str) -> None:
-        """Use command IDs of the form `prefix-1`, `prefix-2` and so on."""
-        self.postponed: list[Submission] = []  # Reports that could not be appended to the log and await a retry.
-        self._prefix = prefix
+
+class Reporter:
+    """Puts this node's reports in its outbox, and tracks those in flight, which the comparison takes as logged."""
+
+    def __init__(self, context: ReplicaContext) -> None:
+        self._context = context
         self._count = 0
-        # The next three tables are keyed by command ID.
-        self._submissions: dict[str, Submission] = {}  # Every retained report.
-        self._acknowledged_indexes: dict[str, int] = {}  # The log index at which the master committed a report.
-        self._settled: dict[str, None] = {}  # An ordered set of the reports that are in the local state, oldest first.
+        self._recipient: tuple[str, bool, int] | None = None
+        self.in_flight: dict[str, _Report] = {}
+        # A lost master may take these with it. The log deduplicates only the last `MAX_OUTCOMES` commands.
+        self._unreplicated_tasks = deque[_Report](maxlen=MAX_OUTCOMES)
 
-    def add(self, command: Command, by: By) -> Submission:
-        self._count += 1
-        submission = Submission(command_id=f"{self._prefix}-{self._count}", by=by, command=command)
-        self._submissions[submission.command_id] = submission
-        return submission
+    def add(self, commands: Iterable[Command], now: Now, effects: Effects) -> None:
+        context = self._context
+        for command in commands:
+            effects.journal += failure_journal_entries(command, context.state)
+            self._count += 1
+            command_id = f"r-{context.node_id}-{context.incarnation}-{self._count}"
+            submission = Submission(command_id=command_id, by=By(node=context.node_id), command=command)
+            self.in_flight[command_id] = _Report(submission, now.seconds + SUBMIT_RETRY_SECONDS)
+            context.follower.outbox.append(submission)
 
-    def is_pending(self, command_id: str) -> bool:
-        return command_id in self._submissions and command_id not in self._acknowledged_indexes
+    def acknowledge(self, result: CommandResult) -> None:
+        """Record the master's answer. A report that changed nothing keeps its delay, or it could repeat in a loop."""
+        if report := self.in_flight.get(result.command_id):
+            report.index = -1 if result.index is None else result.index
+            if result.changed == "changed":
+                report.retry_at = -inf
 
-    def acknowledge(self, command_id: str, index: int) -> None:
-        """Record the log index at which a report was committed, or -1 if it was rejected."""
-        if command_id in self._submissions:
-            self._acknowledged_indexes[command_id] = index
+    def report_differences(self, now: Now, effects: Effects) -> None:
+        """Report whatever the log would still get wrong about this node after the reports in flight."""
+        context = self._context
+        self._update_in_flight(now)
+        in_flight = [report.submission.command for report in self.in_flight.values()]
+        reported_facts = [command.facts for command in in_flight if isinstance(command, ReportNode)]
+        if context.is_member:
+            logged_facts = reported_facts[-1] if reported_facts else context.state.nodes[context.node_id].facts
+            are_facts_due = logged_facts != context.facts and is_significant_change(logged_facts, context.facts)
+        else:
+            are_facts_due = not reported_facts and self._may_join(now)
+        if are_facts_due:
+            report = ReportNode(node_id=context.node_id, incarnation=context.incarnation, facts=context.facts)
+            self.add([report], now, effects)
+        if context.is_member:
+            self.add(context.reconciler.list_differences(context.state, in_flight, now.seconds), now, effects)
 
-    def take_settled(self, state_index: int) -> list[Command]:
-        """Mark as settled, and return, the reports newly acknowledged at or below the local `state_index`."""
-        settled_ids = [
-            command_id
-            for command_id, index in self._acknowledged_indexes.items()
-            if index <= state_index and command_id not in self._settled
-        ]
-        for command_id in settled_ids:
-            self._settled[command_id] = None
-        commands = [self._submissions[command_id].command for command_id in settled_ids]
-        self._remove(list(self._settled)[:-MAX_SETTLED_REPORTS])  # Keep only the newest.
-        return commands
+    def _update_in_flight(self, now: Now) -> None:
+        """Forget the reports that have arrived. A new master gets the others again, ahead of any other command."""
+        context = self._context
+        tasks = self._unreplicated_tasks
+        term = context.log.term if context.is_master else context.follower.link.term
+        if (recipient := (context.cluster_id, context.is_master, term)) != self._recipient:
+            self._recipient = recipient
+            submissions = [report.submission for report in (*tasks, *self.in_flight.values())]
+            self.in_flight = {each.command_id: _Report(each, retry_at=-inf) for each in submissions}
+            tasks.clear()
+            context.fully_replicated_index = -1
+            others = (each for each in context.follower.outbox if each.command_id not in self.in_flight)
+            context.follower.outbox = [*submissions, *others]
+        for command_id, report in list(self.in_flight.items()):
+            if report.index > context.state.index or report.retry_at > now.seconds:
+                break
+            del self.in_flight[command_id]
+            if isinstance(report.submission.command, ReportTask):
+                tasks.append(report)
+        while tasks and tasks[0].index <= context.fully_replicated_index:
+            tasks.popleft()
 
-    def discard_replicated(self, index: int) -> None:
-        """Drop the settled reports up to `index`, which every live node has."""
-        replicated = (key for key, logged_index in self._acknowledged_indexes.items() if logged_index <= index)
-        self._remove([command_id for command_id in replicated if command_id in self._settled])
-
-    def unsettle_runner_reports(self, after_index: int) -> list[ReportRunner]:
-        """Take back the "settled" mark of the runner reports logged beyond `after_index`, and return those reports.
-
-        A settled report counts as delivered. A new master may lack these reports, so they must be delivered again.
-        """
-        later_ids = {command_id for command_id, index in self._acknowledged_indexes.items() if index > after_index}
-        reports: list[ReportRunner] = []
-        for command_id in list(self._settled):
-            command = self._submissions[command_id].command
-            if command_id in later_ids and isinstance(command, ReportRunner):
-                del self._settled[command_id]
-                reports.append(command)
-        return reports
-
-    def reopen_after(self, after_index: int) -> list[Submission]:
-        """Drop the acknowledgments beyond `after_index`, and return all pending reports in order."""
-        reopened_ids = [command_id for command_id, index in self._acknowledged_indexes.items() if index > after_index]
-        for command_id in reopened_ids:
-            del self._acknowledged_indexes[command_id]
-        return [
-            entry for command_id, entry in self._submissions.items() if command_id not in self._acknowledged_indexes
-        ]
-
-    def postpone(self, command_id: str) -> bool:
-        """Queue a report for retry after a failed append. Return False if it is not tracked."""
-        if command_id in self._submissions:
-            self.postponed.append(self._submissions[command_id])
-        return command_id in self._submissions
-
-    def take_postponed(self) -> list[Submission]:
-        postponed = self.postponed
-        self.postponed = []
-        return postponed
-
-    def _remove(self, command_ids: Iterable[str]) -> None:
-        for command_id in command_ids:
-            for table in (self._submissions, self._acknowledged_indexes, self._settled):
-                table.pop(command_id, None)
+    def _may_join(self, now: Now) -> bool:
+        """A master joins as its term starts. A follower must have caught up, and be healthy enough to stay."""
+        context = self._context
+        if context.is_master:
+            return context.state.term != context.log.term
+        if not context.follower.link.has_caught_up or context.is_disabled(context.node_id, now.seconds):
+            return False
+        return not context.conditions.is_firewalled(context.state, now.seconds)
 
 
 def failure_journal_entries(command: Command, state: State) -> Iterator[JournalEntry]:

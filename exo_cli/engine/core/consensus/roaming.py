@@ -8,7 +8,6 @@ A ring is the cycle of connections between the runners (ranks) of a split model.
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Subscribe
-from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.protocol.messages import AddressUpdate, Envelope
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.scheduler.planner import LocalRunner
@@ -21,9 +20,8 @@ ANNOUNCE_INTERVAL_SECONDS = 1.0
 class AddressAnnouncer:
     """Switches this node to a new address, and from then on announces it to every member that does not hear it."""
 
-    def __init__(self, context: ReplicaContext, master_role: MasterRole) -> None:
+    def __init__(self, context: ReplicaContext) -> None:
         self._context = context
-        self._master_role = master_role
         self._next_announce_at = float("inf")  # Stay idle until the first address change.
         # The network interface is stored because the node's facts stop listing it once the address disappears.
         self._advertised_interface: str | None = None
@@ -121,15 +119,6 @@ class AddressAnnouncer:
         for address in targets:
             if address != context.address:
                 follower.send_once(address, AddressUpdate(address=context.address), effects)
-        self._report_address(now, effects)
-
-    def _report_address(self, now: Now, effects: Effects) -> None:
-        """Have the master log this member's address, unless it has done so or a report is already on its way."""
-        context = self._context
-        if not context.is_member or context.has_queued_node_report:
-            return
-        if context.state.nodes[context.node_id].facts.addresses != context.facts.addresses:
-            self._master_role.report_node(now, effects)
 
 
 def handle_address_update(context: ReplicaContext, envelope: Envelope, address: str, effects: Effects) -> None:

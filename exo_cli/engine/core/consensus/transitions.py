@@ -10,7 +10,6 @@ from exo_cli.engine.core.consensus.proposals import PendingProposals
 from exo_cli.engine.core.consensus.terms import next_epoch_term
 from exo_cli.engine.core.events import By, MajorityRequired, TermStarted, VotersChanged
 from exo_cli.engine.core.ids import derive_id
-from exo_cli.engine.core.protocol.commands import Submission
 
 
 @dataclass(eq=False)
@@ -28,7 +27,7 @@ class RoleTransitions:
     _suspended_term: int | None = None
 
     def become_master(self, term: int, now: Now, effects: Effects, *, sole_voter: bool = False) -> None:
-        """Start a term as master and decide all pending commands. `sole_voter` removes the other voters."""
+        """Start a term as master. `sole_voter` removes the other voters."""
         context = self._context
         if not context.is_master:
             context.master_since_term = self._choose_master_since_term(term, sole_voter)
@@ -41,18 +40,8 @@ class RoleTransitions:
         context.membership.track(peers, now.seconds)
         effects.messages += [Subscribe(address, "gossip") for address in peers.values()]
         self.propose_term_start(now, effects)
-        self._decide_pending_commands(now, effects)
-
-    def _decide_pending_commands(self, now: Now, effects: Effects) -> None:
-        """As the new master, accept or reject each of this node's commands that was waiting for the previous master."""
-        context = self._context
-        # The previous master may have acknowledged commands that never reached this log. Those count as waiting too.
+        # The previous master may have acknowledged commands that never reached this log.
         self._proposals.discard_results_after(context.state.index)
-        reports = self._collect_reports_to_resubmit(after_index=context.state.index)
-        unique_submissions = {submission.command_id: submission for submission in (*reports, *context.follower.outbox)}
-        context.follower.outbox = []
-        for submission in unique_submissions.values():
-            self._master_role.decide(submission, now, effects)
 
     def _choose_master_since_term(self, term: int, is_unelected: bool) -> int:
         """Return the term since which this node claims to be master. The lower claim wins a tie between two masters."""
@@ -85,7 +74,6 @@ class RoleTransitions:
             else:
                 reason = "--strict only applies when creating a cluster"
                 effects.journal.append(JournalEntry("not strict", {"why": reason}))
-        self._master_role.report_node(now, effects)
 
     def step_down(self, address: str, now: Now, effects: Effects) -> None:
         """Become a follower and look for the new master, starting at `address` if it is not empty."""
@@ -95,15 +83,9 @@ class RoleTransitions:
         context.record_master_contact(now.seconds)  # Restart the election timer, to avoid campaigning at once.
         peers = context.membership.peer_addresses(context.state, context.node_id)
         context.follower.step_down(peers.values(), next_index=context.state.index + 1)  # Start seeking a master.
-        self._hand_over_unfinished_commands(effects)
-        context.follower.contact_master(address, effects)
-
-    def _hand_over_unfinished_commands(self, effects: Effects) -> None:
-        """Leave each unanswered command to the next master. Peers get a rejection, so that they retry there."""
-        self._context.reports.postponed = []  # These reports stay tracked, and `resubmit_reports` will send them.
         self._master_role.step_down()
-        commands_of_local_clients = self._proposals.step_down(effects)
-        self._context.follower.outbox = commands_of_local_clients
+        context.follower.outbox = self._proposals.step_down(effects)
+        context.follower.contact_master(address, effects)
 
     def step_down_after_suspend(self, now: Now, effects: Effects) -> None:
         """Step down after this machine has slept, because another node may have become master meanwhile."""
@@ -112,17 +94,3 @@ class RoleTransitions:
         # Each `Hello` handshake reports this count, which must not include the followers from before the sleep.
         context.follower.follower_count = 0
         self.step_down(address="", now=now, effects=effects)  # The new master's address is not known.
-
-    def resubmit_reports(self, after_index: int, now: Now, effects: Effects) -> None:
-        """Send a new master the reports it may lack beyond `after_index`, ahead of other queued commands."""
-        follower = self._context.follower
-        reports = {submission.command_id: submission for submission in self._collect_reports_to_resubmit(after_index)}
-        other_commands = (submission for submission in follower.outbox if submission.command_id not in reports)
-        follower.outbox = [*reports.values(), *other_commands]
-        follower.flush_outbox(now, effects)
-
-    def _collect_reports_to_resubmit(self, after_index: int) -> list[Submission]:
-        """Mark the reports logged beyond `after_index` as unacknowledged, and return all pending reports."""
-        for report in self._context.reports.unsettle_runner_reports(after_index):
-            self._context.reconciler.unsettle_report(report)
-        return self._context.reports.reopen_after(after_index)

@@ -10,7 +10,6 @@ cluster state, which lags behind. A rank's ring endpoint is the address at which
 
 When an instance loses a node, the master may pause it: the instance and its runners are removed from the state, but the
 surviving processes stay loaded. If the node returns, the master resumes the instance by creating it again.
-The master rejects the reports of a runner that it does not know, which includes every runner during a pause.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -93,11 +92,10 @@ class LocalRunner:
     Attributes:
         status: None until the process first reports.
         pending_command: A command that was sent to the runner and has not taken effect yet.
-        unacked_reports: The number of its status reports that the master has not acknowledged.
-        is_unknown: The master rejected all its reports, e.g. because its instance was lost and immediately replaced.
+        differs_since: Since when its status has differed from the logged one.
         group_attempts: The attempt of each sibling that it was told to connect to.
         ring_endpoint: Where it listens for other ranks. The state forgets this during a pause.
-        was_paused: Whether this node has seen its instance paused, during which the master rejects its reports.
+        was_paused: Whether this node has seen its instance paused.
     """
 
     runner_id: str
@@ -105,8 +103,7 @@ class LocalRunner:
     attempt: int
     status: RunnerStatus | None = None
     pending_command: str | None = None
-    unacked_reports: int = 0
-    is_unknown: bool = False
+    differs_since: float = inf
     group_attempts: dict[str, int | None] = field(default_factory=dict[str, int | None])
     forwarded: set[str] = field(default_factory=set[str])
     cancelled: set[str] = field(default_factory=set[str])
@@ -170,11 +167,13 @@ class LocalRunner:
 
 @dataclass(slots=True)
 class LocalState:
-    """A node's unreplicated state: runner processes, active downloads and backoff timers."""
+    """A node's unreplicated state: runner processes, active downloads, reports in flight and backoff timers."""
 
     node_id: str
     runners: dict[str, LocalRunner] = field(default_factory=dict[str, LocalRunner])
     downloading: set[str] = field(default_factory=set[str])
+    unlogged_runners: set[str] = field(default_factory=set[str])
+    unlogged_downloads: set[str] = field(default_factory=set[str])
     download_backoff: KeyedBackoff = field(default_factory=KeyedBackoff)
     start_backoff: KeyedBackoff = field(default_factory=KeyedBackoff)
 
@@ -275,31 +274,20 @@ def _should_shut_down(view: PlannerView, runner: LocalRunner) -> bool:
     """Return whether a runner must stop, either permanently or to be restarted."""
     if not runner.is_placed(view.state):  # The instance was deleted or paused. A paused runner stays loaded.
         return not runner.is_paused(view.state)
-    if runner.is_unknown and not runner.is_resumed(view.state):
-        return True  # The master does not know this runner, and no recent pause explains that.
     if isinstance(runner.status, RunnerFailed):
-        return _may_remove_failed_runner(view.state, runner)
+        if runner.runner_id in view.local.unlogged_runners:
+            return False  # Whether the failure blocks a restart is known only once the report is logged.
+        # The runner whose failure blocks restarts stays visible, without a process, for as long as it blocks them.
+        failures = view.state.failures.get(runner.instance.instance_id)
+        return not (failures and failures.blocks_restart and failures.runner_id == runner.runner_id)
     sibling_ids = [sibling_id for sibling_id in runner.instance.runner_ids if sibling_id != runner.runner_id]
     has_failed_sibling = any(view.runner_status(sibling_id) == "RunnerFailed" for sibling_id in sibling_ids)
     if has_failed_sibling or any(_has_sibling_left(view.state, runner, sibling_id) for sibling_id in sibling_ids):
         return True  # The ranks must form a new process group.
-    return _should_restart_healthy_runner(view, runner)
-
-
-def _should_restart_healthy_runner(view: PlannerView, runner: LocalRunner) -> bool:
     logged_runner = view.state.runners.get(runner.runner_id)
     if logged_runner is None or logged_runner.attempt != runner.attempt:
         return False  # The log says nothing about this process yet.
     return _is_restart_requested(logged_runner) or _has_better_ring_link(view, runner, logged_runner)
-
-
-def _may_remove_failed_runner(state: State, runner: LocalRunner) -> bool:
-    if runner.unacked_reports:
-        return False  # Whether the failure blocks a restart is known only once the report is logged.
-    failures = state.failures.get(runner.instance.instance_id)
-    # The runner whose failure blocks restarts stays visible, without a process, for as long as it blocks them.
-    stays_visible = failures is not None and failures.blocks_restart and failures.runner_id == runner.runner_id
-    return not stays_visible
 
 
 def _has_better_ring_link(view: PlannerView, runner: LocalRunner, logged_runner: Runner) -> bool:
@@ -377,7 +365,7 @@ def _download_model(view: PlannerView) -> Iterator[Action]:
             continue
         instance_id = runner.instance.instance_id
         model_id = view.missing_model(runner.instance, view.local.node_id)
-        if model_id is None or model_id in view.local.downloading:
+        if model_id is None or model_id in view.local.downloading | view.local.unlogged_downloads:
             continue
         # Check the backoff before anything is logged, so that a failing download cannot flood the log.
         if view.local.download_backoff.may_proceed(model_id, view.now):
@@ -393,20 +381,12 @@ def _connect_group(view: PlannerView) -> Iterator[Action]:
         is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
         if not is_idle or runner.shard.world_size == 1:
             continue
-        if _is_status_unlogged(view.state, runner) or _has_sibling_in_stale_group(view, runner):
+        if runner.runner_id in view.local.unlogged_runners or _has_sibling_in_stale_group(view, runner):
             continue
         statuses = view.statuses(runner.instance)
         are_all_ranks_ready = all(status in _FORMING_STATUSES for status in statuses)
         if are_all_ranks_ready and _is_turn_to_connect(runner, statuses):
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
-
-
-def _is_status_unlogged(state: State, runner: LocalRunner) -> bool:
-    """Return whether the master has yet to log a runner's status. The other ranks need the ring endpoint in it."""
-    if runner.unacked_reports > 0:
-        return True
-    # A pause erases the logged status, so a runner that has resumed must report its status again.
-    return runner.is_resumed(state) and runner.runner_id not in state.runners
 
 
 def _is_turn_to_connect(runner: LocalRunner, statuses: Sequence[str | None]) -> bool:

@@ -1,23 +1,27 @@
 """Reconciliation of this node's runners, downloads and tasks with the cluster state.
 
-Local status changes become reports to the master, and the planner turns the committed state into local actions. A
-report is settled once the master has acknowledged it and the local state reflects the result. A runner is the process
-of one rank, and its attempt number changes when it restarts.
-
-When an instance loses a node, the master may pause it: the instance and its runners are removed from the state, but the
-surviving processes stay loaded. If the node returns, the master resumes the instance by creating it again.
-The master rejects the reports of a runner that it does not know, which includes every runner during a pause.
+Where the state is wrong about this node, the result is a report. Where the node has yet to do what the state asks,
+it is an action of the planner.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
 from exo_cli.engine.core.events import DeleteReason, DownloadKind, DownloadProgress, PendingReason
 from exo_cli.engine.core.failure_causes import PASSING_CAUSES
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.commands import Command, ReportDownload, ReportRunner, ReportTask
-from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerIdle, RunnerShutdown, RunnerStatus, get_fallbacks
+from exo_cli.engine.core.runners import (
+    SERVING,
+    RunnerFailed,
+    RunnerIdle,
+    RunnerShutdown,
+    RunnerStatus,
+    get_fallbacks,
+    is_valid_transition,
+)
 from exo_cli.engine.core.scheduler.pause import find_pause
 from exo_cli.engine.core.scheduler.planner import (
     Action,
@@ -26,7 +30,7 @@ from exo_cli.engine.core.scheduler.planner import (
     LocalState,
     plan_next_action,
 )
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import Runner, State
 from exo_cli.engine.core.tasks import (
     ACTIVE_TASK_STATUSES,
     CancelTask,
@@ -54,32 +58,29 @@ class EndTask:
 
 
 class DownloadTracker:
-    """Throttles download progress reports and tracks retry backoff.
+    """Tracks the progress and retry backoff of downloads.
 
-    One download serves all instances of a model, and stays active until its final report settles. A download that is no
-    longer needed is canceled, and its partial files are kept.
+    One download serves all instances of a model. If none needs it, it is canceled, and its partial files are kept.
     """
 
     def __init__(self, local: LocalState) -> None:
         self._local = local
         self._max_downloaded_bytes: dict[str, int] = {}
-        self._inflight_reports: set[str] = set()
+        self._progress: dict[str, DownloadProgress] = {}
         self._cancelled: set[str] = set()
-        self._instance_ids: set[str] = set()
 
     def handle_progress(self, progress: DownloadProgress, now: float) -> list[ReportDownload]:
-        """Update a download's backoff and return the report to submit, if any."""
+        """Record a download's progress and update its backoff. Return a report of any failure or damaged files."""
         model_id = progress.model_id
         previous_max_bytes = self._max_downloaded_bytes.get(model_id, -1)
         self._max_downloaded_bytes[model_id] = max(previous_max_bytes, progress.downloaded_bytes)
         backoff = self._local.download_backoff
+        self._local.downloading.discard(model_id)
         if progress.kind == DownloadKind.ONGOING:
             self._local.downloading.add(model_id)  # may be unplanned, if files were missing at load time
             is_retry = backoff.attempts(model_id) > 0
             if is_retry and progress.downloaded_bytes <= previous_max_bytes:
                 return []  # The retry has not yet got further than the failed attempt.
-            if model_id in self._inflight_reports:
-                return []  # Throttle progress to one report at a time.
         elif progress.kind == DownloadKind.COMPLETED:
             backoff.reset(model_id)
         elif progress.kind == DownloadKind.FAILED and progress.permanent:
@@ -88,14 +89,30 @@ class DownloadTracker:
             backoff.block(model_id, until=retry_at)
         elif progress.kind == DownloadKind.FAILED:
             backoff.record_failure(model_id, now)
-        self._inflight_reports.add(model_id)
-        return [ReportDownload(progress=progress)]
+        self._progress[model_id] = copy_with(progress, {"damaged_files": ()})
+        is_history = progress.kind == DownloadKind.FAILED or progress.damaged_files
+        return [ReportDownload(progress=progress)] if is_history else []
 
-    def settle_report(self, report: ReportDownload) -> None:
-        """Allow the next progress report, and mark the download inactive if this report was final."""
-        self._inflight_reports.discard(report.progress.model_id)
-        if report.progress.kind != DownloadKind.ONGOING:
-            self._local.downloading.discard(report.progress.model_id)
+    def list_differences(self, state: State, in_flight: Sequence[Command]) -> Iterator[ReportDownload]:
+        """Yield a report for each download that the log gets wrong, with one in flight per model at most."""
+        local = self._local
+        local.unlogged_downloads = {each.progress.model_id for each in in_flight if isinstance(each, ReportDownload)}
+        logged_downloads = state.downloads.get(local.node_id, {})
+        for model_id in sorted({*logged_downloads, *self._progress} - local.unlogged_downloads):
+            logged = logged_downloads.get(model_id)
+            progress = self._progress.get(model_id)
+            if logged and copy_with(logged, {"damaged_files": ()}) == progress:
+                continue
+            if progress and progress.kind == DownloadKind.FAILED:
+                # The master clears a failure to ask for a retry. If the log has lost it, a retry brings it back.
+                local.download_backoff.reset(model_id)
+                del self._progress[model_id]
+                continue
+            if not progress and logged and logged.kind == DownloadKind.ONGOING and model_id not in local.downloading:
+                progress = copy_with(logged, {"kind": DownloadKind.PENDING, "damaged_files": ()})
+            if progress:
+                local.unlogged_downloads.add(model_id)
+                yield ReportDownload(progress=progress)
 
     def cancel_unneeded(self, state: State) -> list[CancelDownload]:
         """Return one cancellation for each active download that no local instance needs."""
@@ -122,27 +139,16 @@ class DownloadTracker:
         return not download.has_layers(shard.partial_layers)
 
     def prune(self, state: State) -> None:
-        """Forget the backoff and progress of models without instances, and the backoff of newly placed models."""
+        """Forget the logged downloads of models without instances."""
         placed_models = {instance.model_card.model_id for instance in state.instance_components()}
-        for model_id in self._local.download_backoff.keys() - placed_models:
+        for model_id in self._max_downloaded_bytes.keys() - placed_models - self._local.unlogged_downloads:
             self._local.download_backoff.reset(model_id)
-        for model_id in self._max_downloaded_bytes.keys() - placed_models:
+            self._progress.pop(model_id, None)
             del self._max_downloaded_bytes[model_id]
-        if self._instance_ids != state.instances.keys():
-            self._reset_backoff_of_new_instances(state)
-
-    def _reset_backoff_of_new_instances(self, state: State) -> None:
-        for instance_id, instance in state.instances.items():
-            is_new = instance_id not in self._instance_ids
-            if is_new and instance.placement is not None:  # Only instances from format 1 logs have no placement.
-                for card in instance.cards_on_node(self._local.node_id):
-                    self._local.download_backoff.reset(card.model_id)
-        self._instance_ids = set(state.instances)
 
 
 DEBOUNCE_SECONDS = 1.0
 STABLE_SECONDS = 60.0
-_ENDING = frozenset({"RunnerFailed", "RunnerShuttingDown"})
 
 
 @dataclass(slots=True)
@@ -157,22 +163,12 @@ class AdmittedTask:
     attempts: dict[str, int] = field(default_factory=dict[str, int])
 
 
-@dataclass(slots=True)
-class _DebouncedStatus:
-    """A runner status that is reported only if it persists for `DEBOUNCE_SECONDS`."""
-
-    status: RunnerStatus
-    since: float
-
-
 class Reconciler:
     """Tracks local runners and tasks, reports their status and runs the planner. Makes no cluster-wide decisions."""
 
     def __init__(self, node_id: str) -> None:
         self.local = LocalState(node_id)
         self.admitted_tasks: dict[str, AdmittedTask] = {}
-        self._debounced: dict[str, _DebouncedStatus] = {}
-        self._reported_status: dict[str, RunnerStatus] = {}
         self._ready_since: dict[str, float] = {}
         self._attempts: dict[str, int] = {}
         self.downloads = DownloadTracker(self.local)
@@ -180,7 +176,7 @@ class Reconciler:
     # Reports -----------------------------------------------------------------------------------------------------
 
     def handle_runner_status(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
-        """Record a runner's status and return the reports to submit immediately. Ignore a status of another attempt."""
+        """Record a runner's status and return the report of a failure. Ignore other attempts."""
         runner = self.local.runners.get(runner_id)
         if runner is None or runner.attempt != attempt:
             return []
@@ -192,117 +188,44 @@ class Reconciler:
                 return []
         elif is_new_status_type:
             runner.pending_command = None  # Any other command has now taken effect.
-        self._apply_status_effects(runner, status, now)
-        self._track_ready_since(runner_id, status, now)
-        return self._report_or_debounce(runner_id, attempt, status, now)
-
-    def _apply_status_effects(self, runner: LocalRunner, status: RunnerStatus, now: float) -> None:
-        """Save an idle runner's endpoint, delay a failed runner's restart, or forget a runner that has exited."""
-        if isinstance(status, RunnerIdle):
-            runner.ring_endpoint = status.ring_endpoint
-        elif isinstance(status, RunnerFailed):
-            self.local.start_backoff.record_failure(runner.instance.instance_id, now)
-        elif isinstance(status, RunnerShutdown):
-            del self.local.runners[runner.runner_id]
-            self._reported_status.pop(runner.runner_id, None)
-
-    def _track_ready_since(self, runner_id: str, status: RunnerStatus, now: float) -> None:
-        """Track since when a runner has been ready. Running a request does not interrupt that period."""
         if status.type == "RunnerReady":
             self._ready_since.setdefault(runner_id, now)
         elif status.type != "RunnerRunning":
             self._ready_since.pop(runner_id, None)
+        if isinstance(status, RunnerIdle):
+            runner.ring_endpoint = status.ring_endpoint
+        elif isinstance(status, RunnerShutdown):
+            del self.local.runners[runner_id]
+        elif isinstance(status, RunnerFailed):
+            self.local.start_backoff.record_failure(runner.instance.instance_id, now)
+            return [ReportRunner(node_id=self.local.node_id, runner_id=runner_id, attempt=attempt, status=status)]
+        return []
 
-    def _report_or_debounce(self, runner_id: str, attempt: int, status: RunnerStatus, now: float) -> list[Command]:
-        """Return the report of a status, unless it is a minor change, which `tick` reports later if it lasts."""
-        reported = self._reported_status.get(runner_id)
-        if status.type in SERVING and status == reported:  # The runner is back in the status that the master knows.
-            self._debounced.pop(runner_id, None)
-            return []
-        if _is_minor_change(reported, status):
-            previous = self._debounced.get(runner_id)
-            # A status of the same type, such as further load progress, does not restart the timer.
-            since = previous.since if previous and previous.status.type == status.type else now
-            self._debounced[runner_id] = _DebouncedStatus(status, since)
-            return []
-        self._debounced.pop(runner_id, None)
-        return [self._build_runner_report(runner_id, attempt, status)]
+    def list_differences(self, state: State, in_flight: Sequence[Command], now: float) -> Iterator[Command]:
+        """Yield the reports that correct `state`, once those `in_flight` are in it. Call this before planning."""
+        local = self.local
+        reported = {each.runner_id: each for each in in_flight if isinstance(each, ReportRunner)}
+        local.unlogged_runners = set(reported)
+        logged_ids = (runner_id for runner_id in state.runners if state.node_of_runner(runner_id) == local.node_id)
+        for runner_id in dict.fromkeys((*logged_ids, *reported, *local.runners)):
+            logged = reported.get(runner_id) or state.runners.get(runner_id)
+            for attempt, status in _compare_runner(local.runners.get(runner_id), logged, state, now):
+                local.unlogged_runners.add(runner_id)
+                yield ReportRunner(node_id=local.node_id, runner_id=runner_id, attempt=attempt, status=status)
 
-    def _build_runner_report(self, runner_id: str, attempt: int, status: RunnerStatus) -> ReportRunner:
-        """Build a status report, and count it as in flight if the runner still exists."""
-        runner = self.local.runners.get(runner_id)
-        if runner is not None:
-            self._reported_status[runner_id] = status
-            runner.unacked_reports += 1
-        return ReportRunner(node_id=self.local.node_id, runner_id=runner_id, attempt=attempt, status=status)
+        yield from self.downloads.list_differences(state, in_flight)
 
-    def settle_report(self, report: ReportRunner | ReportDownload, state: State) -> None:
-        """Record that the master has acknowledged a report. `state` must already reflect the result.
-
-        If the master has acknowledged all of a runner's reports but logged none, mark the runner as `is_unknown`.
-        """
-        if isinstance(report, ReportDownload):
-            self.downloads.settle_report(report)
-            return
-        runner = self.local.runners.get(report.runner_id)
-        if runner is None or runner.attempt != report.attempt:
-            return  # The process that sent the report has exited.
-        if runner.unacked_reports > 0:
-            runner.unacked_reports -= 1
-            logged_runner = state.runners.get(report.runner_id)
-            is_logged = logged_runner is not None and logged_runner.attempt == runner.attempt
-            runner.is_unknown = runner.unacked_reports == 0 and not is_logged
-
-    def unsettle_report(self, report: ReportRunner) -> None:
-        """Count a resubmitted runner report as in flight again."""
-        runner = self.local.runners.get(report.runner_id)
-        if runner is not None and runner.attempt == report.attempt:
-            runner.unacked_reports += 1
-
-    def report_missing_runners(self, state: State) -> list[Command]:
-        """Return a new status report for each local runner that the state lacks, as after a pause or a partition."""
-        reports: list[Command] = []
-        for runner in self.local.runners.values():
-            if runner.status is None or runner.unacked_reports:
-                continue  # There is nothing to report yet, or a report is in flight.
-            if _should_report_as_missing(runner, state):
-                runner.is_unknown = False  # Forget any rejection of the runner's earlier reports by the master.
-                reports.append(self._report_immediately(runner, runner.status))
-        return reports
-
-    def report_rolled_back_runners(self, state: State) -> list[Command]:
-        """Return a new report for each runner whose last report was lost when a snapshot replaced this node's state.
-
-        `state` is that snapshot. Reports are lost this way if this node logged them as a master without followers.
-        """
-        reports: list[Command] = []
-        for runner in self.local.runners.values():
-            if runner.status is None or runner.unacked_reports:
-                continue  # There is nothing to report yet, or a report is in flight.
-            logged_runner = state.runners.get(runner.runner_id)
-            if logged_runner is None:
-                continue  # `report_missing_runners` handles this case.
-            reported_status = self._reported_status.get(runner.runner_id)
-            if logged_runner.attempt != runner.attempt or logged_runner.status != reported_status:
-                reports.append(self._report_immediately(runner, runner.status))
-        return reports
-
-    def _report_immediately(self, runner: LocalRunner, status: RunnerStatus) -> ReportRunner:
-        """Build a status report now, and drop any status of the runner that was waiting to be reported later."""
-        self._debounced.pop(runner.runner_id, None)
-        return self._build_runner_report(runner.runner_id, runner.attempt, status)
+        reported_task_ids = {each.task.task_id for each in in_flight if isinstance(each, ReportTask)}
+        for task_id in sorted(state.tasks.keys() - self.admitted_tasks.keys() - reported_task_ids):
+            task = state.tasks[task_id]
+            instance = state.instances.get(task.instance_id)
+            if instance and instance.node_ids[0] == local.node_id and isinstance(task, GenerationTask):
+                result = {"task_status": TaskStatus.FAILED, "error_message": "the log has lost its result"}
+                yield ReportTask(task=copy_with(task, result), begins=False)
 
     def tick(self, now: float) -> list[Command]:
-        """Return the debounced runner and task reports that are due, and reset the backoff of stable runners."""
+        """Return a report for each task that has run long enough to be logged, and reset the backoff of stable runners."""
         reports: list[Command] = []
-        for runner_id, debounced in list(self._debounced.items()):
-            runner = self.local.runners.get(runner_id)
-            if runner is None:
-                del self._debounced[runner_id]
-            elif now - debounced.since >= DEBOUNCE_SECONDS:
-                del self._debounced[runner_id]
-                reports.append(self._build_runner_report(runner_id, runner.attempt, debounced.status))
-
         for runner_id, since in self._ready_since.items():
             runner = self.local.runners.get(runner_id)
             if runner and now - since >= STABLE_SECONDS:
@@ -428,8 +351,6 @@ class Reconciler:
                 runner.pending_command = action.type
                 if isinstance(action, ConnectToGroup):
                     runner.group_attempts = state.runner_attempts(runner.instance)
-                elif isinstance(action, Shutdown):
-                    self._unblock_downloads_on_user_restart(runner, state)
             case CancelTask():
                 local.runners[action.runner_id].cancelled.add(action.cancelled_task_id)
             case _:  # A generation task is forwarded to the instance's local runners.
@@ -445,70 +366,56 @@ class Reconciler:
         self._attempts[runner_id] = attempt
         self.local.runners[runner_id] = LocalRunner(runner_id, instance, attempt)
 
-    def _unblock_downloads_on_user_restart(self, runner: LocalRunner, state: State) -> None:
-        """Allow downloads again if a user is restarting the runner, since they may have fixed a permanent failure.
-
-        Call this before this node begins to shut the runner down. If the state already shows the runner as shutting
-        down, the master has logged that status on behalf of a user who asked for a restart.
-        """
-        logged_runner = state.runners.get(runner.runner_id)
-        is_user_restart = logged_runner is not None and logged_runner.status.type == "RunnerShuttingDown"
-        if is_user_restart:
-            for card in runner.instance.cards_on_node(self.local.node_id):
-                self.local.download_backoff.reset(card.model_id)
-
     def _sync_with_state(self, state: State) -> None:
         """Bring this node's records of downloads, pauses, backoffs and attempt numbers up to date with the state."""
         self.downloads.prune(state)
-        self._mark_paused_runners(state)
-        self._reset_start_backoffs(state)
-        self._forget_attempts_of_deleted_runners(state)
-
-    def _mark_paused_runners(self, state: State) -> None:
-        if not state.pending_placements:
-            return  # Every paused instance is listed as a pending placement, so nothing is paused.
-        for runner in self.local.runners.values():
-            runner.was_paused |= runner.is_paused(state)
-
-    def _reset_start_backoffs(self, state: State) -> None:
-        """Reset the restart backoff of each instance that was deleted or has recovered from its failures."""
         for deleted_id in self.local.start_backoff.keys() - state.instances.keys():
             self.local.start_backoff.reset(deleted_id)
-        for serving_runner_id in self._ready_since:
-            instance = self.local.runners[serving_runner_id].instance
-            if instance.placement is None:
-                continue  # The instance is from an old log format, in which only time resets the backoff.
-            has_recovered = instance.instance_id not in state.failures  # A completed request clears the failures.
-            if has_recovered:
+        for runner_id, runner in self.local.runners.items():
+            runner.was_paused |= runner.is_paused(state)
+            instance = runner.instance
+            # A completed request clears the failures, except in an old log format without placements.
+            if runner_id in self._ready_since and instance.placement and instance.instance_id not in state.failures:
                 self.local.start_backoff.reset(instance.instance_id)
-
-    def _forget_attempts_of_deleted_runners(self, state: State) -> None:
-        """Forget the last attempt number of each runner that has exited and whose instance no longer exists."""
-        exited_ids = [runner_id for runner_id in self._attempts if runner_id not in self.local.runners]
-        for runner_id in exited_ids:
-            if state.instance_of_runner(runner_id) is None:
-                del self._attempts[runner_id]
+        for exited_id in self._attempts.keys() - self.local.runners.keys():
+            if state.instance_of_runner(exited_id) is None:
+                del self._attempts[exited_id]
 
 
-def _should_report_as_missing(runner: LocalRunner, state: State) -> bool:
-    """Return whether a local runner must report its status again because the cluster state lacks the runner."""
-    is_in_state = runner.runner_id in state.runners
-    if runner.is_resumed(state):  # The pause removed the runner from the state, so the master may not know the runner.
-        return runner.is_unknown or not is_in_state
-    if is_in_state or runner.is_unknown:
-        return False  # The planner shuts down any other runner that the master has rejected as unknown.
-    is_exiting = runner.pending_command == "Shutdown" or runner.status_name in _ENDING
-    return runner.is_placed(state) and not is_exiting
-
-
-def _is_minor_change(reported: RunnerStatus | None, status: RunnerStatus) -> bool:
-    """Return whether `status` is only load progress, or a change between busy and idle."""
-    if get_fallbacks(status) != get_fallbacks(reported):  # Fallbacks are the features that the runner does without.
-        return False
-    transition = (reported.type if reported else None, status.type)
-    is_load_progress = transition == ("RunnerLoading", "RunnerLoading")
-    became_idle = transition == ("RunnerRunning", "RunnerReady")
-    return is_load_progress or became_idle or status.type == "RunnerRunning"
+def _compare_runner(
+    runner: LocalRunner | None, logged: Runner | ReportRunner | None, state: State, now: float
+) -> Iterator[tuple[int, RunnerStatus]]:
+    """Yield the attempts and statuses that take the log from `logged` to the real `runner`."""
+    if logged and isinstance(logged.status, RunnerShutdown):
+        logged = None
+    if logged and (runner is None or runner.attempt != logged.attempt):
+        yield logged.attempt or 0, RunnerShutdown()
+        logged = None
+    # A failure is reported only once. If the log lacks it, the planner restarts the runner.
+    if (
+        runner is None
+        or runner.status is None
+        or isinstance(runner.status, RunnerFailed)
+        or not runner.is_placed(state)
+    ):
+        return
+    status = runner.status
+    if logged is None:
+        if status.type == "RunnerConnecting":  # The other ranks still need its endpoint.
+            yield runner.attempt, RunnerIdle(ring_endpoint=runner.ring_endpoint)
+    elif logged.status == status or logged.status.type == "RunnerShuttingDown":  # The latter asks for a restart.
+        runner.differs_since = inf
+        return
+    elif not is_valid_transition(logged.status.type, status.type):
+        yield runner.attempt, RunnerShutdown()  # A logged status cannot move back, so start over.
+    elif get_fallbacks(logged.status) == get_fallbacks(status):
+        types = {logged.status.type, status.type}
+        is_minor = types <= SERVING or types == {"RunnerLoading"}
+        runner.differs_since = min(runner.differs_since, now)
+        if is_minor and now - runner.differs_since < DEBOUNCE_SECONDS:
+            return
+    runner.differs_since = inf
+    yield runner.attempt, status
 
 
 def _deleted_instance_error(state: State, instance_id: str) -> tuple[str, str]:

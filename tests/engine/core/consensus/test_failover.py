@@ -91,7 +91,7 @@ def test_voters_in_another_epoch_do_not_delay_takeover():
 
 def test_new_master_resubmits_reports_acknowledged_by_lost_master():
     master, follower = make_master_and_follower()
-    for replica_input in (None, DownloadChanged(make_download("b"))):
+    for replica_input in (None, DownloadChanged(make_download("b", kind="Failed"))):
         if replica_input is not None:
             follower.step(replica_input)
         master_effects = master.step(
@@ -101,8 +101,8 @@ def test_new_master_resubmits_reports_acknowledged_by_lost_master():
         follower.deliver_response(SubmitRequest, reply, master)
     assert "b" in master.replica.state.downloads
     assert not follower.replica.state.downloads, "the record was in flight when the master was lost"
-    effects = Effects()
-    follower.replica.transitions.become_master(9, follower._now(), effects)
+    follower.replica.transitions.become_master(9, follower._now(), Effects())
+    effects = follower.tick(0.1)
     assert [effect for effect in effects.records if isinstance(effect.event, NodeDownloadProgress)]
 
 

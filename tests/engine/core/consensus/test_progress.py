@@ -4,9 +4,6 @@ import pytest
 
 from exo_cli.engine.core.consensus.effects import Effects, MessageReceived
 from exo_cli.engine.core.consensus.progress import MIN_STABLE_SECONDS
-from exo_cli.engine.core.consensus.reports import ReportTracker
-from exo_cli.engine.core.events import By
-from exo_cli.engine.core.protocol.commands import ReportNodeLost
 from exo_cli.engine.core.protocol.messages import PeerHeartbeat
 from tests.support.builders import make_node_facts, make_place_command, make_state
 from tests.support.replica_harness import ReplicaHarness
@@ -112,21 +109,6 @@ def test_lost_voter_is_replaced_and_two_node_cluster_has_single_voter():
         assert node.replica.state.voters == (("a", *survivors)[:3] if len(survivors) > 1 else ("a",))
 
 
-def test_report_is_retained_until_replicated_to_all_nodes():
-    reports = ReportTracker("r")
-    first, second, third = (reports.add(ReportNodeLost(node_id=name), By(node="a")) for name in "xyz")
-    reports.acknowledge(first.command_id, 5)
-    reports.acknowledge(second.command_id, 9)
-    assert [report.node_id for report in reports.take_settled(7)] == ["x"]
-    assert reports.reopen_after(after_index=7) == [second, third], "the second report may have been lost"
-    assert reports.reopen_after(after_index=3) == [first, second, third]
-    for report in (first, second, third):
-        reports.acknowledge(report.command_id, 12)
-    assert [report.node_id for report in reports.take_settled(12)] == ["y", "z"], "a report settles only once"
-    reports.discard_replicated(12)
-    assert reports.reopen_after(after_index=-1) == []
-
-
 def mark_non_voting(node: ReplicaHarness, *names: str) -> None:
     for name in names:
         member = node.replica.state.nodes[name]
@@ -154,7 +136,7 @@ def test_non_voting_nodes_are_excluded_from_voters():
 def test_non_voting_master_transfers_leadership_to_eligible_node():
     node = start_master("b", "c")
     mark_non_voting(node, "a", "b")
-    node.replica.context.facts = node.replica.master_role.reported_facts = make_node_facts("a", votes=False)
+    node.replica.context.facts = make_node_facts("a", votes=False)
     run_with_heartbeats(node, "b", seconds=2 * MIN_STABLE_SECONDS)
     assert node.replica.state.successor == ""
     run_with_heartbeats(node, "b", "c", seconds=2 * MIN_STABLE_SECONDS)

@@ -4,6 +4,8 @@ import pytest
 
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner, ReportTask
+from exo_cli.engine.core.reducer import fold_event
+from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.planner import CancelDownload, KeyedBackoff
 from exo_cli.engine.core.scheduler.reconciler import STABLE_SECONDS, Reconciler
 from exo_cli.engine.core.state import Ending, Failures, Runner, State
@@ -13,10 +15,26 @@ from tests.support.builders import make_download, make_instance, make_state, mak
 SINGLE_RANK, TWO_RANKS = make_instance("i", ("a",)), make_instance("i", ("a", "b"))
 
 
-def start_runner(instance=SINGLE_RANK, runners=None, node="a") -> tuple[Reconciler, State]:
+class LoggedReconciler(Reconciler):
+    """A reconciler with a log of its own, which takes each report at once."""
+
+    def __init__(self, instance=SINGLE_RANK):
+        super().__init__("a")
+        self.log = make_state(instances=[instance])
+
+    def report(self, now, history=()):
+        reports = [*history, *self.list_differences(self.log, history, now)]
+        for report in reports:
+            for event in decide(self.log, report, "r"):
+                fold_event(self.log, event, self.log.index, None)
+        assert not list(self.list_differences(self.log, [], now))
+        return reports
+
+
+def start_runner(instance=SINGLE_RANK, runners=None) -> tuple[Reconciler, State]:
     """Return a reconciler that has just created its runner (attempt 100), and the cluster state."""
     state = make_state(instances=[instance], runners=runners or {}, downloads=[make_download("a"), make_download("b")])
-    reconciler = Reconciler(node)
+    reconciler = LoggedReconciler(instance)
     assert [action.type for action in reconciler.plan_actions(state, 0.0)] == ["CreateRunner"]
     return reconciler, state
 
@@ -25,7 +43,7 @@ def feed_statuses(reconciler, *names, now=0.0, runner_id="i-0", attempt=100):
     """Feed runner statuses to the reconciler and return the names of those it reports."""
     reports = []
     for name in names:
-        reports += reconciler.handle_runner_status(runner_id, attempt, make_status(name), now)
+        reports += reconciler.report(now, reconciler.handle_runner_status(runner_id, attempt, make_status(name), now))
     return get_status_names(reports)
 
 
@@ -46,30 +64,24 @@ def test_startup_statuses_are_immediate_and_running_status_is_debounced():
     assert feed_statuses(reconciler, *startup) == startup
     assert feed_statuses(reconciler, "Running", now=10.0) == []
     assert feed_statuses(reconciler, "Ready", now=10.5) == []
-    assert get_status_names(reconciler.tick(20.0)) == [], "a 0.5 s busy period is not reported"
+    assert get_status_names(reconciler.report(20.0)) == [], "a 0.5 s busy period is not reported"
     assert feed_statuses(reconciler, "Running", now=30.0) == []
-    assert get_status_names(reconciler.tick(30.9)) == []
-    assert get_status_names(reconciler.tick(31.0)) == ["Running"]
+    assert get_status_names(reconciler.report(30.9)) == []
+    assert get_status_names(reconciler.report(31.0)) == ["Running"]
     assert feed_statuses(reconciler, "Ready", now=40.0) == []
     assert feed_statuses(reconciler, "Running", now=40.5) == [], "a 0.5 s idle period is not reported"
-    assert get_status_names(reconciler.tick(50.0)) == []
+    assert get_status_names(reconciler.report(50.0)) == []
     assert feed_statuses(reconciler, "Ready", now=60.0) == []
-    assert get_status_names(reconciler.tick(61.0)) == ["Ready"]
+    assert get_status_names(reconciler.report(61.0)) == ["Ready"]
 
 
 def test_runner_that_the_state_lacks_is_reported_once_if_it_is_still_placed():
     reconciler, state = start_runner()
-    [report] = reconciler.handle_runner_status("i-0", 100, make_status("Ready"), 0.0)
-    lost_state = make_state(instances=[SINGLE_RANK])
-    lost_state.runners["i-0"] = Runner(report.status, attempt=100)
-    reconciler.settle_report(report, lost_state)
-    assert reconciler.report_missing_runners(make_state()) == []
-    assert reconciler.report_missing_runners(make_state(instances=[TWO_RANKS])) == []
-    assert reconciler.report_missing_runners(state) == [report]
-    assert reconciler.report_missing_runners(state) == []
-    reconciler.settle_report(report, state)  # The master rejected it.
-    assert reconciler.report_missing_runners(state) == []
-    assert plan_action_types(reconciler, state) == ["Shutdown"]
+    feed_statuses(reconciler, "Ready")
+    assert not list(reconciler.list_differences(make_state(), [], 0.0))
+    assert not list(reconciler.list_differences(make_state(instances=[TWO_RANKS]), [], 0.0))
+    [report] = reconciler.list_differences(state, [], 0.0)
+    assert not list(reconciler.list_differences(state, [report], 0.0))
 
 
 def test_load_progress_is_reported_at_most_once_per_second():
@@ -79,7 +91,7 @@ def test_load_progress_is_reported_at_most_once_per_second():
     for step in range(1, 30):
         now = step / 10
         reports += reconciler.handle_runner_status("i-0", 100, make_status("Loading", layers_loaded=step), now)
-        reports += reconciler.tick(now)
+        reports += reconciler.report(now)
     assert 1 <= len(reports) <= 3
 
 
@@ -93,26 +105,29 @@ def test_status_from_old_attempt_or_unknown_runner_is_ignored():
 def test_failed_runner_is_shut_down_and_recreated_after_backoff():
     reconciler, state = start_runner()
     assert feed_statuses(reconciler, "Idle", "Failed", now=5.0) == ["Idle", "Failed"]
-    for report in ("Idle", "Failed"):
-        reconciler.settle_report(
-            ReportRunner(node_id="a", runner_id="i-0", attempt=100, status=make_status(report)), state
-        )
     assert plan_action_types(reconciler, state, 5.0) == ["Shutdown"]
     assert feed_statuses(reconciler, "Shutdown", now=5.1) == ["Shutdown"]
     assert plan_action_types(reconciler, state, 5.4) == []
     assert plan_action_types(reconciler, state, 5.5) == ["CreateRunner"]
 
 
-@pytest.mark.parametrize(("known_attempt", "expected_actions"), [(100, []), (None, ["Shutdown"]), (99, ["Shutdown"])])
-def test_runner_missing_from_state_is_shut_down(known_attempt, expected_actions):
-    """The instance was lost in a failover, the runner's reports were rejected, and the instance was placed again."""
-    reconciler, state = start_runner()
-    assert feed_statuses(reconciler, "Idle") == ["Idle"]
-    if known_attempt is not None:
-        state.runners["i-0"] = Runner(make_status("Idle"), known_attempt)
-    assert plan_action_types(reconciler, state, 0.0) == ["LoadModel"]
-    reconciler.settle_report(ReportRunner(node_id="a", runner_id="i-0", attempt=100, status=make_status("Idle")), state)
-    assert plan_action_types(reconciler, state, 0.0) == expected_actions
+@pytest.mark.parametrize(
+    ("actual", "logged", "attempt", "expected"),
+    [
+        ("Ready", "Loading", 100, ["Ready"]),
+        ("Loading", "Ready", 100, ["Shutdown", "Loading"]),
+        ("Ready", "Ready", 99, ["Shutdown", "Ready"]),
+        ("Connecting", None, 100, ["Idle", "Connecting"]),
+        ("Shutdown", "Ready", 100, ["Shutdown"]),
+        ("Ready", "ShuttingDown", 100, []),  # These two are how the master restarts a runner.
+        ("Failed", None, 100, []),
+    ],
+)
+def test_difference_from_the_log_is_reported(actual, logged, attempt, expected):
+    reconciler, _ = start_runner()
+    feed_statuses(reconciler, actual)
+    reconciler.log.runners = {"i-0": Runner(make_status(logged), attempt)} if logged else {}
+    assert get_status_names(reconciler.report(0.0)) == expected
 
 
 def test_attempt_number_increases_when_state_lags():
@@ -158,47 +173,51 @@ def test_stable_ready_status_resets_start_backoff():
 
 def feed_download_progress(reconciler, kind, now=0.0, **fields):
     reports = reconciler.downloads.handle_progress(make_download("a", "tiny", kind, **fields), now)
-    return [report.progress.kind.removeprefix("Download") for report in reports]
+    return [report.progress.kind.removeprefix("Download") for report in reconciler.report(now, reports)]
 
 
 def test_download_retry_reports_only_new_progress():
-    reconciler = Reconciler("a")
+    reconciler = LoggedReconciler()
 
-    def feed_and_settle(kind, **fields):
-        reported_kinds = feed_download_progress(reconciler, kind, **fields)
-        reconciler.settle_report(ReportDownload(progress=make_download("a", kind="Ongoing")), make_state())
-        return reported_kinds
-
-    assert feed_and_settle("Ongoing", downloaded_bytes=5) == ["Ongoing"]
-    assert feed_and_settle("Failed") == ["Failed"]
-    assert feed_and_settle("Pending") == ["Pending"]
-    assert feed_and_settle("Ongoing", downloaded_bytes=5) == []
-    assert feed_and_settle("Ongoing", downloaded_bytes=6) == ["Ongoing"]
-    assert feed_and_settle("Completed", downloaded_bytes=9) == ["Completed"]
-    assert feed_and_settle("Ongoing", downloaded_bytes=1) == ["Ongoing"]
-
-
-def test_download_progress_is_dropped_while_report_is_unacknowledged():
-    reconciler = Reconciler("a")
     assert feed_download_progress(reconciler, "Ongoing", downloaded_bytes=5) == ["Ongoing"]
-    assert feed_download_progress(reconciler, "Ongoing", downloaded_bytes=6) == []
+    assert feed_download_progress(reconciler, "Failed") == ["Failed"]
+    assert feed_download_progress(reconciler, "Pending") == ["Pending"]
+    assert feed_download_progress(reconciler, "Ongoing", downloaded_bytes=5) == []
+    assert feed_download_progress(reconciler, "Ongoing", downloaded_bytes=6) == ["Ongoing"]
     assert feed_download_progress(reconciler, "Completed", downloaded_bytes=9) == ["Completed"]
+    assert feed_download_progress(reconciler, "Ongoing", downloaded_bytes=1) == ["Ongoing"]
+
+
+def test_download_progress_waits_for_the_report_in_flight():
+    reconciler = LoggedReconciler()
+    in_flight = [ReportDownload(progress=make_download("a", kind="Ongoing"))]
+    reconciler.downloads.handle_progress(make_download("a"), 0.0)
+    assert not list(reconciler.list_differences(reconciler.log, in_flight, 0.0))
+    assert reconciler.report(0.0) == [ReportDownload(progress=make_download("a"))]
+
+
+def test_damaged_files_are_reported_only_once():
+    reconciler = LoggedReconciler()
+    assert feed_download_progress(reconciler, "Completed", damaged_files=("f",)) == ["Completed"]
+    assert reconciler.log.downloads.pop("a")["tiny"].damaged_files == ("f",)
+    assert reconciler.report(0.0) == [ReportDownload(progress=make_download("a"))]
 
 
 def test_download_is_not_retried_until_failure_report_settles():
-    reconciler = Reconciler("a")
+    reconciler = LoggedReconciler()
     state = make_state(instances=[SINGLE_RANK])
     plan_action_types(reconciler, state)
     feed_statuses(reconciler, "Idle")
     assert plan_action_types(reconciler, state) == ["DownloadModel"]
-    assert feed_download_progress(reconciler, "Failed", now=0.0) == ["Failed"]
+    in_flight = reconciler.downloads.handle_progress(make_download("a", kind="Failed"), 0.0)
+    assert not list(reconciler.list_differences(reconciler.log, in_flight, 0.0))
     assert plan_action_types(reconciler, state, 50.0) == []
-    reconciler.settle_report(ReportDownload(progress=make_download("a", kind="Failed")), make_state())
+    reconciler.report(0.0, in_flight)
     assert plan_action_types(reconciler, state, 50.0) == ["DownloadModel"]
 
 
 def test_unneeded_download_is_cancelled_once_and_resumes_when_needed():
-    reconciler = Reconciler("a")
+    reconciler = LoggedReconciler()
     state = make_state(instances=[SINGLE_RANK])
     plan_action_types(reconciler, state)
     feed_statuses(reconciler, "Idle")
@@ -211,13 +230,12 @@ def test_unneeded_download_is_cancelled_once_and_resumes_when_needed():
     assert reconciler.downloads.cancel_unneeded(other_node_state) == []
     assert plan_action_types(reconciler, state) == [], "the cancellation is still in progress"
     assert feed_download_progress(reconciler, "Pending", downloaded_bytes=5) == ["Pending"]
-    reconciler.settle_report(ReportDownload(progress=make_download("a", kind="Pending")), make_state())
     assert plan_action_types(reconciler, state) == ["DownloadModel"]
     assert reconciler.local.download_backoff.keys() == set(), "a cancellation is not a failure"
 
 
 def test_download_is_cancelled_when_its_instance_has_failed_for_good():
-    reconciler, state = Reconciler("a"), make_state(instances=[SINGLE_RANK])
+    reconciler, state = LoggedReconciler(), make_state(instances=[SINGLE_RANK])
     reconciler.local.downloading.add("tiny")
     state.failures["i"] = Failures(count=1, last_index=1, runner_id="i-0")
     assert reconciler.downloads.cancel_unneeded(state) == []
@@ -226,7 +244,7 @@ def test_download_is_cancelled_when_its_instance_has_failed_for_good():
 
 
 def test_download_is_cancelled_when_required_layers_are_present():
-    reconciler, unsharded = Reconciler("a"), make_instance("j", ("a",))
+    reconciler, unsharded = LoggedReconciler(), make_instance("j", ("a",))
     reconciler.local.downloading.add("tiny")
     with_layers = make_download("a", kind="Ongoing", layers=((0, 6),))
     assert (
@@ -244,11 +262,9 @@ def test_files_missing_at_load_time_are_downloaded_once():
     reconciler, state = start_runner()
     feed_statuses(reconciler, "Idle")
     state.runners["i-0"] = Runner(make_status("Idle"), 100)
-    reconciler.settle_report(ReportRunner(node_id="a", runner_id="i-0", attempt=100, status=make_status("Idle")), state)
     assert plan_action_types(reconciler, state) == ["LoadModel"]
     ongoing = make_download("a", kind="Ongoing")
     assert feed_download_progress(reconciler, "Ongoing") == ["Ongoing"]
-    reconciler.settle_report(ReportDownload(progress=ongoing), make_state())
     assert plan_action_types(reconciler, make_state(instances=[SINGLE_RANK], downloads=[ongoing])) == [], (
         "LoadModel owns the download"
     )
@@ -256,20 +272,21 @@ def test_files_missing_at_load_time_are_downloaded_once():
 
 
 def test_instance_restart_retries_permanently_failed_download():
-    reconciler = Reconciler("a")
+    reconciler = LoggedReconciler()
     state = make_state(instances=[SINGLE_RANK])
     plan_action_types(reconciler, state)
     feed_statuses(reconciler, "Idle")
     assert plan_action_types(reconciler, state) == ["DownloadModel"]
     feed_download_progress(reconciler, "Failed", permanent=True)
-    reconciler.settle_report(ReportDownload(progress=make_download("a", kind="Failed")), make_state())
     assert plan_action_types(reconciler, state, 1e9) == []
     restarted = make_state(instances=[SINGLE_RANK], runners={"i-0": "ShuttingDown"}, attempt=100)
+    restarted.downloads["a"] = {"tiny": make_download("a", kind="Pending")}
+    assert not list(reconciler.list_differences(restarted, [], 0.0))
     assert plan_action_types(reconciler, restarted) == ["Shutdown", "DownloadModel"]
 
 
 def test_permanent_download_failure_blocks_retries_until_model_is_unneeded():
-    reconciler = Reconciler("a")
+    reconciler = LoggedReconciler()
     feed_download_progress(reconciler, "Failed", permanent=True)
     assert not reconciler.local.download_backoff.may_proceed("tiny", 1e9)
     assert plan_action_types(reconciler, make_state()) == []
@@ -278,16 +295,12 @@ def test_permanent_download_failure_blocks_retries_until_model_is_unneeded():
 
 def test_download_high_water_mark_resets_when_model_is_unneeded():
     reconciler, _ = start_runner()
-    high, low = (make_download("a", kind="Ongoing", downloaded_bytes=n_bytes) for n_bytes in (50, 10))
-    failed = make_download("a", kind="Failed")
-    reconciler.downloads.handle_progress(high, 0.0)
-    reconciler.downloads.handle_progress(failed, 1.0)
-    reconciler.settle_report(ReportDownload(progress=failed), make_state())
-    assert reconciler.downloads.handle_progress(low, 2.0) == [], "below the high-water mark"
+    feed_download_progress(reconciler, "Ongoing", downloaded_bytes=50)
+    feed_download_progress(reconciler, "Failed")
+    assert feed_download_progress(reconciler, "Ongoing", downloaded_bytes=10) == [], "below the high-water mark"
     plan_action_types(reconciler, make_state(), 3.0)
-    reconciler.downloads.handle_progress(failed, 4.0)
-    reconciler.settle_report(ReportDownload(progress=failed), make_state())
-    assert reconciler.downloads.handle_progress(low, 5.0) == [ReportDownload(progress=low)]
+    feed_download_progress(reconciler, "Failed")
+    assert feed_download_progress(reconciler, "Ongoing", downloaded_bytes=10) == ["Ongoing"]
 
 
 # Tasks

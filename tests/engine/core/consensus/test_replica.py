@@ -325,6 +325,7 @@ def test_retry_completes_command_after_torn_write():
     node.submit(make_place_command())
     instance_id = next(iter(node.replica.state.instances))
     log_length = len(node.log)
+    node.replica.reconciler.admit_task(_make_task_start_report(instance_id).task, True, 0.0)
     node.step(
         CommandSubmitted(
             Submission(command_id="t1", by=By(node="a"), command=_make_task_start_report(instance_id)), "me"
@@ -379,7 +380,8 @@ def test_command_result_is_unknown_after_timeout():
 def test_delayed_duplicate_report_does_not_revert_newer_status():
     """Regression (sim seed 1013): Running, Ready, then a duplicate of Running."""
     master, follower = make_master_and_follower()
-    master.submit(make_place_command())
+    master.step(RequestReceived(follower.replica.build_envelope(follower.sent_requests()[0]), "q"))
+    master.submit(make_place_command(nodes=("b",)))
     (instance,) = master.replica.state.instances.values()
     runner_id = instance.runner_ids[0]
 
@@ -388,7 +390,7 @@ def test_delayed_duplicate_report_does_not_revert_newer_status():
             Submission(
                 command_id=f"r-{status}",
                 by=By(node="a"),
-                command=ReportRunner(node_id="a", runner_id=runner_id, attempt=9, status=make_status(status)),
+                command=ReportRunner(node_id="b", runner_id=runner_id, attempt=9, status=make_status(status)),
             )
             for status in statuses
         ]
@@ -407,15 +409,16 @@ def test_report_settles_only_after_follower_applies_its_record():
     master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.sent_requests()[0]), "q"))
     (reply,) = [send.message for send in master_effects.messages if isinstance(send, SendResponse)]
     follower.deliver_response(SubmitRequest, reply, master)
-    follower.replica.reconciler.local.downloading.add("tiny")
+    follower.deliver_heartbeat(3, master)
+    follower.deliver_response(GetLogTail, make_log_tail(master, 3), master)
     follower.step(DownloadChanged(make_download("b")))
     master_effects = master.step(RequestReceived(follower.replica.build_envelope(follower.sent_requests()[0]), "q"))
     (reply,) = [send.message for send in master_effects.messages if isinstance(send, SendResponse)]
     follower.deliver_response(SubmitRequest, reply, master)
-    assert follower.replica.reconciler.local.downloading == {"tiny"}
+    assert follower.replica.reconciler.local.unlogged_downloads == {"tiny"}
     follower.deliver_heartbeat(4, master)
     follower.deliver_response(GetLogTail, make_log_tail(master, 3), master)
-    assert follower.replica.reconciler.local.downloading == set()
+    assert follower.replica.reconciler.local.unlogged_downloads == set()
 
 
 # Failure detection

@@ -385,18 +385,18 @@ def test_runner_creation_waits_for_backoff():
     assert format_action(plan_next_action(local, state, {}, 10.5)) == "CreateRunner i-0"
 
 
-def make_failed_runner_state(count: int, unacked_reports: int = 0) -> tuple[State, LocalState]:
+def make_failed_runner_state(count: int) -> tuple[State, LocalState]:
     state = make_state(instances=[SINGLE_RANK], runners={"i-0": make_status("Failed", error_message="boom")})
     state.failures["i"] = Failures(count=count, last_index=9, runner_id="i-0", terminal=count >= 5)
     local = make_local_state("a", state, {"i-0": "Failed"})
-    local.runners["i-0"].unacked_reports = unacked_reports
     return state, local
 
 
 def test_failed_runner_shuts_down_after_report_is_acknowledged():
-    state, local = make_failed_runner_state(1, unacked_reports=1)
+    state, local = make_failed_runner_state(1)
+    local.unlogged_runners.add("i-0")
     assert plan_next_action(local, state, {}, 0.0) is None
-    local.runners["i-0"].unacked_reports = 0
+    local.unlogged_runners.clear()
     assert format_action(plan_next_action(local, state, {}, 0.0)) == "Shutdown i-0"
 
 
