@@ -104,7 +104,6 @@ class Follower:
         self.last_request_id = 0
         self._next_hello_at = self._next_submit_at = float("-inf")
         self._hello_attempts = 0
-        self._submitting = False
 
     def hears_master(self, now: float) -> bool:
         return now - self.link.master_seen_at <= MASTER_TIMEOUT_SECONDS
@@ -221,7 +220,6 @@ class Follower:
                         self.record_peer_error(request.address, self.link.last_rejection or error, effects)
                 return response
             case SendRequest(message=SubmitRequest(term=term)):
-                self._submitting = False
                 if term != self.link.term:
                     return None  # the commands stay in `outbox`, and will be sent to the current master
         if response is None or isinstance(response, ErrorResponse):
@@ -378,13 +376,15 @@ class Follower:
         self._next_submit_at = now.seconds + SUBMIT_RETRY_SECONDS
 
     def flush_outbox(self, now: Now, effects: Effects) -> None:
-        """Send the next batch of queued commands, with at most one request in flight."""
+        """Send the next batch of queued commands, with at most one request in flight to the current master."""
         is_backing_off = now.seconds < self._next_submit_at
-        if not self.outbox or self._submitting or is_backing_off:
+        if not self.outbox or is_backing_off:
             return
         is_in_sync_with_master = self.link.has_caught_up and self.link.log_matches
         if not is_in_sync_with_master:
             return  # syncing may reveal that the master lacks earlier commands, and those must be sent first
-        self._submitting = True
+        messages = (request.message for request in self._inflight.values())
+        if any(isinstance(message, SubmitRequest) and message.term == self.link.term for message in messages):
+            return
         batch = tuple(self.outbox[:MAX_SUBMIT_BATCH])
         self.send_request(self.link.master_address, SubmitRequest(term=self.link.term, submissions=batch), effects)

@@ -224,7 +224,7 @@ class Reconciler:
                 yield ReportTask(task=copy_with(task, result), begins=False)
 
     def tick(self, now: float) -> list[Command]:
-        """Return a report for each task that has run long enough to be logged, and reset the backoff of stable runners."""
+        """Return a report for each task that has run for a while, and reset the backoff of stable runners."""
         reports: list[Command] = []
         for runner_id, since in self._ready_since.items():
             runner = self.local.runners.get(runner_id)
