@@ -46,11 +46,12 @@ def test_wrong_report_is_corrected(monkeypatch, name):
 def test_model_starts_and_recovers_although_every_report_is_lost_once(monkeypatch, min_nodes):
     decide, lost = MasterRole._run_decider, []
 
-    def acknowledge_without_logging(self, command, *args):
+    def acknowledge_without_logging(self, submission, *args):
+        command = submission.command
         if command.type.startswith("Report") and command not in lost:
             lost.append(command)
             return ()
-        return decide(self, command, *args)
+        return decide(self, submission, *args)
 
     cluster = Cluster(2)
     monkeypatch.setattr(MasterRole, "_run_decider", acknowledge_without_logging)
