@@ -58,9 +58,9 @@ def test_download_resumes_after_cancellation_and_node_crash(new_home):
         assert hub.requested_ranges()[-1] == f"bytes={resume_offset}-"
         assert {name: (model_dir / name).read_bytes() for name in REQUIRED_FILES} == REQUIRED_FILES
         downloads = extract_download_progress(home.records())
-        assert extract_download_progress(home.records()[record_count:])[0]["downloaded_bytes"] >= resume_offset, (
-            "progress includes existing bytes"
-        )
+        interrupted, resumed, *_ = extract_download_progress(home.records()[record_count:])
+        assert interrupted["kind"] == "DownloadPending"
+        assert resumed["downloaded_bytes"] >= resume_offset, "progress includes existing bytes"
         assert {progress["kind"] for progress in downloads} >= {"DownloadOngoing", "DownloadPending"}
         assert len(downloads) < 30
         assert home.find_files_containing(b"hf_secret") == []
