@@ -13,7 +13,7 @@ from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
 from exo_cli.config.settings import Settings
 from exo_cli.engine.core.fallbacks import FALLBACK_TYPES, FallbackKind
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.core.placement.engines import ENGINES, llamacpp_install_hint
+from exo_cli.engine.core.placement.engines import llamacpp_install_hint, reads_model_files
 from exo_cli.engine.core.placement.proposers.rpc_builds import reject_rpc_nodes
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import device_item
@@ -94,15 +94,10 @@ def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None)
 
 
 def _list_working_engines(facts: NodeFacts, build: LlamaBuild | None) -> list[str]:
-    names = [name for name in facts.engines if not _is_test_engine(name)]
+    names = [name for name in facts.engines if reads_model_files(name)]
     # A build without a program path is the Python wheel. If a program is broken, the wheel can still take its place.
     is_llamacpp_wheel_broken = build and build.fault and not build.program
     return [name for name in names if name != "llamacpp"] if is_llamacpp_wheel_broken else names
-
-
-def _is_test_engine(name: str) -> bool:
-    """Return whether this is the scripted test engine: the built-in one that has no backend and is not optional."""
-    return name in ENGINES and not ENGINES[name].backends and not ENGINES[name].is_optional
 
 
 def check_gpus(facts: NodeFacts, nodes: Sequence[NodeFacts], selected_ids: Sequence[str]) -> Iterator[CheckResult]:

@@ -18,6 +18,7 @@ COMMANDS = (
     CommandEntry("status", "Show a summary of the cluster", "exo_cli.commands.status:app"),
     CommandEntry("top", "Monitor nodes, runners and running requests", "exo_cli.commands.top:app"),
     CommandEntry("place", "Place a model on the cluster and wait until it is ready", "exo_cli.commands.place:app"),
+    CommandEntry("adopt", "Add a model that Ollama or another server runs", "exo_cli.commands.adopt:app"),
     CommandEntry("delete", "Delete model instances", "exo_cli.commands.delete:app"),
     CommandEntry("apply", "Apply a placement file to the cluster", "exo_cli.commands.apply:app"),
     CommandEntry("diff", "Show what exo apply would change", "exo_cli.commands.diff:app"),

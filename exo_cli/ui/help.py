@@ -16,7 +16,7 @@ _Row = tuple[str, str]
 COMMAND_GROUPS = {
     "": {
         "Run models": "chat launch batch embed image serve",
-        "Manage models": "place delete models apply diff",
+        "Manage models": "place adopt delete models apply diff",
         "Manage the cluster": "node cluster engine",
         "Monitor": "status top runners tasks bench",
         "Troubleshoot": "doctor replay",

@@ -150,7 +150,13 @@ def prepare_instance(
     Raises ExoError if the model does not suit the agent or cannot be placed.
     """
     instance = request.select_instance(instances)
-    if instance is None or instance["context_tokens"] < request.wanted_tokens:
+    if instances and all(item.get("engine", "").startswith("adopted:") for item in instances):  # exo cannot resize it.
+        if instance is None:
+            min_tokens = max(request.context_tokens or 0, request.agent.min_context_tokens)
+            problem = "takes no --kv-bits" if request.kv_bits else f"has under {min_tokens} tokens of context"
+            hint = f"exo adopt URL NAME --context {request.wanted_tokens}"
+            raise UsageError(f"the adopted model {request.model} {problem}", hint)
+    elif instance is None or instance["context_tokens"] < request.wanted_tokens:
         if request.has_short_context:  # Reject a `--context` below the agent's minimum, which the node would accept.
             request.check_context(max_tokens=find_context_length(host, request.model))
         instance = _place_best(host, client, request, existing=instance)

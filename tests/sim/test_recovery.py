@@ -6,6 +6,7 @@ from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.test_devices import make_cluster, place
 from tests.sim.test_placements import Cluster
+from tests.support.builders import make_adopted_card
 
 pytestmark = pytest.mark.long
 
@@ -66,3 +67,15 @@ def test_cause_that_passes_heals_unaided_after_a_change_of_master():
     cluster.run(125)
     state = cluster.nodes[1].replica.state
     assert [is_serving(state, instance) for instance in state.instances.values()] == [True]
+
+
+def test_adopted_server_is_used_within_a_minute_after_a_long_outage():
+    cluster = Cluster(2)
+    cluster.world.load_faults["n1"] = "server"
+    cluster.place(make_adopted_card("n1"), engine="adopted:http://pc#m")
+    cluster.run(270)
+    cluster.world.load_faults.clear()
+    cluster.run(30)
+    [instance] = cluster.settle()
+    assert is_serving(cluster.nodes[0].replica.state, instance)
+    assert count_loads(cluster)[0] == 0

@@ -5,10 +5,12 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 
 from exo_cli.engine.core import runners
+from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.consensus.effects import Now
 from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, Record
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.runners import RunnerStatus
@@ -193,3 +195,8 @@ class RoutingNode:
 
     def now(self) -> Now:
         return Now(0.0, wall_time(0))
+
+
+def make_adopted_card(node_id):
+    server = AdoptedServer(kind="ollama", node_id=node_id, n_slots=1)
+    return ENGINES["adopted"].stand_in_card.model_copy(update={"server": server, "context_length": 4096})

@@ -10,6 +10,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
+from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 from exo_cli.engine.core.models.capabilities import (
@@ -102,6 +103,8 @@ class ModelCard(FrozenModel):
     """Whether an adapter lies beside the weights, into which it may or may not have been merged."""
     projector_bytes: int | None = Field(default=None, ge=0, lt=1 << 60, exclude_if=is_none)
     """The size of a GGUF model's image encoder, its `mmproj` file, which `storage_bytes` does not include."""
+    server: AdoptedServer | None = Field(default=None, exclude_if=is_none)
+    """Present if another program serves the model. Of the card's dimensions, only `context_length` is then real."""
 
     @model_validator(mode="after")
     def _check_layout(self) -> Self:

@@ -17,6 +17,7 @@ class FailureCause(StrEnum):
         DISK_FULL: A write found no space.
         RESOURCE_LIMIT: It ran out of file descriptors, processes or threads.
         INSTALLATION: A program or library that it needs is missing, or does not load.
+        SERVER: The server of an adopted model is down, frozen or refuses requests.
         SIGNAL: Another process killed it, and the kernel counted no kill for memory.
         STALL: It stopped making progress, and its node killed it; or macOS ended a GPU step that took too long.
         HEALTH_CHECK: A request failed, and so did the runner's own minimal request.
@@ -31,6 +32,7 @@ class FailureCause(StrEnum):
     DISK_FULL = "disk_full"
     RESOURCE_LIMIT = "resource_limit"
     INSTALLATION = "installation"
+    SERVER = "server"
     SIGNAL = "signal"
     STALL = "stall"
     HEALTH_CHECK = "health_check"
@@ -39,10 +41,16 @@ class FailureCause(StrEnum):
 
 MEMORY_CAUSES = frozenset({FailureCause.HOST_MEMORY, FailureCause.DEVICE_MEMORY})
 FILE_CAUSES = frozenset({FailureCause.FILE_MISSING, FailureCause.FILE_CHANGED, FailureCause.FILE_UNREADABLE})
-PASSING_CAUSES = FILE_CAUSES | {FailureCause.DISK_FULL, FailureCause.RESOURCE_LIMIT, FailureCause.INSTALLATION}
+PASSING_CAUSES = FILE_CAUSES | {
+    FailureCause.DISK_FULL,
+    FailureCause.RESOURCE_LIMIT,
+    FailureCause.INSTALLATION,
+    FailureCause.SERVER,
+}
 """The causes that can end without a change in the cluster's state, so that only another try can tell."""
 NON_FINITE_LOGITS = "the model produced NaN or infinite logits"
 NEEDS_NEWER_LLAMACPP = "a newer llama.cpp may support it"
+SERVER_UNAVAILABLE = "the adopted server is unavailable"
 GPU_WATCHDOG = "Impacting Interactivity"
 """Metal's words for a command buffer that macOS ended because it held up the display."""
 _SHORTAGES = {

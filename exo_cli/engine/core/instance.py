@@ -237,6 +237,11 @@ class Instance(ResolvedOptions, _InstanceFields):
         return self.placement.failed_plans if self.placement else ()
 
     @property
+    def is_adopted(self) -> bool:
+        """Whether another program holds the model, and the runner only forwards requests."""
+        return self.model_card.server is not None
+
+    @property
     def uses_rpc(self) -> bool:
         """Whether llama.cpp splits it. Rank 0 then has all its files and dials every other rank; there is no ring."""
         return self.engine == "llamacpp" and len(self.shards) > 1
@@ -302,6 +307,8 @@ class Instance(ResolvedOptions, _InstanceFields):
     @property
     def weights_instance(self) -> "Instance":
         """The instance that says which weight files each node needs: this one, or with RPC all files on rank 0."""
+        if self.is_adopted:  # Under its own name, its empty download would pass for the files of a native replica.
+            return self._make_rank0_component(self.model_card.model_copy(update={"model_id": "adopted"}))
         return self._make_rank0_component(self.model_card) if self.uses_rpc else self
 
     def _make_rank0_component(self, card: ModelCard) -> "Instance":

@@ -288,6 +288,7 @@ class ReconnectableEngine(Protocol):
 Factory = Callable[[EngineConfig, str], Engine]
 
 ENGINES: Mapping[str, tuple[str, str]] = {
+    "adopted": ("exo_cli.engine.inference.adopted.engine", "AdoptedEngine"),
     "llamacpp": ("exo_cli.engine.inference.llamacpp.factory", "create_engine"),
     "mlx": ("exo_cli.engine.inference.mlx.engine", "MlxEngine"),
     "mlx-diffusion": ("exo_cli.engine.inference.mlx.diffusion.engine", "DiffusionEngine"),

@@ -102,7 +102,8 @@ class DownloadManager:
         """
         while True:
             await trio.sleep(SPARE_SCAN_SECONDS)
-            placed = {each.model_card.model_id: each.weights_instance for each in desired_instances(get_state())}
+            with_files = (each for each in desired_instances(get_state()) if reads_model_files(each.engine))
+            placed = {each.model_card.model_id: each.weights_instance for each in with_files}
             for instance in placed.values():
                 if self._is_unused_here(get_state(), instance):
                     try:
@@ -111,10 +112,9 @@ class DownloadManager:
                         _LOG.debug("cannot locate the files of %a: %s", instance.model_card.model_id, error)
 
     def _is_unused_here(self, state: State, instance: Instance) -> bool:
-        """Return whether an instance's model needs files, and this node is a member that does not run the model."""
+        """Return whether this node is a member that does not run an instance's model."""
         used_ids = (card.model_id for other in state.instances.values() for card in other.cards_on_node(self._node_id))
-        has_files = reads_model_files(instance.engine)
-        return has_files and self._node_id in state.nodes and instance.model_card.model_id not in used_ids
+        return self._node_id in state.nodes and instance.model_card.model_id not in used_ids
 
     async def _report_spare_copy(
         self, get_state: Callable[[], State], instance: Instance, nursery: trio.Nursery

@@ -277,7 +277,8 @@ class ActionExecutor:
     async def _on_report(self, process: _RunnerProcess, report: Report) -> None:
         match report:
             case StatusReport():
-                process.is_busy = report.status.type in ("RunnerWarmingUp", "RunnerRunning")
+                is_working = report.status.type in ("RunnerWarmingUp", "RunnerRunning")
+                process.is_busy = is_working and not process.local.instance.is_adopted
                 self._share_cores()
                 await self._on_status(process, report.status)
             case Step():

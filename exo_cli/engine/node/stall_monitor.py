@@ -71,7 +71,7 @@ class StallMonitor:
         """Create the sampler and the stall detector for a new runner process."""
         uses_gpu = bool(runner.shard.devices) or any(device.runs_mlx for device in self._replica.facts.devices)
         is_builtin_engine = engine_name(runner.instance.engine) in ENGINES  # A plugin might compute anywhere.
-        computes_on_cpu = is_builtin_engine and not uses_gpu
+        computes_on_cpu = is_builtin_engine and not uses_gpu and not runner.instance.is_adopted
         detector = StallDetector(is_split=runner.shard.world_size > 1, computes_on_cpu=computes_on_cpu)
         return _WatchedRunner(ProcessSampler(pid), detector)
 

@@ -41,8 +41,8 @@ def is_expired(state: State, instance: Instance, now: datetime, busy: Collection
 
 
 def least_recently_used(state: State, busy: Collection[str]) -> list[Instance]:
-    """Return the idle instances, least recently used first."""
-    idle = (instance for instance in state.instances.values() if is_idle(state, instance, busy))
+    """Return the idle instances that hold memory, least recently used first."""
+    idle = (each for each in state.instances.values() if is_idle(state, each, busy) and not each.is_adopted)
     return sorted(idle, key=lambda instance: idle_since(state, instance) or datetime.min.replace(tzinfo=UTC))
 
 

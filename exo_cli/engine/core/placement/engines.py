@@ -33,7 +33,7 @@ class EngineProfile:
         cpu_kv_element_bytes: Size of a KV cache element on a CPU.
         cpu_overhead_bytes: Fixed extra memory on a CPU.
         gpu_batch_tokens: Prefill batch size for which GPU buffers are allocated.
-        stand_in_card: The card of every model on an engine that reads no model files, only the file in its argument.
+        stand_in_card: The card of every model on an engine that reads no model files.
     """
 
     backends: tuple[str, ...]
@@ -59,7 +59,13 @@ _SCRIPTED_CARD = ModelCard(
     model_id="scripted", n_layers=4, hidden_size=64, n_heads=4, n_kv_heads=4, head_dim=16, vocab_size=256,
     storage_bytes=1 << 20, embedding_bytes=1 << 16, context_length=8192, family="scripted", source="scripted",
 )  # fmt: skip
+ADOPTED = "adopted"
+_ADOPTED_CARD = ModelCard(
+    model_id=ADOPTED, n_layers=1, hidden_size=1, n_heads=1, n_kv_heads=1, head_dim=1, vocab_size=1,
+    storage_bytes=0, embedding_bytes=0, context_length=1, family="unknown", source=ADOPTED,
+)  # fmt: skip
 ENGINES: dict[str, EngineProfile] = {
+    ADOPTED: EngineProfile(backends=(), runner_bytes=0, n_contexts=0, can_shard=False, stand_in_card=_ADOPTED_CARD),
     "mlx-diffusion": EngineProfile(
         backends=MLX_BACKENDS,
         runner_bytes=256 << 20,

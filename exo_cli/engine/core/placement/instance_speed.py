@@ -30,7 +30,10 @@ class InstanceRates(NamedTuple):
 
 def create_speed_model(state: State, instance: Instance) -> SpeedModel:
     """Return the speed model of an instance's model and options."""
-    command = PlaceInstance(model_card=instance.model_card, engine=instance.engine)
+    card = instance.model_card
+    if instance.is_adopted:  # Its size is unknown. Observed requests scale the prediction, so any size will do.
+        card = copy_with(card, {"storage_bytes": 1 << 30})
+    command = PlaceInstance(model_card=card, engine=instance.engine)
     return SpeedModel(state, copy_with(command, option_values(instance, InstanceOptions)), Ledger(state))
 
 

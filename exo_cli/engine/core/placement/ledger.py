@@ -412,7 +412,7 @@ def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
     half absorbs changes that are not yet in the state. Placement still counts the borrowed memory as free.
     """
     ledger = Ledger(state, instance.model_card.model_id)
-    n_runners = Counter(shard.node_id for _, shard in _reserved_shards(state))
+    n_runners = Counter(shard.node_id for each, shard in _reserved_shards(state) if not each.is_adopted)
 
     def divide_spare_bytes(node_id: str) -> int:
         n_sharing = sum(n_runners[other] for other in ledger.neighbors(node_id))

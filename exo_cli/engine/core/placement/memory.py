@@ -60,7 +60,7 @@ class MemoryCost:
         spare_bytes = capacity_bytes - self.runner_bytes - (self.embedding_bytes if is_first else 0)
         prefix_sums = self.cumulative_bytes
         if not prefix_sums:  # All layers cost the same.
-            return max(0, spare_bytes // max(1, self.layer_bytes))
+            return max(0, spare_bytes // self.layer_bytes) if self.layer_bytes else 1  # An adopted model is free.
 
         def worst_range_bytes(n_layers: int) -> int:
             if is_first:

@@ -17,7 +17,13 @@ def filter_nodes(state: State, command: PlaceInstance) -> NodeSet | Rejection:
     if unknown := [name for name in command.nodes if name not in state.nodes]:
         return Rejection("not_found", f"node {unknown[0]!a} not found", "exo node list", ExitCode.NOT_FOUND)
     node_ids = tuple(dict.fromkeys(command.nodes)) or tuple(state.nodes)
-    for find_unsuitable in (_find_clients, _find_cordoned, _find_untrusting, _find_without_engine):
+    for find_unsuitable in (
+        _find_clients,
+        _find_cordoned,
+        _find_untrusting,
+        _find_without_engine,
+        _find_without_server,
+    ):
         found = find_unsuitable(state, command, node_ids)
         if found is None:
             continue
@@ -68,6 +74,14 @@ def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet
         return lacking, reject_infeasible(f"{who_lacks} the {name} engine", install_hint(pip_extra))
     # An engine without a pip extra is always installed, so the nodes lack an MLX backend. The "cpu" extra provides one.
     return lacking, reject_infeasible(f"{who_lacks} a backend for the {command.engine} engine", install_hint("cpu"))
+
+
+def _find_without_server(_state: State, command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
+    server = command.model_card.server
+    if server is None or not (others := [node_id for node_id in node_ids if node_id != server.node_id]):
+        return None
+    reason = f"only node {server.node_id} has adopted {command.model_card.model_id}"
+    return others, reject_infeasible(reason, Hint("exo adopt URL", "on another machine"))
 
 
 def reject_too_few_nodes(state: State, command: PlaceInstance, n_requested: int, n_suitable: int) -> Rejection:

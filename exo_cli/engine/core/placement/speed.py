@@ -251,7 +251,7 @@ class SpeedModel:
     def _model_class(self) -> ModelClass:
         """The traits that another model must share for its observed speed to predict this model's speed."""
         return ModelClass(
-            engine=engine_name(self._command.engine),
+            engine=self._command.engine if self._card.server else engine_name(self._command.engine),
             bits=self._card.bits,
             has_experts=self._has_experts,
             is_small=self._total_active_bytes < _SMALL_MODEL_BYTES,

@@ -173,11 +173,11 @@ def plan_with_evictions(
 
 
 def decide_keep_alive(state: State, command: SetKeepAlive) -> Decision:
-    """Return the event that updates an instance's keep-alive; none if it is unchanged."""
+    """Return the event that updates an instance's keep-alive; none if it is unchanged, or has nothing to unload."""
     instance = placement_status(state, command.instance_id).latest_instance
     if instance is None:
         return _reject_unknown_instance(command.instance_id)
-    if instance.keep_alive_seconds == command.keep_alive_seconds:
+    if instance.keep_alive_seconds == command.keep_alive_seconds or instance.is_adopted:
         return ()
     return (KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),)
 

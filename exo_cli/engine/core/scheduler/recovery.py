@@ -34,6 +34,7 @@ MAX_FAILED_PLANS = 6
 """How many instances of a placement are replaced in a row without having served."""
 _MAX_LOADS_OUT_OF_MEMORY = 2
 _FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS = 15.0, 300.0
+_MAX_SERVER_RETRY_SECONDS = 60.0
 _FIRST_FRACTIONS = (0.8, 0.8, 0.5, 0.0)
 """The part of its reservation that a model keeps after its first, second, third and any later shortage in a row."""
 _LARGER_FRACTIONS = (0.5, 0.8, 0.9, 0.95, 0.98)
@@ -69,7 +70,8 @@ def may_be_replaced(failures: Failures) -> bool:
 def count_retry_seconds(failures: Failures) -> float:
     """Return how long a stopped instance waits for its next restart, if its cause may pass."""
     n_retries = min(max(0, failures.n_own - FAILURES_MAX), 10)
-    return min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2.0**n_retries)
+    max_seconds = _MAX_SERVER_RETRY_SECONDS if failures.cause is FailureCause.SERVER else _MAX_RETRY_SECONDS
+    return min(max_seconds, _FIRST_RETRY_SECONDS * 2.0**n_retries)
 
 
 def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_retry_due: bool) -> Recovery | None:

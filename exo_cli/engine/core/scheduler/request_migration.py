@@ -82,11 +82,12 @@ class MigrationPolicy:
         self._waiting_since: float | None = None
         self._load_step_times = dict[str, float]()
         self._crashed_placement: str | None = None
+        self.instance = instance
         self.start(state, instance)
 
     def start(self, state: State, instance: Instance) -> None:
         """Record that the request is being sent to `instance`."""
-        if self.cause == "runner_failed":
+        if self.cause == "runner_failed" and not self.instance.is_adopted:
             self._has_retried_after_crash = True
         self.instance = instance
         self.cause = None
@@ -130,6 +131,10 @@ class MigrationPolicy:
             return Abort(f"the request was interrupted {self._interruptions_in_a_row} times without progress")
         if now - max(self._load_step_times.values(), default=self._waiting_since) >= MAX_WAIT_SECONDS:
             return Abort(f"no instance became ready within {MAX_WAIT_SECONDS:g} s")
+        if self.instance.is_adopted:  # The request has no output, so it starts over once routing knows of the outage.
+            if self._find_blocker(state, now, self.instance, suspects) == "interrupted":
+                return Wait(f"waiting for the status of {self.instance.instance_id}")
+            return Abort("an adopted model cannot resume a response", is_unplaced=True)
         # When a node is lost, the runners on the instance's other nodes crash before the loss is detected.
         if self.cause == "runner_failed" and _read_incarnations(state, self.instance) != self._incarnations:
             self.cause = "node_lost"  # A changed incarnation means that a node has restarted or left.

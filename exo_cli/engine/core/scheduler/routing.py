@@ -14,12 +14,14 @@ from datetime import datetime, timedelta
 from statistics import fmean
 from typing import NamedTuple
 
+from exo_cli.engine.core.adoption import find_unsupported_feature, list_ignored_options
 from exo_cli.engine.core.conversations import Conversation, digest_conversation
 from exo_cli.engine.core.events import Event, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
 from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SEATS, is_background
 from exo_cli.engine.core.health import Condition, ConditionKind, Impact, affects, impact_of
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.instance_speed import InstanceRates, predict_rates
 from exo_cli.engine.core.placement.speed import DENSE_POSITION_COST, MIN_SPEED_RATIO
 from exo_cli.engine.core.runners import SERVING
@@ -41,6 +43,7 @@ MAX_SPEED_AGE = timedelta(days=1)
 _CHARS_PER_TOKEN = 4
 _DIGEST_BYTES = 6
 _DEFAULT_OUTPUT_TOKENS, _RECENT_OUTPUTS = 256, 32
+_RECENT_ROWS = 128
 _UNKNOWN_RATES = InstanceRates(100.0, 10.0, "estimated", "estimated")
 _EXPLORATION_BONUS = MIN_SPEED_RATIO
 """The factor by which an unmeasured replica's decode rate is overstated. It equals the error of a measurement."""
@@ -87,6 +90,7 @@ class RoutingTable:
         self._output_tokens = deque[int](maxlen=_RECENT_OUTPUTS)
         self._prefills = dict[str, _Prefill]()
         self._in_flight = dict[str, _LoadKey]()
+        self._recent_row_replicas = deque[str](maxlen=_RECENT_ROWS)
 
     def observe(self, event: Event, now: datetime) -> None:
         """Update the table from a logged event: a routed task, a finished task, or a runner that stopped serving."""
@@ -115,6 +119,8 @@ class RoutingTable:
             self._record_routing(task_id, instance_id, routing, now)
         try:
             yield
+            if self._in_flight[task_id].is_background:
+                self._recent_row_replicas.append(instance_id)
         finally:
             del self._in_flight[task_id]
             self._prefills.pop(task_id, None)  # `_record_routing` may have added the request's predicted prefill.
@@ -149,10 +155,17 @@ class RoutingTable:
             n_ahead = _count_requests_ahead(load, replica, routing)
             predictions.append(self._predict(replica, rates, demand, n_ahead, now))
 
+        # Nothing predicts how well an adopted server batches, so a job's queues follow the rows that each has finished.
+        follows_throughput = routing.is_background and any(replica.is_adopted for replica in replicas)
+
         def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
             max_running = _count_seats(by_id[prediction.instance_id])
             n_free_places = max_running + MAX_WAITING_TASKS - prediction.n_requests
             is_nearly_full = n_free_places <= 1  # This request would take the queue's last place, or find none.
+            if follows_throughput:
+                n_waiting = max(0, prediction.n_requests - max_running)
+                n_finished = self._recent_row_replicas.count(prediction.instance_id)
+                return is_nearly_full, n_waiting / (1 + n_finished), prediction.n_requests
             return is_nearly_full, prediction.seconds, prediction.n_requests
 
         predictions.sort(key=rank)
@@ -242,6 +255,20 @@ def _list_prefixes(conversation: Conversation, tool_chars: int, hmac_key: bytes)
     return prefixes
 
 
+def prefer_capable(state: State, replicas: Sequence[Instance], request: ChatParams) -> list[Instance]:
+    """Return the replicas that can answer a chat most fully. Only an adopted one refuses or ignores an option."""
+
+    def rate_shortcomings(replica: Instance) -> tuple[bool, bool, bool]:
+        server = replica.model_card.server
+        refuses = bool(server and find_unsupported_feature(server.kind, request))
+        omits_images = bool(request.images) and "vision" not in instance_capabilities(state, replica)
+        ignores_options = bool(server and list_ignored_options(server.kind, request))
+        return refuses, omits_images, ignores_options
+
+    least = min(map(rate_shortcomings, replicas))
+    return [replica for replica in replicas if rate_shortcomings(replica) == least]
+
+
 def prefer_unimpaired(
     state: State, replicas: Sequence[Instance], conditions: Sequence[Condition], request: GenerationParams
 ) -> list[Instance]:
@@ -282,6 +309,8 @@ def _round_seconds(seconds: float) -> float:
 def _count_seats(instance: Instance) -> int:
     if offload := instance.shards[0].offload:
         return offload.n_slots
+    if server := instance.model_card.server:
+        return server.n_slots
     return MLX_SEATS if instance.engine == "mlx" else 1
 
 
@@ -300,12 +329,20 @@ def _predict_replica_rates(state: State, replicas: Sequence[Instance], now: date
     """Return each replica's prefill and decode rates, optimistic for unmeasured replicas so that they get tried."""
     recent_speeds = tuple(speed for speed in state.speeds if now - speed.last_at < MAX_SPEED_AGE)
     with_recent_measurements = replace(state, speeds=recent_speeds)
-    rates = [predict_rates(with_recent_measurements, replica) or _UNKNOWN_RATES for replica in replicas]
-    if all(map(_is_measured, rates)) or not any(map(_is_measured, rates)):
-        return rates
-    without_measurements = replace(state, speeds=())
-    estimates = [predict_rates(without_measurements, replica) or _UNKNOWN_RATES for replica in replicas]
-    return _boost_unmeasured_rates(rates, estimates)
+    rates = {each.instance_id: predict_rates(with_recent_measurements, each) or _UNKNOWN_RATES for each in replicas}
+    native = {replica.instance_id: replica for replica in replicas if not replica.is_adopted}
+    native_rates = [rates[instance_id] for instance_id in native]
+    if any(map(_is_measured, native_rates)) and not all(map(_is_measured, native_rates)):
+        without_measurements = replace(state, speeds=())
+        estimates = [predict_rates(without_measurements, replica) or _UNKNOWN_RATES for replica in native.values()]
+        rates |= zip(native, _boost_unmeasured_rates(native_rates, estimates), strict=True)
+
+    # An adopted server's hardware is unknown, so until it is measured, it counts as the fastest replica.
+    known = {key: rate for key, rate in rates.items() if key in native or _is_measured(rate)}
+    best = max(known.values(), key=lambda rate: rate.decode_tokens_per_second, default=_UNKNOWN_RATES)
+    decode_rate = best.decode_tokens_per_second * _EXPLORATION_BONUS
+    guess = InstanceRates(best.prefill_tokens_per_second, decode_rate, "estimated", "estimated")
+    return [known.get(instance_id, guess) for instance_id in rates]
 
 
 def _is_measured(rates: InstanceRates) -> bool:

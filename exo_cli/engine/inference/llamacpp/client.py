@@ -1,19 +1,16 @@
 """An HTTP client for a llama.cpp server on a Unix socket."""
 
 import http.client
-import json
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from pydantic_core import to_json
-
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.system.json_http import parse_object, send_request
 
 _DRAIN_BYTES = 1 << 15
-_HEADERS = {"Content-Type": "application/json", "Connection": "close"}
 
 
 class ServerClient:
@@ -63,7 +60,7 @@ class ServerClient:
     def call(self, route: str, body: Mapping[str, object] | None = None) -> dict[str, Any]:
         """POST `body`, or else GET, and return the response, which may be an `error`."""
         with self._request(route, body) as (response, _):
-            return _parse_object(response.read())
+            return parse_object(response.read())
 
     def stream(self, route: str, body: Mapping[str, object], on_event: Callable[[dict[str, Any]], bool]) -> None:
         """POST `body`, and pass each server-sent event to `on_event` until `on_event` returns True.
@@ -74,12 +71,12 @@ class ServerClient:
         """
         with self._request(route, body) as (response, connection):
             if response.status != http.client.OK:
-                on_event(_parse_object(response.read()))
+                on_event(parse_object(response.read()))
                 return
             for line in response:
                 if not line.startswith(b"data: "):
                     continue
-                is_done = on_event(_parse_object(line.removeprefix(b"data: ")))
+                is_done = on_event(parse_object(line.removeprefix(b"data: ")))
                 if is_done:
                     # Hang up, which cancels the request, and block on a read until the server has reacted.
                     with suppress(OSError, http.client.HTTPException):
@@ -110,24 +107,12 @@ class ServerClient:
         self, route: str, body: Mapping[str, object] | None
     ) -> Iterator[tuple[http.client.HTTPResponse, socket.socket]]:
         """POST `body`, or else GET, on a new connection. Yield the response and the socket, for hanging up early."""
-        data = None if body is None else to_json(body)  # `json` is slow on a long prompt's token IDs.
         try:
-            with (
-                socket.socket(socket.AF_UNIX) as connection,
-                closing(http.client.HTTPConnection("localhost")) as client,
-            ):
+            with socket.socket(socket.AF_UNIX) as connection:
                 connection.connect(str(self._socket_path))
+                client = http.client.HTTPConnection("localhost")
                 client.sock = connection.dup()  # The client closes its socket when the response starts.
-                client.request("GET" if data is None else "POST", route, data, _HEADERS)
-                with client.getresponse() as response:
+                with send_request(client, route, body) as response:
                     yield response, connection
-        except (OSError, http.client.HTTPException) as error:
+        except OSError as error:
             raise ConnectionError(f"{route}: {error}") from error
-
-
-def _parse_object(data: bytes) -> dict[str, Any]:
-    with suppress(ValueError):
-        value = json.loads(data.decode(errors="replace"))
-        if isinstance(value, dict):
-            return value
-    raise ConnectionError("the response is not a JSON object")

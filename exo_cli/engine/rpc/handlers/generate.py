@@ -508,6 +508,8 @@ def _logprob_item(logprob: TokenLogprob) -> rpc.Logprob:
 def _overflow_hint(state: State, instance: Instance) -> str:
     """Return a hint for a context overflow: the command that places the model with a longer context, if one fits."""
     card = instance.model_card
+    if instance.is_adopted:
+        return Hint("exo adopt URL NAME --context TOKENS", "unless it is Ollama, first raise the server's own context")
     if instance.context_tokens >= card.context_length:
         return Hint(
             "exo models search", f"{card.model_id} is at its maximum context: shorten the prompt or switch models"
@@ -574,7 +576,9 @@ async def _result_or_raise(
     if frame.code == "bad_request":
         raise UsageError(message, help_command, code=frame.code, details=details)
     hints: tuple[str, ...] = ("exo runners",)
-    if frame.code == "unsupported":  # Image requests are rejected earlier, and mlx supports every other feature.
+    if frame.code == "unsupported" and instance.is_adopted:
+        hints = (Hint("exo place MODEL", "exo's own engines support this"),)
+    elif frame.code == "unsupported":  # Image requests are rejected earlier, and mlx supports every other feature.
         hints = (f"exo place {quote(model)} --engine mlx", Hint(f"exo delete {instance_id}", "route requests to mlx"))
     elif frame.reason == "cancelled":  # Cancellation is intentional and needs no hint.
         hints = ()

@@ -77,7 +77,7 @@ class ModelInfoHandlers:
 
     async def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
         """Inspect a model's files in a subprocess, and cache the result until they change. Return None on failure."""
-        if card.source == "scripted":  # The test engine's model has no files.
+        if card.source == "scripted" or card.server:  # There are no files. A server refuses what its model lacks.
             return ["completion", "tools", "thinking"]
         if (path := await trio.to_thread.run_sync(self._node.store.find, card, layers)) is None:
             return None

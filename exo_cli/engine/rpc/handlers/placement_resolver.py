@@ -10,6 +10,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
 import trio
 from pydantic import ValidationError
 
+from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import (
@@ -28,7 +29,7 @@ from exo_cli.engine.core.instance import Draft, Instance
 from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, format_place_command
-from exo_cli.engine.core.placement.engines import AUTO, ENGINES, engine_name, engine_profile, runs_on
+from exo_cli.engine.core.placement.engines import ADOPTED, AUTO, ENGINES, engine_name, engine_profile, runs_on
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.score import reads_gguf_natively
 from exo_cli.engine.core.placement_options import (
@@ -59,9 +60,11 @@ from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import WAIT_SECONDS, SpeedHandlers, list_unmeasured_nodes
 from exo_cli.engine.rpc.names import find_preset, resolve_model_name, resolve_model_source, resolve_node
 from exo_cli.engine.rpc.node_json import node_items
+from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.ollama_files import check_gguf_format
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.hardware import supports_architecture
+from exo_cli.engine.system.remote_server import RemoteServer
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -243,7 +246,10 @@ class PlacementResolver:
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Turn a `place` request into a command. Raises ExoError if a model cannot be loaded."""
-        name = await resolve_model_source(self._node, params.get("model") or "")
+        name = params.get("model") or ""
+        if engine_name(params.get("engine") or AUTO) == ADOPTED:
+            return await self._resolve_adopted(resolve_short_name(name), params)
+        name = await resolve_model_source(self._node, name)
         if preset := await find_preset(self._node, name):
             name = preset.model
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
@@ -259,6 +265,22 @@ class PlacementResolver:
         if tuning_note:
             resolved.notes["tuning_note"] = tuning_note
         return resolved._replace(command=tuned_command, preset=preset)
+
+    async def _resolve_adopted(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
+        """Resolve a model that `exo adopt` has recorded on this node. It has its server's context, and stays placed."""
+        server = await trio.to_thread.run_sync(RemoteServer.load, self._node.paths, params["engine"] or "")
+        if preset := await find_preset(self._node, name):
+            raise UsageError(f"{name} is a preset for {preset.model}", "exo adopt --help")
+        adopted = AdoptedServer(kind=server.kind, node_id=self._node.node_id, n_slots=server.n_slots)
+        card = await self._resolve_card(name, ADOPTED)
+        card = card.model_copy(update={"context_length": server.context_tokens, "server": adopted})
+        adapter = await self._resolve_card(adapter_name, ADOPTED) if (adapter_name := params.get("adapter")) else None
+        params = {"context_tokens": server.context_tokens, **params}
+        request = await self._build_request(ModelFormat(card), adapter, server.engine, params)
+        variant = choose_variant(self._node.state, request.amend(keep_alive_seconds=None))
+        if variant.error:
+            raise variant.error
+        return ResolvedPlacement(name, request, variant.command, params, {})
 
     async def _resolve_with_speeds(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Resolve a model, and measure the nodes whose unknown speed matters to its plan."""

@@ -33,7 +33,7 @@ from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PRE
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
-from exo_cli.engine.core.scheduler.routing import prefer_unimpaired
+from exo_cli.engine.core.scheduler.routing import prefer_capable, prefer_unimpaired
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.tasks import (
     ChatParams,
@@ -296,15 +296,15 @@ class RequestRouter:
     def _choose_replica(self, ready: Sequence[Instance], request: GenerationParams) -> Route:
         """Choose among the ready replicas, and return the route to the winner.
 
-        Prefer those that can read the request's images, then those whose nodes are not suspected of failure, impaired
+        Prefer those that support all of the request, then those whose nodes are not suspected of failure, impaired
         or draining. A filter that would leave no replica is skipped. The routing table chooses among the rest.
         """
         node = self._node
         state = self._node.state
         suspects = self._suspects()
         n_ready = len(ready)
-        if isinstance(request, ChatParams) and request.images:
-            ready = [instance for instance in ready if "vision" in instance_capabilities(state, instance)] or ready
+        if isinstance(request, ChatParams):
+            ready = prefer_capable(state, ready, request)
         ready = [instance for instance in ready if suspects.isdisjoint(instance.node_ids)] or ready
         if len(ready) > 1:
             ready = prefer_unimpaired(state, ready, node.list_conditions(), request)

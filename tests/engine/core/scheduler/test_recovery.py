@@ -6,6 +6,7 @@ from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import NodeGatheredInfo, NodeJoined, RecoveryDecided
 from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.memory_limits import LIMIT_LIFETIME
+from exo_cli.engine.core.placement.eligibility import least_recently_used
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.protocol import commands
 from exo_cli.engine.core.protocol.instance_json import instance_item
@@ -16,7 +17,7 @@ from exo_cli.engine.core.scheduler.recovery import MAX_FAILED_PLANS
 from exo_cli.engine.core.tasks import Migration, TaskStatus
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.engine.core.scheduler.test_rescheduler import Master
-from tests.support.builders import make_card, make_place_command, make_record, make_task
+from tests.support.builders import make_adopted_card, make_card, make_place_command, make_record, make_task
 from tests.support.households import RPC_BUILD, make_gpu, make_household, make_mac, make_neighbor, make_pc
 
 GIB = 1 << 30
@@ -281,3 +282,12 @@ def test_runner_that_crashes_in_every_answer_moves_although_each_is_resumed():
         home.submit(commands.ReportTask(task=task))
         actions.append(home.fail("engine_error", phase="RunnerRunning"))
     assert actions == ["restart", "restart", "replace"]
+
+
+def test_adopted_model_needs_no_memory_is_not_evicted_and_stays_on_its_node():
+    home = Household(make_pc("a", 64), make_pc("b", 8))
+    home.set_free_ram("b", 0)
+    home.submit(make_place_command(make_adopted_card("b"), engine="adopted:http://pc#m", reschedule=True))
+    home.report("Ready", [0])
+    assert least_recently_used(home.state, ()) == []
+    assert fail_until_stopped(home, "server") == "b" * FAILURES_MAX

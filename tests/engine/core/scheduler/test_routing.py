@@ -16,7 +16,7 @@ from exo_cli.engine.core.scheduler import routing
 from exo_cli.engine.core.scheduler.routing import MAX_SPEED_AGE, RoutingTable, prefer_unimpaired
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams, ImageParams
 from tests.engine.rpc.handlers.test_router import make_chat, start_tasks
-from tests.support.builders import make_instance, make_state, make_task, wall_time
+from tests.support.builders import make_adopted_card, make_instance, make_state, make_task, wall_time
 
 NOW, LONG_TEXT = wall_time(0), "word " * 20_000
 
@@ -151,3 +151,44 @@ def test_table_is_bounded_and_digests_depend_on_the_key(monkeypatch):
     replicas = [cluster.state.instances["i"]]
     choices = {cluster.table.choose(cluster.state, replicas, make_chat("hi"), NOW, key)[1] for key in (b"a", b"b")}
     assert len(choices) == 2
+
+
+def adopt(cluster, name):
+    fields = {"model_card": make_adopted_card("a"), "engine": f"adopted:http://{name}#m"}
+    instance = make_instance(name, ("a",))
+    shard = instance.shards[0].model_copy(update={"end_layer": 1, "n_layers": 1})
+    cluster.state.instances[name] = instance.model_copy(update=fields | {"shards": (shard,)})
+    return cluster.state.instances[name]
+
+
+def test_each_adopted_server_is_tried_and_then_has_its_own_speed():
+    cluster = Cluster(i=1, j=1)
+    for instance in (adopt(cluster, "k"), adopt(cluster, "l")):
+        assert cluster.choose(make_chat("hi")) == instance.instance_id
+        sample = SpeedSample(basis=create_speed_model(cluster.state, instance).find_basis(instance.shards), decode=1000)
+        for _ in range(3):
+            cluster.state.speeds = add_sample(cluster.state.speeds, sample, NOW)
+    assert cluster.choose(make_chat("hi")) == "i"
+
+
+@pytest.mark.parametrize(("options", "count"), [({}, 3), ({"raw": True}, 2), ({"logit_bias": ((1, 1),)}, 2)])
+def test_request_avoids_a_server_that_would_refuse_or_ignore_part_of_it(options, count):
+    cluster = Cluster()
+    adopt(cluster, "k")
+    replicas, request = [*cluster.state.instances.values()], make_chat("hi").model_copy(update=options)
+    assert routing.prefer_capable(cluster.state, replicas, request) == replicas[:count]
+
+
+def test_job_queues_few_rows_on_an_adopted_server_that_finishes_few():
+    cluster, counts = Cluster(), Counter()
+    adopt(cluster, "k")
+    row = make_chat("row").model_copy(update={"client_id": (BACKGROUND_ACCOUNT, "job")})
+    cluster.choose(row)
+    for name in "ij" * 30 + "k":
+        with cluster.table.track_request("t", name, cluster.routing, NOW):
+            pass
+    with ExitStack() as stack:
+        for index in range(96):
+            counts[name := cluster.choose(row)] += 1
+            stack.enter_context(cluster.table.track_request(f"t-{index}", name, cluster.routing, NOW))
+    assert 2 <= counts["k"] <= 4

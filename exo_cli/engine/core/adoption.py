@@ -1,0 +1,76 @@
+"""What each kind of adopted server can do with a request. Routing and the `adopted` engine both ask."""
+
+from collections.abc import Mapping
+from typing import Literal
+
+from pydantic import Field
+
+from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.sampling import DEFAULT_SAMPLING
+from exo_cli.engine.core.tasks import ChatParams
+
+ServerKind = Literal["ollama", "lm-studio", "llama-server", "vllm", "openai"]
+"""`openai` is any other server that has Chat Completions."""
+
+
+class AdoptedServer(FrozenModel):
+    """The server of an adopted model, and the one node that has its key and may contact it."""
+
+    kind: ServerKind
+    node_id: Identifier
+    n_slots: int = Field(ge=1, le=1024)
+
+
+def _name_options(*same: str, **renamed: str) -> dict[str, str]:
+    common = ("temperature", "top_p", "presence_penalty", "frequency_penalty", "max_tokens", "seed", "stop")
+    return {name: name for name in (*common, *same)} | renamed
+
+
+_REPETITION = {"repetition_penalty": "repeat_penalty", "repetition_context": "repeat_last_n"}
+_TEMPLATE = {"think": "enable_thinking", "template_kwargs": "chat_template_kwargs"}
+OPTION_NAMES: Mapping[ServerKind, Mapping[str, str]] = {
+    "ollama": _name_options("top_k", "min_p", "think", max_tokens="num_predict", **_REPETITION),
+    "lm-studio": _name_options("top_k", "logit_bias", repetition_penalty="repeat_penalty"),
+    "llama-server": _name_options("top_k", "min_p", "logit_bias", "reasoning_effort", **_REPETITION, **_TEMPLATE),
+    "vllm": _name_options("top_k", "min_p", "logit_bias", "reasoning_effort", "repetition_penalty", **_TEMPLATE),
+    "openai": _name_options(),
+}
+"""The options that a server applies, each with its name there."""
+
+
+def collect_options(params: ChatParams) -> dict[str, object]:
+    """Return the options that a request sets, and without which it can still be answered."""
+    options = params.sampling.model_dump() | {
+        "stop": params.stop or None,
+        "logit_bias": dict(params.logit_bias) or None,
+        "think": params.think,
+        "reasoning_effort": params.reasoning_effort,
+        "reasoning_budget": params.reasoning_budget,
+        "template_kwargs": params.template_kwargs,
+        "strict": any(tool.strict for tool in params.enabled_tools) or None,
+        "raw": params.raw,
+    }
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def list_ignored_options(kind: ServerKind, params: ChatParams) -> list[str]:
+    """Return the request's options that the server lacks, unless their values have no effect."""
+    neutral = DEFAULT_SAMPLING.model_dump()
+    options = collect_options(params).items()
+    return [name for name, value in options if name not in OPTION_NAMES[kind] and value != neutral.get(name)]
+
+
+def find_unsupported_feature(kind: ServerKind, params: ChatParams) -> str | None:
+    """Return the feature for which the server must refuse a request, if any."""
+    last = params.messages[-1]
+    is_requested = {
+        "exo bench": params.benchmark,
+        "tokenization": params.tokenizer_query,
+        "raw prompts": params.raw and not params.count_only,  # An Ollama client loads a model by such a count.
+        "logprobs": params.top_logprobs is not None or params.prompt_logprobs is not None,
+        "continuing an assistant message": last.role == "assistant" and not last.calls,
+        "forced tool calls": params.must_call and kind == "ollama",
+        "a JSON schema together with tools": params.json_schema and params.enabled_tools,
+    }
+    return next((feature for feature, value in is_requested.items() if value), None)

@@ -1,0 +1,1 @@
+"""The engine of an adopted model, which another program serves over HTTP."""

@@ -1,0 +1,108 @@
+"""A model on another program's server: how to reach it, and the file in which `exo adopt` records that.
+
+A node contacts only the servers that have such a file in its own data directory. No RPC or peer can add one.
+"""
+
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
+from pathlib import Path
+from typing import Any, Self
+from urllib.parse import urlsplit
+
+from pydantic import Field
+
+from exo_cli.engine.core.adoption import ServerKind
+from exo_cli.engine.core.errors import NotFoundError
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.ids import derive_id
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.placement.engines import ADOPTED
+from exo_cli.engine.system.filesystem.files import atomic_write
+from exo_cli.engine.system.home.paths import Paths, ensure_private_dir, path_error
+from exo_cli.engine.system.json_http import parse_object, send_request
+
+REPLY_SECONDS = 10.0
+COMPUTE_SECONDS = 900.0
+"""How long a request may be silent. Servers send nothing during a load or a prefill, nor Ollama during a tool call."""
+MAX_REPLY_BYTES = 16 << 20
+
+
+class StatusError(ConnectionError):
+    """An HTTP status other than 200. `detail` has the server's words, which may quote a request."""
+
+    def __init__(self, status: int, detail: str) -> None:
+        note = ", a redirect, which exo does not follow" if 300 <= status < 400 else ""
+        super().__init__(f"HTTP {status}{note}")
+        self.status = status
+        self.detail = detail
+
+
+class RemoteServer(FrozenModel):
+    """A server, the name of one of its models, and that model's limits there. Requests raise OSError."""
+
+    url: str
+    key: str | None = Field(default=None, repr=False)
+    kind: ServerKind = "openai"
+    model: str = ""
+    context_tokens: int | None = Field(default=None, ge=1, le=1_000_000_000)
+    n_slots: int = Field(default=1, ge=1, le=1024)
+
+    @property
+    def engine(self) -> str:
+        """The `--engine` of its instance."""
+        return f"{ADOPTED}:{self.url}#{self.model}"
+
+    @classmethod
+    def load(cls, paths: Paths, engine: str) -> Self:
+        """Read the record of an engine. Raises NotFoundError if it is missing or damaged."""
+        try:
+            return cls.model_validate_json(_locate_record(paths, engine).read_bytes())
+        except (OSError, ValueError):
+            hint = Hint("exo adopt URL", "on the node's own machine")
+            raise NotFoundError(f"this node has not adopted {engine!a}", hint) from None
+
+    def save(self, paths: Paths) -> None:
+        path = _locate_record(paths, self.engine)
+        ensure_private_dir(path.parent)
+        try:
+            atomic_write(path, self.model_dump_json().encode(), mode=0o600, fsync=True)
+        except OSError as error:
+            raise path_error(path, error, "cannot write") from None
+
+    def call(self, route: str, body: Mapping[str, object] | None = None) -> dict[str, Any]:
+        with self.request(route, body) as response:
+            return parse_object(response.read(MAX_REPLY_BYTES))
+
+    @contextmanager
+    def request(
+        self,
+        route: str,
+        body: Mapping[str, object] | None,
+        on_connect: Callable[[socket.socket], None] = lambda _: None,
+    ) -> Iterator[HTTPResponse]:
+        """POST `body`, or else GET, and yield a successful response. `on_connect` gets the socket, for hanging up."""
+        url = urlsplit(self.url)
+        connection_type = HTTPSConnection if url.scheme == "https" else HTTPConnection
+        connection = connection_type(url.netloc, timeout=REPLY_SECONDS)
+        connection.connect()
+        connection.sock.settimeout(REPLY_SECONDS if body is None else COMPUTE_SECONDS)
+        on_connect(connection.sock)
+        with send_request(connection, url.path + route, body, self.key) as response:
+            if response.status != 200:
+                reply = {}
+                with suppress(OSError):
+                    reply = parse_object(response.read(MAX_REPLY_BYTES))
+                raise StatusError(response.status, self.read_error(reply))
+            yield response
+
+    def read_error(self, reply: Mapping[str, Any]) -> str:
+        """Return the message of an error in any server's format, without the key."""
+        error = reply.get("error", reply)
+        message = str(error.get("message", "") if isinstance(error, dict) else error)
+        return (message.replace(self.key, "KEY") if self.key else message)[:500]
+
+
+def _locate_record(paths: Paths, engine: str) -> Path:
+    return paths.data / "servers" / f"{derive_id('s', engine)}.json"

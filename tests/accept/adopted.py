@@ -1,0 +1,178 @@
+"""A real Ollama and llama-server, adopted across namespaces beside a native replica. ROWS sizes the batches."""
+
+import json
+import os
+import signal
+import subprocess
+import time
+import urllib.request
+from contextlib import ExitStack, contextmanager
+from itertools import repeat
+
+import pytest
+
+from tests.accept.batch import count_lines, read_jsonl, write_prompts
+from tests.e2e.cluster import wait_until
+from tests.e2e.namespaces import create_lan, enter_namespace
+from tests.e2e.test_node_server import wait_for_server
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.support.fake_chat_server import serve_chat
+from tests.support.foreign_servers import CONTEXT_TOKENS, KEY, ForeignServer
+
+NEEDS = ("root", "ollama")
+
+KINDS = ("ollama", "llama-server")
+N_ROWS = int(os.environ.get("ROWS", "200"))
+QUESTION = "Count from 1 to 9: 1, 2, 3,"
+CITY = {"type": "object", "properties": {"city": {"enum": ["Paris", "Rome"]}}, "required": ["city"]}
+pytestmark = [pytest.mark.timeout(1200), pytest.mark.parametrize("kind", KINDS)]
+
+
+class House:
+    def __init__(self, desk, servers, gguf):
+        self.desk, self.servers = desk, servers
+        desk.environment |= require_llamacpp_env()
+        desk.start("--threads", 1, "--serve", 8000)
+        place = ("place", gguf, "--engine", "llamacpp", "--context", CONTEXT_TOKENS, "-o", "json")
+        self.model = desk.exo(*place, seconds=600).ok().item["model"]
+        self.ids = {kind: server.adopt(desk, "--as", self.model)["instance_id"] for kind, server in servers.items()}
+
+    def read_instance(self, kind):
+        return next(item for item in self.desk.call("instances")["items"] if item["instance_id"] == self.ids[kind])
+
+    def count_tasks(self, kind):
+        return sum(event["task"]["instance_id"] == self.ids[kind] for event in self.desk.events("TaskCreated"))
+
+    def list_incidents(self):
+        """Leave out the conditions that other programs cause on a busy host."""
+        incidents = self.desk.exo("replay", "-o", "json").item["incidents"]
+        return [each for each in incidents if each["kind"] not in {"memory_pressure", "cpu_throttled"}]
+
+
+@pytest.fixture(scope="module")
+def house(homes_root, cache, model_cache):
+    gguf = model_cache.gguf("135m", "Q4_K_M")
+    with create_lan(homes_root, "desk", *KINDS, cache=cache) as (desk, *machines):
+        yield House(desk, {machine.name: ForeignServer(machine.name, machine, gguf) for machine in machines}, gguf)
+
+
+def post(desk, route, **body):
+    url = wait_for_server(desk)["url"] + route
+    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with enter_namespace(desk.namespace), opener.open(request, timeout=600) as response:
+        return json.load(response)
+
+
+def test_chat_and_every_api_give_the_servers_own_answer(house, kind):
+    body = {"messages": [{"role": "user", "content": QUESTION}], "temperature": 0, "max_tokens": 6}
+    direct = json.loads(
+        house.servers[kind].fetch("/v1/chat/completions", json.dumps(body | {"model": "small"}).encode())
+    )
+    text, n_prompt = direct["choices"][0]["message"]["content"], direct["usage"]["prompt_tokens"]
+    desk, model = house.desk, house.ids[kind]
+    assert (
+        desk.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 6, QUESTION).ok().out.strip() == text.strip()
+    )
+    reply = post(desk, "/v1/chat/completions", model=model, **body)
+    assert reply["choices"][0]["message"]["content"] == text != ""
+    assert (reply["usage"]["prompt_tokens"], reply["usage"]["completion_tokens"]) == (n_prompt, 6)
+    assert post(desk, "/v1/messages", model=model, **body)["content"][0]["text"] == text
+    body = {"model": model, "messages": body["messages"]}
+    assert post(desk, "/v1/messages/count_tokens", **body)["input_tokens"] == n_prompt
+    options = {"temperature": 0, "num_predict": 6, "num_ctx": 8192}
+    assert post(desk, "/api/chat", **body, options=options, stream=False, keep_alive=0)["message"]["content"] == text
+    assert house.read_instance(kind)["keep_alive_seconds"] is None
+
+
+def test_schema(house, kind, tmp_path):
+    (tmp_path / "schema").write_text(json.dumps(CITY | {"additionalProperties": False}))
+    answer = house.desk.exo("chat", "-m", house.ids[kind], "--json-schema", tmp_path / "schema", "Name a city.").ok()
+    assert json.loads(answer.out) in ({"city": "Paris"}, {"city": "Rome"})
+
+
+def test_context_is_the_real_one_and_nothing_is_truncated(house, kind):
+    """The model itself has 8,192 tokens. Left to itself, Ollama would drop the system prompt's words."""
+    assert house.read_instance(kind)["context_tokens"] == CONTEXT_TOKENS
+    house.desk.exo("chat", "-m", house.ids[kind], "--system", "word " * 1100, "Hi").failed(2, "context", "exo adopt")
+    house.desk.exo("adopt", house.servers[kind].url, "--context", "16k", "--api-key-file", "-", stdin=KEY).failed(
+        2, "the server runs this model with"
+    )
+
+
+@contextmanager
+def kill(server):
+    server.kill()
+    yield
+    server.start()
+
+
+@contextmanager
+def freeze(server):
+    server.machine.signal_all(signal.SIGSTOP)
+    yield
+    server.machine.signal_all(signal.SIGCONT)
+
+
+@contextmanager
+def throttle(server):
+    """Neither server sends 429 itself, so new connections go to a stand-in for a rate limiter."""
+    nft = ("ip", "netns", "exec", server.machine.namespace, "nft")
+    with ExitStack() as stack:
+        with enter_namespace(server.machine.namespace):
+            limiter = stack.enter_context(serve_chat(server.machine.ip))
+        limiter.statuses = repeat(429)
+        limiter.routes = {"/v1/models": json.loads(server.fetch("/v1/models")), "/api/version": {"version": "1.0"}}
+        rule = f"tcp dport {server.port} tcp flags == syn redirect to :{limiter.server_address[1]}"
+        table = f"table ip limiter {{ chain in {{ type nat hook prerouting priority -100; {rule}; }}; }}"
+        subprocess.run([*nft, table], check=True, timeout=60)
+        yield
+        subprocess.run([*nft, "delete table ip limiter"], check=True, timeout=60)
+
+
+@pytest.mark.parametrize(("fault", "evidence"), [(kill, "refused"), (freeze, "timed out"), (throttle, "HTTP 429")])
+def test_batch_survives_an_outage_which_is_one_incident_and_heals(
+    house, kind, fault, evidence, tmp_path, record_metric
+):
+    desk, prompts, out = house.desk, write_prompts(tmp_path / "in", N_ROWS), tmp_path / "out"
+    # Replay would join two outages of one instance within a minute.
+    desk.delete(house.ids[kind])
+    house.ids[kind] = house.servers[kind].adopt(desk, "--as", house.model)["instance_id"]
+    earlier = house.list_incidents()
+    job = desk.spawn("batch", tmp_path / "in", "--out", out, "-m", house.model, "--max-tokens", 3)
+    wait_until(lambda: house.count_tasks(kind), "a row on the server")
+    with fault(house.servers[kind]):
+        assert count_lines(out) < len(prompts)
+        job.wait(600).ok()
+        wait_until(lambda: evidence in str(house.read_instance(kind)), "the outage's cause")
+    restored_at = time.monotonic()
+    rows = read_jsonl(out)
+    assert [row["input"]["line"] for row in rows] == prompts
+    assert all(row["finish_reason"] in {"stop", "length"} for row in rows)
+    wait_until(lambda: house.read_instance(kind)["status"] == "ready", "the model to return", 300)
+    record_metric(f"{kind}, {fault.__name__}: ready again after", f"{time.monotonic() - restored_at:.0f} s")
+    desk.exo("chat", "-m", house.ids[kind], "--max-tokens", 2, "Hi").ok()
+    incidents = house.list_incidents()
+    assert len(incidents) == len(earlier) + 1, incidents
+    assert {file.parent.name for file in desk.find_files_containing(KEY.encode())} == {"servers"}
+    assert not desk.find_files_containing(b"Describe river")
+
+
+def test_tool_call_and_its_result(house, kind, model_cache):
+    """This replaces the server's model, so it comes last."""
+    house.desk.delete(house.ids[kind])
+    house.servers[kind].kill()
+    server = ForeignServer(kind, house.servers[kind].machine, model_cache.gguf("1.7b", "F16"))
+    model = server.adopt(house.desk)["model"]
+    assert model == f"{server.machine.ip}/small"
+    tool = {"name": "get_temperature", "description": "Get a city's temperature.", "parameters": CITY}
+    messages = [{"role": "user", "content": "What is the temperature in Rome?"}]
+    body = {"model": model, "messages": messages, "tools": [{"type": "function", "function": tool}]}
+    body |= {"temperature": 0, "max_tokens": 40}
+    message = post(house.desk, "/v1/chat/completions", **body)["choices"][0]["message"]
+    assert message.get("tool_calls"), message
+    [call] = message["tool_calls"]
+    assert (call["function"]["name"], json.loads(call["function"]["arguments"])) == (tool["name"], {"city": "Rome"})
+    messages += [message, {"role": "tool", "tool_call_id": call["id"], "content": "31 degrees"}]
+    assert "31" in post(house.desk, "/v1/chat/completions", **body)["choices"][0]["message"]["content"]
+    server.kill()

@@ -1,0 +1,69 @@
+"""`exo adopt` with a real node and a fake server."""
+
+from itertools import repeat
+
+import pytest
+
+from tests.e2e.cluster import wait_until
+from tests.support.fake_chat_server import serve_chat
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def home(new_home):
+    home = new_home()
+    home.start("--keep-alive", "1h")
+    return home
+
+
+@pytest.fixture
+def server(home):
+    with serve_chat() as server:
+        yield server
+        home.clear()
+
+
+def test_adopted_model_has_its_own_name_no_memory_and_a_private_key(home, server, tmp_path):
+    command = ("adopt", f"{server.url}/v1/", "--api-key-file", "-", "-o", "json")
+    item = home.exo(*command, stdin="sesame\n").ok().item
+    assert (item["model"], item["context_tokens"], item["keep_alive_seconds"]) == ("127.0.0.1/m", 4096, None)
+    assert item["tokens_per_second"] is None
+    assert home.exo("chat", "-m", item["model"], "Hi").ok().out == "from afar\n"
+    assert home.call("model_info", model=item["model"])["item"]["reserved_bytes"] == 0
+    assert item["model"] not in str(home.events("NodeDownloadProgress"))
+    [file] = home.find_files_containing(b"sesame")
+    assert (file.parent.name, file.stat().st_mode & 0o777) == ("servers", 0o600)
+    home.exo("place", "m", "--engine", item["engine"], "--kv-bits", 8).failed(9, "--kv-bits")
+
+    assert home.exo(*command, stdin="sesame").ok().item["instance_id"] == item["instance_id"]
+    replacement = home.exo(*command, stdin="changed").ok().item
+    assert [each["instance_id"] for each in home.call("instances")["items"]] == [replacement["instance_id"]]
+    assert replacement["instance_id"] != item["instance_id"]
+    with serve_chat() as namesake:
+        home.exo("adopt", namesake.url).failed(11, "already placed", "--as")
+
+
+def test_native_replica_takes_over_in_an_outage(home, server, script):
+    home.place("shared", script("echo"))
+    instance_id = home.exo("adopt", server.url, "--as", "shared").ok().out.strip()
+    assert home.exo("chat", "-m", "shared", "one").ok().out == "from afar\n"
+    server.statuses = repeat(502)
+    assert home.exo("chat", "-m", "shared", "two").ok().out == "two\n"
+    assert wait_until(lambda: home.events("RecoveryDecided"), "a decision")[0]["cause"] == "server"
+    server.statuses = iter(())
+    wait_until(lambda: all(each["status"] == "ready" for each in home.call("instances")["items"]), "the recovery")
+    assert home.exo("chat", "-m", instance_id, "three").ok().out == "from afar\n"
+
+
+def test_bad_input(home, server):
+    home.exo("place", "m", "--engine", f"adopted:{server.url}#never").failed(3, "has not adopted")
+    assert "hunter2" not in home.exo("adopt", server.url.replace("//", "//me:hunter2@")).failed(2, "password").err
+    assert not server.keys
+    home.exo("adopt", server.url, "other").failed(3, "has 'm'")
+    home.exo("adopt", server.url, "--context", "8k").failed(2, "--context 4096")
+    server.statuses = iter([401])
+    home.exo("adopt", server.url).failed(4, "--api-key-file")
+    server.routes["/v1/models"] = {"data": [{"id": "m"}]}
+    home.exo("adopt", server.url).failed(2, "does not report its context")
+    assert not home.call("instances")["items"]
