@@ -21,7 +21,7 @@ NEEDS = ("root", "llama-rpc")
 pytestmark = pytest.mark.timeout(3600)
 PROMPT = tuple(b"Once upon a time")
 ANSWER_TOKENS, MAX_SILENT_SECONDS = 24, 60
-MAX_LOGPROB_ERROR = 0.5
+MAX_LOGPROB_ERROR = 0.2
 """The logits have a standard deviation of 8, and the engines round activations differently in each of 48 layers."""
 
 
@@ -47,6 +47,9 @@ def expected_logprobs(model):
 def machines(tmp_path):
     with create_lan(tmp_path, "desk", "lap") as machines:
         share_secret(machines)
+        desk, lap = machines
+        desk.paths.models.mkdir(exist_ok=True)
+        lap.hidden_dir = desk.paths.models
         for machine in machines:
             machine.environment |= require_rpc_env()
             boot(machine, "--max-memory", "12GB")
