@@ -1,0 +1,107 @@
+"""Real nodes that lose voters, recover from a lost majority, and upgrade from 0.5.0."""
+
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
+from tests.e2e.cluster import wait_until
+
+pytestmark = pytest.mark.release_only
+RELEASE_COMMIT = "01cbafce"
+
+
+@pytest.fixture
+def start_cluster(new_home, script):
+    def start(*options, **environment):
+        homes, secret = [new_home() for _ in range(3)], generate_secret()
+        for name, home in zip(("desk", "lap", "mini"), homes, strict=True):
+            write_secret(home.paths.secret, secret)
+            home.environment |= environment
+            peer = None if home is homes[0] else homes[0]
+            home.start(*(() if peer else options), engine=script("echo"), name=name, peer=peer)
+        wait_until(lambda: all(count_voters(home) == 3 for home in homes), "three voters")
+        homes[0].exo("cluster", "promote", "desk").ok()
+        homes[2].exo("place", "kept", "--nodes", "mini").ok()
+        return homes
+
+    return start
+
+
+def count_voters(home):
+    return len(home.call("status")["item"]["voters"])
+
+
+def list_ready(home):
+    return {item["model"] for item in home.call("instances")["items"] if item["status"] == "ready"}
+
+
+def restart(home):
+    """Start a node with its remembered options, without waiting for a master."""
+    home.node = home.spawn("node", "start")
+    wait_until(home.show, "the node")
+
+
+def test_strict_cluster_survives_any_one_machine_and_recovers_from_losing_two(start_cluster):
+    desk, lap, mini = homes = start_cluster("--strict")
+    mini.exo("cluster", "recover", "--yes").failed(11, "cannot recover")
+    lap.node.process.send_signal(signal.SIGSTOP)
+    wait_until(lambda: len(mini.nodes()) == 2, "the laptop to be lost")
+    mini.exo("place", "asleep", "--nodes", "mini").ok()
+    assert count_voters(mini) == 3
+    desk.kill()
+    lap.node.process.send_signal(signal.SIGCONT)
+    wait_until(lambda: lap.exo("place", "awake", "--nodes", "mini").code == 0, "a majority of two")
+
+    lap.kill()
+    wait_until(lambda: "exo cluster recover" in mini.exo("status", "--check").err, "the advice")
+    assert "rotate" not in mini.exo("status", "--check").err
+    mini.exo("cluster", "rotate", "--yes").failed(5, "no quorum", "desk", "lap")
+    mini.exo("cluster", "recover").failed(2, "only the missing machines stored", "--yes")
+    result = wait_until(lambda: (each := mini.exo("cluster", "recover", "--yes")).code == 0 and each, "the recovery")
+    assert (result.out, "are lost" in result.err) == ("mini is the master\n", True)
+    mini.exo("place", "recovered", "--nodes", "mini").ok()
+
+    restart(desk)
+    restart(lap)
+    models = {"kept", "asleep", "awake", "recovered"}
+    wait_until(lambda: all(count_voters(home) == 3 and list_ready(home) == models for home in homes), "the reunion")
+    assert desk.call("status")["item"]["strict"]
+    mini.exo("replay", "--check").ok()
+    desk.exo("cluster", "leave", "--yes").ok()
+    wait_until(lambda: count_voters(mini) == 1, "the voter's retirement")
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    command = ["git", "archive", RELEASE_COMMIT, "exo_cli", "exo_serve"]
+    archive = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip("needs the repository's history")
+    folder = tmp_path_factory.mktemp("release")
+    subprocess.run(["tar", "x"], cwd=folder, input=archive.stdout, check=True)
+    return folder
+
+
+@pytest.mark.parametrize("mode", ["default", "strict", "shrunken"])
+def test_upgrade_keeps_placements(start_cluster, release, mode, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    desk, lap, mini = homes = start_cluster(*(() if mode == "default" else ("--strict",)), PYTHONPATH=str(release))
+    assert {event["facts"]["protocol"] for event in desk.events("NodeJoined")} == {6}
+    desk.exo("place", "split", "--nodes", "desk,lap").ok()
+    if mode == "strict":
+        for home in homes:
+            home.kill()
+    for home in (lap, mini, desk):
+        if mode != "strict":
+            home.stop()
+        if mode == "shrunken":
+            wait_until(lambda home=home: home is not lap or count_voters(desk) == 1, "the voters to shrink")
+        del home.environment["PYTHONPATH"]
+        restart(home)
+    wait_until(lambda: all(home.exo("status", "--check").code == 0 for home in homes), "a healthy cluster")
+    wait_until(lambda: all(count_voters(home) == 3 and list_ready(home) == {"kept", "split"} for home in homes), "both")
+    assert desk.call("status")["item"]["strict"] == (mode != "default")
+    assert mini.exo("chat", "-m", "split", "hello", "--no-place").ok().out == "hello\n"
