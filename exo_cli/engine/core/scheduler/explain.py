@@ -1,13 +1,11 @@
 """Explain, for each planner rule, why it does or does not fire for a runner.
 
-The planner itself determines whether a rule fires; this module supplies the reason when it does not. A runner is the
-process of one rank, and its siblings are the other ranks of its instance. Its attempt number changes when it restarts.
+It runs the planner on a node's local state as inferred from the log. The rules give their own reasons to wait.
 
 Upstream exo is a separate project whose logs this one can also replay. The `upstream` flag models that project's
 planner, which does not kill a runner when a sibling restarts, and so deadlocks.
 """
 
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -15,16 +13,9 @@ from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import SERVING
-from exo_cli.engine.core.scheduler.planner import (
-    RULES,
-    Action,
-    LocalRunner,
-    LocalState,
-    PlannerView,
-    is_connecting_to_stale_group,
-)
+from exo_cli.engine.core.scheduler.planner import RULES, Blocked, LocalRunner, LocalState, PlannerView
 from exo_cli.engine.core.state import Runner, State
-from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
+from exo_cli.engine.core.tasks import GenerationTask, TaskStatus
 
 _TRANSIENT_STATUSES = frozenset({"RunnerConnecting", "RunnerLoading", "RunnerWarmingUp", "RunnerShuttingDown"})
 
@@ -38,45 +29,6 @@ class RuleVerdict:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class _RunnerContext:
-    view: PlannerView
-    instance: Instance
-    shard: Shard
-
-    @property
-    def status_name(self) -> str:
-        """The runner's status name, for use in messages."""
-        return self.view.runner_status(self.shard.runner_id) or "not in the state"
-
-    def is_target_of(self, action: Action) -> bool:
-        """Return whether an action is for this runner. One that names no runner is for its whole instance."""
-        runner_id = getattr(action, "runner_id", None)
-        if runner_id and runner_id != self.shard.runner_id:
-            return False
-        return action.instance_id == self.instance.instance_id
-
-    def siblings(self) -> Iterator[Shard]:
-        return (shard for shard in self.instance.shards if shard.runner_id != self.shard.runner_id)
-
-    def describe_rank(self, shard: Shard, connective: str = "") -> str:
-        """Describe a rank's runner, node and status. `connective` is inserted before the verb."""
-        runner = self.view.state.runners.get(shard.runner_id)
-        status = "not in the state" if runner is None else f"{runner.status.type} since record {runner.since_index}"
-        return f"{shard.runner_id} on node {shard.node_id}{connective} is {status}"
-
-    def describe_wait_for(self, sibling: Shard) -> str:
-        """Return a phrase such as "waits for r1 on node n2, which is RunnerLoading since record 42"."""
-        return f"waits for {self.describe_rank(sibling, connective=', which')}"
-
-    def describe_blocker(self, allowed_statuses: frozenset[str]) -> str | None:
-        """Describe the first sibling whose status is not in `allowed_statuses`, or return None if there is none."""
-        for sibling in self.siblings():
-            if self.view.runner_status(sibling.runner_id) not in allowed_statuses:
-                return self.describe_wait_for(sibling)
-        return None
-
-
 def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstream: bool = False) -> list[RuleVerdict]:
     """Return each rule's verdict for a runner, in priority order. The list is empty if the runner has no instance."""
     instance = state.instance_of_runner(runner_id)
@@ -86,24 +38,41 @@ def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstrea
     state = _restrict_to_instance(state, instance)
     local = _infer_local_state(state, shard.node_id, at)
     now = at.timestamp() if at else 0.0
-    view = PlannerView(local, state, _generation_tasks(state), now)
-    context = _RunnerContext(view, instance, shard)
-    return [_evaluate_rule(context, rule, upstream=upstream) for rule in RULES]
+    tasks = {task_id: task for task_id, task in state.tasks.items() if isinstance(task, GenerationTask)}
+    view = PlannerView(local, state, tasks, now)
+    verdicts = []
+    for name, rule in RULES.items():
+        step = next(rule(view), None)  # The view has no other runner on this node.
+        if upstream and name == "kill runner" and "RunnerFailed" not in view.statuses(instance):
+            step = None
+        if step is None:
+            verdicts.append(RuleVerdict(name, fires=False, reason=_describe_idle_rule(name, view, instance, shard)))
+        elif isinstance(step, Blocked):
+            verdicts.append(RuleVerdict(name, fires=False, reason=step.reason))
+        else:
+            verdicts.append(RuleVerdict(name, fires=True, reason=f"{step.type} is next"))
+    return verdicts
 
 
-def _evaluate_rule(context: _RunnerContext, rule: str, *, upstream: bool) -> RuleVerdict:
-    """Return whether a rule yields an action for this runner or its whole instance, or else why it does not."""
-    actions = RULES[rule](context.view)
-    action = next(filter(context.is_target_of, actions), None)
-    # `upstream` models the planner of the upstream exo project, which kills a runner only after a rank has failed.
-    is_skipped_upstream = rule == "kill runner" and upstream and not _has_failed_rank(context)
-    if action is None or is_skipped_upstream:
-        return RuleVerdict(rule, fires=False, reason=_EXPLAINERS[rule](context))
-    return RuleVerdict(rule, fires=True, reason=f"{action.type} is next")
-
-
-def _has_failed_rank(context: _RunnerContext) -> bool:
-    return "RunnerFailed" in context.view.statuses(context.instance)
+def _describe_idle_rule(rule: str, view: PlannerView, instance: Instance, shard: Shard) -> str:
+    """Describe the situation of a runner to which a rule does not apply."""
+    failures = view.state.failures.get(instance.instance_id)
+    match rule:
+        case "cancel tasks":
+            return "no cancelled tasks on this runner"
+        case "kill runner" if failures and failures.terminal:
+            summary = f"{failures.runner_id} {failures.summary}"
+            return f"{summary}; restart or delete {instance.instance_id} to clear the failure"
+        case "kill runner" if failures and failures.is_held:
+            return f"{failures.runner_id} has failed, and the master is deciding how to recover"
+        case "kill runner":
+            return f"instance {instance.instance_id} is placed and no rank has failed"
+        case "create runner":
+            return f"already exists: {view.describe_rank(shard)}"
+        case "forward pending tasks":
+            return "no active tasks to forward"
+        case _:
+            return f"runner is {view.runner_status(shard.runner_id) or 'not in the state'}"
 
 
 def _infer_local_state(state: State, node_id: str, at: datetime | None) -> LocalState:
@@ -160,134 +129,6 @@ def _restrict_to_instance(state: State, instance: Instance) -> State:
         failures=state.failures,
         downloads=state.downloads,
     )
-
-
-def _generation_tasks(state: State) -> dict[str, GenerationTask]:
-    return {task_id: task for task_id, task in state.tasks.items() if isinstance(task, GenerationTask)}
-
-
-def _explain_no_cancel(context: _RunnerContext) -> str:
-    cancelled = [task_id for task_id, task in context.view.admitted.items() if task.task_status == TaskStatus.CANCELLED]
-    return f"task {cancelled[0]} is cancelled but not on this runner" if cancelled else "no cancelled tasks"
-
-
-def _explain_no_kill(context: _RunnerContext) -> str:
-    failures = context.view.state.failures.get(context.instance.instance_id)
-    if failures is not None and failures.terminal:
-        summary = f"{failures.runner_id} {failures.summary}"
-        return f"{summary}; restart or delete {context.instance.instance_id} to clear the failure"
-    if failures is not None and failures.is_held:
-        return f"{failures.runner_id} has failed, and the master is deciding how to recover"
-    return f"instance {context.instance.instance_id} is placed and no rank has failed"
-
-
-def _explain_no_create(context: _RunnerContext) -> str:
-    """Say why no runner is created: it exists, the instance or a sibling has failed, or a backoff is running."""
-    state = context.view.state
-    instance_id = context.instance.instance_id
-    if context.shard.runner_id in context.view.local.runners:
-        return f"already exists: {context.describe_rank(context.shard)}"
-    failures = state.failures.get(instance_id)
-    if failures is not None and failures.terminal:  # The summary is a phrase such as "failed 5 times in a row".
-        return f"instance {instance_id} {failures.summary}; last error: {failures.last_error}"
-    for sibling in context.siblings():
-        if context.view.runner_status(sibling.runner_id) == "RunnerFailed":  # A failed sibling must restart first.
-            return context.describe_wait_for(sibling)
-    backoff_seconds = context.view.local.start_backoff.retry_at(instance_id) - context.view.now
-    last_error = failures.last_error if failures is not None else None
-    return f"retrying in {backoff_seconds:.1f} s; last error: {last_error}"
-
-
-def _explain_no_download(context: _RunnerContext) -> str:
-    """Say why no download starts.
-
-    A download starts if files are missing, the runner exists and has not begun to load the model, and no earlier
-    download is running or waiting for a retry.
-    """
-    model_id = context.instance.model_card.model_id
-    node_id = context.shard.node_id
-    progress = context.view.state.downloads.get(node_id, {}).get(model_id)
-    if context.view.has_files(context.instance, node_id):
-        return f"{model_id} is on node {node_id}"
-    runner_exists = context.shard.runner_id in context.view.local.runners
-    if not runner_exists:
-        return f"runner is {context.status_name}"
-    if progress is None:  # There is no earlier download, so the only reason left is the runner's status.
-        return f"runner is {context.status_name}, past the download phase"
-    return _describe_download(context, node_id)
-
-
-def _describe_download(context: _RunnerContext, node_id: str) -> str:
-    model_id = context.view.missing_model(context.instance, node_id) or context.instance.model_card.model_id
-    progress = context.view.state.downloads.get(node_id, {}).get(model_id)
-    if progress is None:
-        return f"node {node_id} has reported no download of {model_id}"
-    error = f": {progress.error_message}" if progress.error_message else ""
-    return (
-        f"{model_id} on node {node_id} is {progress.kind}, {progress.downloaded_bytes} of {progress.total_bytes}{error}"
-    )
-
-
-def _explain_no_connect(context: _RunnerContext) -> str:
-    """Say why the runner does not connect to its process group: its own status, a sibling's status, or rank order."""
-    if context.shard.world_size == 1:
-        return "a single rank needs no group"
-    if context.status_name != "RunnerIdle":
-        return f"runner is {context.status_name}, not RunnerIdle"
-    if blocker := context.describe_blocker(allowed_statuses=frozenset({"RunnerIdle", "RunnerConnecting"})):
-        return blocker
-    runners = context.view.state.runners
-    for sibling in context.siblings():
-        if is_connecting_to_stale_group(idle=runners[context.shard.runner_id], connecting=runners[sibling.runner_id]):
-            return f"{context.describe_wait_for(sibling)}, to leave an earlier group"
-    # Every rank is idle or connecting, so assume that this runner is waiting for its turn.
-    if context.instance.transport == "rdma":
-        return "rank 0 connects first, because it coordinates the RDMA group"
-    # With other transports, only the last rank has to wait. It waits until all its siblings are connecting.
-    blocker = context.describe_blocker(allowed_statuses=frozenset({"RunnerConnecting"}))
-    return f"the last rank connects last: {blocker}"
-
-
-def _explain_no_load(context: _RunnerContext) -> str:
-    """Say why the model is not loading: the runner's status, a node without its files, or a sibling's status."""
-    required_status = "RunnerIdle" if context.shard.world_size == 1 else "RunnerConnected"
-    if context.status_name != required_status:
-        return f"runner is {context.status_name}, not {required_status}"
-    for shard in context.instance.shards:
-        if not context.view.has_files(context.instance, shard.node_id):
-            download = _describe_download(context, shard.node_id)
-            return f"waits for node {shard.node_id}: {context.describe_rank(shard)}; {download}"
-    connected_statuses = frozenset({"RunnerConnected", "RunnerLoading", "RunnerLoaded"})
-    return context.describe_blocker(allowed_statuses=connected_statuses) or "not blocked"
-
-
-def _explain_no_warm_up(context: _RunnerContext) -> str:
-    if context.status_name != "RunnerLoaded":
-        return f"runner is {context.status_name}, not RunnerLoaded"
-    allowed = frozenset({"RunnerWarmingUp", *SERVING})
-    if context.shard.rank != 0:  # Rank 0 warms up last.
-        allowed |= {"RunnerLoaded"}
-    return context.describe_blocker(allowed) or "not blocked"
-
-
-def _explain_no_forward(context: _RunnerContext) -> str:
-    if not any(task.task_status in ACTIVE_TASK_STATUSES for task in context.view.admitted.values()):
-        return "no active tasks"
-    if context.status_name not in SERVING:
-        return f"runner is {context.status_name}, not RunnerReady"
-    return context.describe_blocker(SERVING) or "all active tasks were forwarded"
-
-
-_EXPLAINERS: dict[str, Callable[[_RunnerContext], str]] = {
-    "cancel tasks": _explain_no_cancel,
-    "kill runner": _explain_no_kill,
-    "create runner": _explain_no_create,
-    "download model": _explain_no_download,
-    "connect group": _explain_no_connect,
-    "load model": _explain_no_load,
-    "warm up": _explain_no_warm_up,
-    "forward pending tasks": _explain_no_forward,
-}
 
 
 def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream: bool = False) -> bool:

@@ -12,10 +12,10 @@ When an instance loses a node, the master may pause it: the instance and its run
 surviving processes stay loaded. If the node returns, the master resumes the instance by creating it again.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import FrozenModel
@@ -40,6 +40,12 @@ from exo_cli.engine.core.tasks import (
 Action = (
     CancelTask | Shutdown | CreateRunner | DownloadModel | ConnectToGroup | LoadModel | StartWarmup | GenerationTask
 )
+
+
+class Blocked(NamedTuple):
+    """Why a rule that applies to a runner yields no action for it yet. `exo runners why` shows the reason."""
+
+    reason: str
 
 
 class CancelDownload(FrozenModel):
@@ -198,8 +204,26 @@ class PlannerView:
         """Return the status names of an instance's runners in rank order, with None for unknown runners."""
         return [self.runner_status(runner_id) for runner_id in instance.runner_ids]
 
-    def has_files(self, instance: Instance, node_id: str) -> bool:
-        return self.missing_model(instance, node_id) is None
+    def describe_rank(self, shard: Shard, connective: str = "") -> str:
+        """Describe a rank's runner, node and logged status. `connective` is inserted before the verb."""
+        runner = self.state.runners.get(shard.runner_id)
+        status = "not in the state" if runner is None else f"{runner.status.type} since record {runner.since_index}"
+        return f"{shard.runner_id} on node {shard.node_id}{connective} is {status}"
+
+    def describe_wait(self, shards: Collection[Shard], statuses: Collection[str] = ()) -> str:
+        """Describe the wait for the first of `shards` that has none of `statuses`. Return "" if there is none."""
+        for shard in shards:
+            if self.runner_status(shard.runner_id) not in statuses:
+                return f"waits for {self.describe_rank(shard, ', which')}"
+        return ""
+
+    def describe_download(self, model_id: str, node_id: str) -> str:
+        progress = self.state.downloads.get(node_id, {}).get(model_id)
+        if progress is None:
+            return f"node {node_id} has reported no download of {model_id}"
+        amount = f"{progress.downloaded_bytes} of {progress.total_bytes}"
+        error = f": {progress.error_message}" if progress.error_message else ""
+        return f"{model_id} on node {node_id} is {progress.kind}, {amount}{error}"
 
     def missing_model(self, instance: Instance, node_id: str) -> str | None:
         """Return the ID of the next model whose files a node must download for an instance, or None if it has all."""
@@ -224,7 +248,7 @@ def plan_next_action(
     `admitted` holds the tasks that this node admitted or that rank 0 announced to it.
     """
     view = PlannerView(local, state, admitted, now)
-    return next((action for rule in RULES.values() for action in rule(view)), None)
+    return next((step for rule in RULES.values() for step in rule(view) if not isinstance(step, Blocked)), None)
 
 
 def _cancel_tasks(view: PlannerView) -> Iterator[Action]:
@@ -341,80 +365,78 @@ _IN_GROUP_STATUSES = frozenset(
 )
 
 
-def _create_runner(view: PlannerView) -> Iterator[Action]:
+def _create_runner(view: PlannerView) -> Iterator[Action | Blocked]:
     """Create each missing local runner, unless a failure or the backoff holds it back."""
-    for instance in view.state.instances.values():
+    for instance_id, instance in view.state.instances.items():
         shard = instance.shard_on_node(view.local.node_id)
         if shard is None or shard.runner_id in view.local.runners:
             continue
-        failures = view.state.failures.get(instance.instance_id)
+        failures = view.state.failures.get(instance_id)
+        last_error = failures.last_error if failures else None
+        failed_shards = [each for each in instance.shards if view.runner_status(each.runner_id) == "RunnerFailed"]
+        backoff_seconds = view.local.start_backoff.retry_at(instance_id) - view.now
         if failures is not None and failures.blocks_restart:
-            continue
-        if "RunnerFailed" in view.statuses(instance) and view.runner_status(shard.runner_id) != "RunnerFailed":
-            continue  # A sibling has failed, and must restart first.
-        if not view.local.start_backoff.may_proceed(instance.instance_id, view.now):
-            continue
-        yield CreateRunner(instance_id=instance.instance_id, runner_id=shard.runner_id)
+            yield Blocked(f"instance {instance_id} {failures.summary}; last error: {last_error}")
+        elif failed_shards and shard not in failed_shards:  # A failed sibling must restart first.
+            yield Blocked(view.describe_wait(failed_shards))
+        elif backoff_seconds > 0:
+            yield Blocked(f"retrying in {backoff_seconds:.1f} s; last error: {last_error}")
+        else:
+            yield CreateRunner(instance_id=instance_id, runner_id=shard.runner_id)
 
 
-def _download_model(view: PlannerView) -> Iterator[Action]:
+def _download_model(view: PlannerView) -> Iterator[Action | Blocked]:
     """Download the next missing model of each runner that has not started loading."""
-    for runner in view.local.runners.values():
+    local = view.local
+    started_ids = local.downloading | local.unlogged_downloads
+    for runner in local.runners.values():
         # Ranks connect while downloading, so a failed download must also be retried after connecting.
         if runner.status_name not in PRE_LOAD_STATUSES or not runner.is_placed(view.state):
             continue
-        instance_id = runner.instance.instance_id
-        model_id = view.missing_model(runner.instance, view.local.node_id)
-        if model_id is None or model_id in view.local.downloading | view.local.unlogged_downloads:
-            continue
+        model_id = view.missing_model(runner.instance, local.node_id)
+        if model_id is None:
+            yield Blocked(f"{runner.instance.model_card.model_id} is on node {local.node_id}")
         # Check the backoff before anything is logged, so that a failing download cannot flood the log.
-        if view.local.download_backoff.may_proceed(model_id, view.now):
-            yield DownloadModel(instance_id=instance_id, model_id=model_id)
+        elif model_id in started_ids or not local.download_backoff.may_proceed(model_id, view.now):
+            yield Blocked(view.describe_download(model_id, local.node_id))
+        else:
+            yield DownloadModel(instance_id=runner.instance.instance_id, model_id=model_id)
 
 
-def _connect_group(view: PlannerView) -> Iterator[Action]:
-    """Connect each idle rank of a split model to its process group, once all ranks are ready and it is the rank's turn.
-
-    A rank also waits until its ring endpoint is logged, and until no sibling is connecting to an earlier group.
-    """
+def _connect_group(view: PlannerView) -> Iterator[Action | Blocked]:
+    """Connect each idle rank of a split model to its process group."""
     for runner in view.local.runners.values():
-        is_idle = runner.status_name == "RunnerIdle" and not runner.pending_command
-        if not is_idle or runner.shard.world_size == 1:
+        if runner.status_name != "RunnerIdle" or runner.pending_command:
             continue
-        if runner.runner_id in view.local.unlogged_runners or _has_sibling_in_stale_group(view, runner):
-            continue
-        statuses = view.statuses(runner.instance)
-        are_all_ranks_ready = all(status in _FORMING_STATUSES for status in statuses)
-        if are_all_ranks_ready and _is_turn_to_connect(runner, statuses):
+        if reason := _find_reason_not_to_connect(view, runner):
+            yield Blocked(reason)
+        else:
             yield ConnectToGroup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
-def _is_turn_to_connect(runner: LocalRunner, statuses: Sequence[str | None]) -> bool:
-    """Return whether the ranks that must go before this one are connecting. `statuses` are in rank order."""
-    rank = runner.shard.rank
-    if runner.instance.transport == "rdma":  # Rank 0 goes first, because the others dial it only a few times.
-        return rank == 0 or statuses[0] == "RunnerConnecting"
-    if rank == runner.shard.world_size - 1:  # With other transports, only the last rank waits.
-        return all(status == "RunnerConnecting" for status in statuses[:-1])
-    return True
-
-
-def _has_sibling_in_stale_group(view: PlannerView, runner: LocalRunner) -> bool:
-    """Return whether a sibling is still connecting to an earlier process group.
-
-    Connecting to it would cause a livelock: its restart would force this runner to restart, and vice versa.
-    """
+def _find_reason_not_to_connect(view: PlannerView, runner: LocalRunner) -> str:
+    shards = runner.instance.shards
+    if runner.shard.world_size == 1:
+        return "a single rank needs no group"
+    if runner.runner_id in view.local.unlogged_runners:
+        return "waits for the master to log its ring endpoint"
+    if wait := view.describe_wait(shards, _FORMING_STATUSES):
+        return wait
+    # Connecting to a sibling in an earlier group would livelock: each one's restart would restart the other.
     logged_runner = view.state.runners.get(runner.runner_id)
-    if logged_runner is None:
-        return False
-    for sibling_id in runner.instance.runner_ids:
-        sibling = view.state.runners.get(sibling_id)
-        if sibling is not None and is_connecting_to_stale_group(idle=logged_runner, connecting=sibling):
-            return True
-    return False
+    for shard in shards:
+        sibling = view.state.runners.get(shard.runner_id)
+        if logged_runner and sibling and is_connecting_to_stale_group(idle=logged_runner, connecting=sibling):
+            return f"{view.describe_wait([shard])}, to leave an earlier group"
+    if runner.instance.transport == "rdma":  # The other ranks dial rank 0 only a few times.
+        if runner.shard.rank > 0 and (wait := view.describe_wait(shards[:1], {"RunnerConnecting"})):
+            return f"rank 0 connects first, because it coordinates the RDMA group: {wait}"
+    elif runner.shard == shards[-1] and (wait := view.describe_wait(shards[:-1], {"RunnerConnecting"})):
+        return f"the last rank connects last: {wait}"
+    return ""
 
 
-def _load_model(view: PlannerView) -> Iterator[Action]:
+def _load_model(view: PlannerView) -> Iterator[Action | Blocked]:
     """Load a runner's model once every node has its files and, for a split model, the group is connected.
 
     Load nothing while a deleted instance's runner is still exiting, because a new instance may need its memory.
@@ -425,32 +447,38 @@ def _load_model(view: PlannerView) -> Iterator[Action]:
             return
     for runner in view.local.runners.values():
         instance = runner.instance
-        if runner.pending_command or not all(view.has_files(instance, node_id) for node_id in instance.node_ids):
+        is_lone_and_idle = runner.status_name == "RunnerIdle" and runner.shard.world_size == 1
+        if runner.pending_command or not (is_lone_and_idle or runner.status_name == "RunnerConnected"):
             continue
-        is_single_rank_ready = runner.shard.world_size == 1 and runner.status_name == "RunnerIdle"
-        is_group_ready = runner.status_name == "RunnerConnected" and all(
-            status in {"RunnerConnected", "RunnerLoading", "RunnerLoaded"} for status in view.statuses(instance)
-        )
-        if is_single_rank_ready or is_group_ready:
+        wait = view.describe_wait(instance.shards, {runner.status_name, "RunnerLoading", "RunnerLoaded"})
+        for shard in instance.shards:
+            if model_id := view.missing_model(instance, shard.node_id):
+                download = view.describe_download(model_id, shard.node_id)
+                wait = f"waits for node {shard.node_id}: {view.describe_rank(shard)}; {download}"
+                break
+        if wait:
+            yield Blocked(wait)
+        else:
             yield LoadModel(instance_id=instance.instance_id, runner_id=runner.runner_id)
 
 
-def _warm_up(view: PlannerView) -> Iterator[Action]:
+def _warm_up(view: PlannerView) -> Iterator[Action | Blocked]:
     """Warm up a loaded runner once all ranks are loaded. Rank 0 also waits until the others have begun to warm up."""
     for runner in view.local.runners.values():
         if runner.pending_command or runner.status_name != "RunnerLoaded":
             continue
-        statuses = view.statuses(runner.instance)
         # If the engine's ranks are independent, some may have finished warming up already.
         if runner.shard.rank > 0:
-            may_start = all(status in {"RunnerLoaded", "RunnerWarmingUp", *SERVING} for status in statuses)
+            wait = view.describe_wait(runner.instance.shards, {"RunnerLoaded", "RunnerWarmingUp", *SERVING})
         else:
-            may_start = all(status in {"RunnerWarmingUp", *SERVING} for status in statuses[1:])
-        if may_start:
+            wait = view.describe_wait(runner.instance.shards[1:], {"RunnerWarmingUp", *SERVING})
+        if wait:
+            yield Blocked(wait)
+        else:
             yield StartWarmup(instance_id=runner.instance.instance_id, runner_id=runner.runner_id)
 
 
-def _forward_tasks(view: PlannerView) -> Iterator[Action]:
+def _forward_tasks(view: PlannerView) -> Iterator[Action | Blocked]:
     """Yield each active task that the local runner of its instance has not received yet, and is ready to receive."""
     for task_id, task in view.admitted.items():
         if task.task_status not in ACTIVE_TASK_STATUSES:
@@ -458,18 +486,14 @@ def _forward_tasks(view: PlannerView) -> Iterator[Action]:
         for runner in view.local.runners.values():
             if runner.instance.instance_id != task.instance_id or task_id in runner.forwarded:
                 continue
-            if _is_ready_for_tasks(view, runner):
+            wait = view.describe_wait(runner.instance.shards, SERVING)
+            if wait and not runner.follows_through_pause(view.state):  # A pause hides the other ranks from the state.
+                yield Blocked(wait)
+            else:
                 yield task
 
 
-def _is_ready_for_tasks(view: PlannerView, runner: LocalRunner) -> bool:
-    if all(status in SERVING for status in view.statuses(runner.instance)):
-        return True
-    # A pause hides the other ranks from the state. A rank above 0 must still follow rank 0's tasks, to stay in step.
-    return runner.follows_through_pause(view.state)
-
-
-Rule = Callable[[PlannerView], Iterator[Action]]
+Rule = Callable[[PlannerView], Iterator[Action | Blocked]]
 
 RULES: dict[str, Rule] = {
     "cancel tasks": _cancel_tasks,
